@@ -155,7 +155,7 @@ async fn a_paused_module_misses_nothing_under_maxlen_and_its_outputs_are_a_strea
     super::retention::starts_at(&broker, "in", 90).await;
     assert_error(&redis.call("DEL in").await, "-ERR");
     assert_error(&redis.call("DEL out").await, "-ERR no Redis client has created");
-    assert_error(&redis.call("XTRIM out MAXLEN 0").await, "-ERR this topic does not allow");
+    assert_error(&redis.call("XTRIM out MAXLEN 0").await, "-ERR topic out does not allow discards");
 }
 
 #[tokio::test]

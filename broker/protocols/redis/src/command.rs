@@ -13,7 +13,7 @@ pub(crate) use self::groups::{Ack, Claim, ClaimTargets, GroupCommand, GroupName,
 pub(crate) use self::streams::{Add, NewId, Read, ReadFrom, Threshold, Trim};
 use crate::entry::EntryId;
 use crate::error::{Error, Result};
-use crate::resp::Version;
+use crate::resp::{Reply, Version};
 
 /// A request, by what runs it.
 #[derive(Debug)]
@@ -27,6 +27,8 @@ pub(crate) enum Command {
     Write(Write),
     /// It may block.
     Read(Read),
+    /// It always has this reply, and no effect.
+    Constant(Reply),
     Connection(ConnectionCommand),
     Keys(KeyCommand),
     Stream(String, StreamCommand),
@@ -56,18 +58,12 @@ pub(crate) enum Write {
 
 #[derive(Debug)]
 pub(crate) enum ConnectionCommand {
-    Ping,
-    Echo(Bytes),
     Time,
-    /// It selects the only database.
-    Select,
     /// Lowercase names; all for none.
     Info(Vec<String>),
     Id,
     GetName,
     SetName(String),
-    SetInfo(String, String),
-    Help(&'static [&'static str]),
 }
 
 #[derive(Debug)]
@@ -117,18 +113,18 @@ impl Command {
             "auth" => Self::Handshake(Handshake::Auth(credentials(args.len() > 1, &mut args)?)),
             "reset" => Self::Handshake(Handshake::Reset),
             "quit" => Self::Handshake(Handshake::Quit),
-            "ping" if args.len() == 0 => Self::Connection(ConnectionCommand::Ping),
-            "ping" | "echo" => Self::Connection(ConnectionCommand::Echo(args.bytes()?)),
+            "ping" if args.len() == 0 => Self::Constant(Reply::Status("PONG")),
+            "ping" | "echo" => Self::Constant(Reply::Bulk(args.bytes()?.into())),
             "time" => Self::Connection(ConnectionCommand::Time),
             "select" => match args.integer()? {
-                0 => Self::Connection(ConnectionCommand::Select),
+                0 => Self::Constant(Reply::OK),
                 _ => return Err(Error::new("DB index is out of range")),
             },
             "info" => {
                 let sections = std::iter::from_fn(|| args.keyword());
                 Self::Connection(ConnectionCommand::Info(sections.collect()))
             }
-            "client" => Self::Connection(client(&mut args)?),
+            "client" => client(&mut args)?,
             "exists" => Self::Keys(KeyCommand::Exists(args.all(Arguments::name)?)),
             "type" => Self::Keys(KeyCommand::Type(args.name()?)),
             "keys" => Self::Keys(KeyCommand::Keys(args.name()?)),
@@ -172,20 +168,20 @@ fn hello(args: &mut Arguments) -> Result<Handshake> {
     Ok(Handshake::Hello { version, credentials: found, name })
 }
 
-fn client(args: &mut Arguments) -> Result<ConnectionCommand> {
+fn client(args: &mut Arguments) -> Result<Command> {
     Ok(match args.subcommand()?.as_str() {
-        "id" => ConnectionCommand::Id,
-        "getname" => ConnectionCommand::GetName,
-        "setname" => ConnectionCommand::SetName(args.name()?),
-        "setinfo" => ConnectionCommand::SetInfo(args.name()?, args.name()?),
-        "help" => ConnectionCommand::Help(&[
-            "ID",
-            "GETNAME",
-            "SETNAME <name>",
-            "SETINFO <option> <value>",
-        ]),
+        "id" => Command::Connection(ConnectionCommand::Id),
+        "getname" => Command::Connection(ConnectionCommand::GetName),
+        "setname" => Command::Connection(ConnectionCommand::SetName(args.name()?)),
+        // Only `CLIENT LIST` would show the attribute.
+        "setinfo" => args.name().and(args.name()).map(|_| Command::Constant(Reply::OK))?,
+        "help" => help(&["ID", "GETNAME", "SETNAME <name>", "SETINFO <option> <value>"]),
         _ => return Err(args.unknown_subcommand()),
     })
+}
+
+fn help(lines: &[&'static str]) -> Command {
+    Command::Constant(Reply::Array(lines.iter().copied().map(Reply::Status).collect()))
 }
 
 fn scan(args: &mut Arguments) -> Result<KeyCommand> {

@@ -255,6 +255,7 @@ impl Connection {
             }
             Command::Exec => Err(Error::new("EXEC without MULTI")),
             Command::Discard => Err(Error::new("DISCARD without MULTI")),
+            Command::Constant(reply) => Ok(reply),
             Command::Connection(command) => Ok(session.run(command)),
             Command::Keys(command) => keys::run(&session.context()?, command).await,
             Command::Stream(key, command) => {

@@ -169,13 +169,10 @@ impl Session {
 
     pub(crate) fn run(&mut self, command: ConnectionCommand) -> Reply {
         match command {
-            ConnectionCommand::Ping => Reply::Status("PONG"),
-            ConnectionCommand::Echo(bytes) => Reply::Bulk(bytes.to_vec()),
             ConnectionCommand::Time => {
                 let Timestamp(ms) = self.shard.now();
                 Reply::Array(vec![Reply::text(ms / 1000), Reply::text(ms % 1000 * 1000)])
             }
-            ConnectionCommand::Select => Reply::OK,
             ConnectionCommand::Info(sections) => Reply::text(self.info(&sections)),
             ConnectionCommand::Id => Reply::count(self.id),
             ConnectionCommand::GetName if self.name.is_empty() => Reply::Null,
@@ -183,13 +180,6 @@ impl Session {
             ConnectionCommand::SetName(name) => {
                 self.name = name;
                 Reply::OK
-            }
-            ConnectionCommand::SetInfo(attribute, value) => {
-                tracing::debug!(?attribute, ?value, "a Redis client described itself");
-                Reply::OK
-            }
-            ConnectionCommand::Help(lines) => {
-                Reply::Array(lines.iter().copied().map(Reply::Status).collect())
             }
         }
     }

@@ -173,7 +173,9 @@ fn plan(
             return Plan::Skip(Reply::Null);
         }
         if add.trim.is_some() && !may_trim {
-            return reject(no_discards());
+            return reject(Error::new(
+                "this topic does not allow discards; enable them with `logmill topic alter --allow-discards`",
+            ));
         }
         let id = match add.id {
             NewId::Generated => None,
@@ -238,12 +240,6 @@ impl Submitted<'_> {
     }
 }
 
-fn no_discards() -> Error {
-    Error::new(
-        "this topic does not allow deleting entries; enable that with `logmill topic alter --allow-discards`",
-    )
-}
-
 /// Applies each rule to the entries before its offset. Returns the number of removed entries.
 pub(crate) async fn trim(
     cx: &Context<'_>,
@@ -275,9 +271,6 @@ pub(crate) async fn delete(cx: &Context<'_>, stream: &Stream, ids: &[EntryId]) -
 
 async fn discard(cx: &Context<'_>, stream: &Stream, discards: Vec<Discard>) -> Result<u64> {
     let writer = cx.caller.writer(&stream.topic)?;
-    if !stream.record.policy.allow_discards {
-        return Err(no_discards());
-    }
     Ok(Box::pin(writer.discard(stream.partition(), discards)).await?.iter().sum())
 }
 

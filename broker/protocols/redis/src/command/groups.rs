@@ -5,7 +5,7 @@ use std::ops::Bound;
 use logmill_model::Timestamp;
 
 use super::arguments::Arguments;
-use super::{Command, ConnectionCommand, IdRange, StreamCommand};
+use super::{Command, IdRange, StreamCommand, help};
 use crate::entry::EntryId;
 use crate::error::{Error, Result};
 
@@ -90,13 +90,13 @@ pub(super) fn group(args: &mut Arguments) -> Result<Command> {
         "createconsumer" => (name(args)?, GroupCommand::CreateConsumer(args.consumer()?)),
         "delconsumer" => (name(args)?, GroupCommand::DeleteConsumer(args.consumer()?)),
         "help" => {
-            return Ok(Command::Connection(ConnectionCommand::Help(&[
+            return Ok(help(&[
                 "CREATE <key> <group> <id|$> [MKSTREAM]",
                 "SETID <key> <group> <id|$>",
                 "DESTROY <key> <group>",
                 "CREATECONSUMER <key> <group> <consumer>",
                 "DELCONSUMER <key> <group> <consumer>",
-            ])));
+            ]));
         }
         _ => return Err(args.unknown_subcommand()),
     };
@@ -111,11 +111,7 @@ pub(super) fn info(args: &mut Arguments) -> Result<Command> {
         "stream" => Command::Stream(args.name()?, StreamCommand::Info),
         "groups" => Command::Stream(args.name()?, StreamCommand::Groups),
         "consumers" => Command::Group(name(args)?, GroupCommand::Consumers),
-        "help" => Command::Connection(ConnectionCommand::Help(&[
-            "STREAM <key>",
-            "GROUPS <key>",
-            "CONSUMERS <key> <group>",
-        ])),
+        "help" => help(&["STREAM <key>", "GROUPS <key>", "CONSUMERS <key> <group>"]),
         _ => return Err(args.unknown_subcommand()),
     };
     if args.skip("full") {
