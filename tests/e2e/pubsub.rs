@@ -363,6 +363,7 @@ async fn malformed_and_unsupported_requests_get_a_status() {
     for (method, bytes, code) in [
         ("Publisher/Publish", b"\0\xff\xff\xff\xff".to_vec(), Code::InvalidArgument),
         ("Publisher/Publish", empty_messages, Code::InvalidArgument),
+        ("Publisher/UpdateTopic", b"\0\0\x01\0\x01".to_vec(), Code::InvalidArgument),
         ("Publisher/GetTopic", b"\0\0\0\0\x01\xff".to_vec(), Code::InvalidArgument),
         ("Publisher/GetTopic", b"\x01\0\0\0\0".to_vec(), Code::Unimplemented),
         ("Subscriber/CreateSnapshot", b"\0\0\0\0\0".to_vec(), Code::Unimplemented),

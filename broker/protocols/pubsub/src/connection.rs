@@ -152,9 +152,13 @@ impl Connection {
         let Shared { credits, waiting_calls } = &self.shared;
         let mut requests =
             Requests::new(body, caller.requests().clone(), Arc::clone(waiting_calls));
-        let mut call = Unary { requests: &mut requests, encoder: &self.encoder };
         let path = head.uri.path();
         let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
+        let bytes_max = match method {
+            "Subscriber/Acknowledge" | "Subscriber/ModifyAckDeadline" => limits::REQUEST_BYTES_MAX,
+            _ => limits::SETTINGS_BYTES_MAX,
+        };
+        let mut call = Unary { requests: &mut requests, encoder: &self.encoder, bytes_max };
         let response = match method {
             "Publisher/CreateTopic" => call.run(|request| topics::create(caller, request)).await,
             "Publisher/GetTopic" => call.run(|request| topics::get(caller, request)).await,
@@ -222,6 +226,7 @@ impl Connection {
 struct Unary<'a> {
     requests: &'a mut Requests,
     encoder: &'a Encoder,
+    bytes_max: usize,
 }
 
 impl Unary<'_> {
@@ -229,7 +234,7 @@ impl Unary<'_> {
         &mut self,
         method: impl FnOnce(M) -> F,
     ) -> Result<Bytes> {
-        let (request, memory) = self.requests.first_encoded(limits::REQUEST_BYTES_MAX).await?;
+        let (request, memory) = self.requests.first_encoded(self.bytes_max).await?;
         let response = Box::pin(method(grpc::decode(request)?)).await?;
         drop(memory);
         Ok(self.encoder.encode(response).await)

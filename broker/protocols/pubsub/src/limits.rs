@@ -19,8 +19,10 @@ pub(crate) const HEADER_BYTES_MAX: u32 = 16 * 1024;
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum size of a `PublishRequest`.
 pub(crate) const PUBLISH_BYTES_MAX: usize = 10 * 1024 * 1024;
-/// Maximum size of any other request.
+/// Maximum size of a request that may have ack IDs.
 pub(crate) const REQUEST_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of any other request. [`FIELDS_MAX`] does not count the fields of its nested settings.
+pub(crate) const SETTINGS_BYTES_MAX: usize = 64 * 1024;
 /// Maximum fields of a request, since a decoded field takes far more memory than an encoded one.
 pub(crate) const FIELDS_MAX: usize = 32 * 1024;
 /// Maximum messages of a `PublishRequest` or a `PullResponse`.

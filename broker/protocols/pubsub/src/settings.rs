@@ -2,6 +2,8 @@
 //!
 //! An annotation of the deployment keeps the `Subscription` as it is described, in Base64.
 
+use std::collections::BTreeSet;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, DeadLetterRoute, DeliverySpec, DeploymentPatch, DeploymentSpec, FailureAction, Order,
@@ -193,8 +195,8 @@ pub(crate) fn check_retention(subscription: &Subscription, topic_ms: Option<u64>
 }
 
 /// The fields that an update changes.
-pub(crate) fn paths(mask: Option<prost_types::FieldMask>) -> Result<Vec<String>> {
-    let paths = mask.map(|mask| mask.paths).filter(|paths| !paths.is_empty());
+pub(crate) fn paths(mask: Option<prost_types::FieldMask>) -> Result<BTreeSet<String>> {
+    let paths = mask.map(|mask| BTreeSet::from_iter(mask.paths)).filter(|paths| !paths.is_empty());
     paths.ok_or_else(|| Error::invalid("update_mask must name at least one field"))
 }
 
