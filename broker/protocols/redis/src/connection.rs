@@ -237,6 +237,8 @@ impl Connection {
             (Err(error), None) => Err(error),
         };
         self.session.output.push(reply);
+        // A long pipeline of commands that never wait would keep the thread from other clients.
+        tokio::task::yield_now().await;
         Ok(Flow::Continue)
     }
 

@@ -4,6 +4,7 @@ use std::ops::{Bound, Range};
 
 use logmill_model::{EncodedRecord, Offset, RecordBatch, StartPosition, Timestamp};
 use logmill_service::{ErrorCode, Extent, Fault, TopicReader};
+use tokio::task::coop::consume_budget;
 
 use crate::command::IdRange;
 use crate::entry::EntryId;
@@ -85,6 +86,7 @@ impl View {
     /// The first record at or after an offset.
     async fn record_from(&mut self, mut offset: Offset) -> Result<Option<Entry>> {
         loop {
+            consume_budget().await;
             offset = offset.max(self.start());
             if offset >= self.end() {
                 return Ok(None);
@@ -104,6 +106,7 @@ impl View {
     /// The last record before an offset.
     async fn record_before(&mut self, mut end: Offset) -> Result<Option<Entry>> {
         loop {
+            consume_budget().await;
             end = end.min(self.end());
             if end <= self.start() {
                 return Ok(None);
