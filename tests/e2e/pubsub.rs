@@ -145,6 +145,29 @@ async fn with_exactly_once_only_the_current_ack_id_counts() {
 }
 
 #[tokio::test]
+async fn the_later_messages_of_a_key_return_with_a_redelivered_one() {
+    let (_broker, client) = start().await;
+    let settings = Subscription { enable_message_ordering: true, ..Default::default() };
+    client.subscribe("sub", "top", settings).await;
+    let keyed = |data| api::PubsubMessage { ordering_key: "k".to_owned(), ..message(data, &[]) };
+    client.publish("top", ["a", "b", "c", "d"].map(keyed).into()).await.unwrap();
+    let first = client.pull("sub", 4).await;
+    // Clients send the acks of a batch before its nacks.
+    client.settle("sub", &[first[0].clone(), first[2].clone()], None).await.unwrap();
+    client.settle("sub", &first[1..2], Some(0)).await.unwrap();
+    let mut second = client.pull("sub", 1).await;
+    assert_eq!(data(&second), ["b"]);
+    second.push(first[3].clone());
+    client.settle("sub", &second, None).await.unwrap();
+    let mut third = client.pull("sub", 2).await;
+    assert_eq!(data(&third), ["c", "d"]);
+    third.reverse();
+    client.settle("sub", &third, None).await.unwrap();
+    client.publish("top", vec![keyed("e")]).await.unwrap();
+    assert_eq!(data(&client.pull("sub", 1).await), ["e"]);
+}
+
+#[tokio::test]
 async fn a_stream_gets_more_messages_once_another_connection_settles_some() {
     let (broker, client) = start().await;
     client.subscribe("sub", "top", Subscription::default()).await;

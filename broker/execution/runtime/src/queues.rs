@@ -72,11 +72,20 @@ pub enum QueueRequest {
     /// Routes records that the queue has rejected because it was full.
     Overflowed(Vec<Record>),
     /// Workers' verdicts on leased records.
-    Disposition(Vec<(LeaseId, Disposition)>, RetryPosition, oneshot::Sender<Vec<SettleOutcome>>),
+    Disposition(Vec<(LeaseId, Disposition)>, Settling, oneshot::Sender<Vec<SettleOutcome>>),
     /// A change of unlimited leases.
     Change(LeaseChange, oneshot::Sender<Vec<SettleOutcome>>),
     /// Results of the broker's own sender.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
+}
+
+/// How the answers of a worker apply.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Settling {
+    /// Where its retries go.
+    pub position: RetryPosition,
+    /// Whether an ack counts only after the earlier records of its key; see [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
+    pub is_in_order: bool,
 }
 
 /// Where a record returns to when its worker requests a retry.

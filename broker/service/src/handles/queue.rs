@@ -28,7 +28,7 @@ pub struct Queue {
     pub settings: DeploymentSpec,
     /// The name under which it leases records; None uses the caller's address.
     pub worker: Option<String>,
-    /// Whether it leases [key runs](QueuePoll::key_runs).
+    /// Whether it leases and settles [key runs](QueuePoll::key_runs).
     pub key_runs: bool,
 }
 
@@ -196,7 +196,12 @@ impl Queue {
     /// Forbidden without the right to consume.
     pub async fn settle(&self, answers: Vec<(LeaseId, Disposition)>) -> Result<Vec<SettleOutcome>> {
         let cx = self.consumer()?;
-        let request = QueuePoll { max: 0, answers, ..QueuePoll::new(self.name.clone()) };
+        let request = QueuePoll {
+            max: 0,
+            answers,
+            key_runs: self.key_runs,
+            ..QueuePoll::new(self.name.clone())
+        };
         if let Some(parts) = self.parts() {
             return Ok(Box::pin(parts.poll(request)).await?.outcomes);
         }

@@ -37,8 +37,10 @@ pub struct QueuePoll {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_ms: Option<u64>,
     /// Whether an ordered queue may lease several consecutive records of a key, which the worker must
-    /// process in the order of the reply. The key stays blocked until none of them is leased. If one
-    /// is retried, rejected or released, or its lease expires, the later ones are released.
+    /// process in the order of the reply. The key stays blocked until none of them is leased.
+    ///
+    /// With it, an ack among the `answers` counts only if the earlier records of its key have an outcome. Otherwise
+    /// its lease is lost, and its record is delivered again after those.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub key_runs: bool,
     /// The worker's name in the list of pending leases, of 1 to [`WORKER_BYTES_MAX`](Self::WORKER_BYTES_MAX)

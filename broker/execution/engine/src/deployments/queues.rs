@@ -18,8 +18,7 @@ use logmill_model::{
 };
 use logmill_runtime::limits::QUEUE_SWEEP_BYTES;
 use logmill_runtime::queues::{
-    Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome,
-    takes_default_delay,
+    Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome, Settling, takes_default_delay,
 };
 use logmill_runtime::rules::wait::FormatReason;
 use logmill_runtime::supervisor::Supervisor;
@@ -79,7 +78,7 @@ impl Queues {
         let answers = async {
             match poll.answers.is_empty() {
                 true => Ok(Vec::new()),
-                false => self.settle_leased(&poll.queue, &poll.answers).await,
+                false => self.settle_leased(&poll).await,
             }
         };
         let received = async {
@@ -251,12 +250,9 @@ impl Queues {
         }
     }
 
-    async fn settle_leased(
-        &self,
-        name: &DeploymentName,
-        answers: &[(LeaseId, Disposition)],
-    ) -> Result<Vec<SettleOutcome>, Error> {
-        Ok(self.submit(name, answers, RetryPosition::Front).await?.await)
+    async fn settle_leased(&self, poll: &QueuePoll) -> Result<Vec<SettleOutcome>, Error> {
+        let settling = Settling { is_in_order: poll.key_runs, ..Settling::default() };
+        Ok(self.submit(&poll.queue, &poll.answers, settling).await?.await)
     }
 
     /// Sends settlements to their lanes, which process them before any later request. The returned future
@@ -265,7 +261,7 @@ impl Queues {
         &self,
         name: &DeploymentName,
         answers: &[(LeaseId, Disposition)],
-        position: RetryPosition,
+        settling: Settling,
     ) -> Result<impl Future<Output = Vec<SettleOutcome>> + use<>, Error> {
         let queue = self.queue(name).await?;
         queue.sessions.touch(self.db.clock.now());
@@ -277,14 +273,18 @@ impl Queues {
             }
         }
         let mut replies = Vec::new();
-        for (lane, indices) in by_lane {
+        for (lane, mut indices) in by_lane {
+            if settling.is_in_order {
+                // The acks of an earlier delivery must not follow that of a record which was delivered again.
+                indices.sort_by_key(|at| (answers[*at].0.lease, answers[*at].0.offset));
+            }
             // The lane was removed, and its leases with it.
             let Some((_, requests)) = queue.lanes.iter().find(|(id, _)| *id == lane) else {
                 continue;
             };
             let (reply, replied) = oneshot::channel();
             let answers = indices.iter().map(|at| answers[*at].clone()).collect();
-            let _ = requests.send(QueueRequest::Disposition(answers, position, reply)).await;
+            let _ = requests.send(QueueRequest::Disposition(answers, settling, reply)).await;
             replies.push((indices, replied));
         }
         Ok(async move {
@@ -522,7 +522,7 @@ impl Queues {
                     }));
                 let Some((last, _)) = answers.last() else { break };
                 after = Some(last.offset);
-                for outcome in self.settle_leased(name, &answers).await? {
+                for outcome in self.submit(name, &answers, Settling::default()).await?.await {
                     if let SettleOutcome::Failed(why) = &outcome {
                         let why = format(why);
                         return Err(Error::QueueRejected(format!(

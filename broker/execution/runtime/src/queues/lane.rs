@@ -319,9 +319,9 @@ impl QueueLane {
                     let outcomes = Box::pin(self.change_leases(change)).await;
                     self.next_commit.answered.push((reply, outcomes));
                 }
-                QueueRequest::Disposition(answers, position, reply) => {
+                QueueRequest::Disposition(answers, settling, reply) => {
                     done += 1 + answers.len();
-                    let outcomes = self.answer(answers, position).await;
+                    let outcomes = self.answer(answers, settling).await;
                     self.next_commit.answered.push((reply, outcomes));
                 }
             }

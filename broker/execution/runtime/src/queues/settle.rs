@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::lane::QueueLane;
 use super::records::StoredRecord;
 use super::routed::Routing;
-use super::{RetryPosition, SettleOutcome, SettledRecord};
+use super::{RetryPosition, SettleOutcome, SettledRecord, Settling};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_WRITES_BYTES};
@@ -36,7 +36,7 @@ impl QueueLane {
     pub(super) async fn answer(
         &mut self,
         answers: Vec<(LeaseId, Disposition)>,
-        position: RetryPosition,
+        Settling { position, is_in_order }: Settling,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
         let moves_back = position == RetryPosition::Back && self.leasing.max_priority == 0;
@@ -60,6 +60,11 @@ impl QueueLane {
                 }
                 Disposition::Ack => {
                     lease = self.driver.delivery.lease_for_ack(lease, offset).unwrap_or(lease);
+                    if is_in_order && self.driver.delivery.follows_unsettled(lease, offset) {
+                        self.settle(lease, offset, AttemptResult::Released, String::new()).await;
+                        outcomes.push(SettleOutcome::LeaseLost);
+                        continue;
+                    }
                     (AttemptResult::Done { outputs: 0 }, String::new())
                 }
                 Disposition::Release => (AttemptResult::Released, String::new()),

@@ -44,6 +44,15 @@ impl Delivery {
         self.ordered_key(id, first) == Some(self.parked.key_of(offset, &ParkedRecord::from(info)))
     }
 
+    /// Whether a leased record follows one of its key that has no outcome.
+    pub fn follows_unsettled(&self, id: u64, offset: Offset) -> bool {
+        self.ordered_key(id, offset).is_some_and(|key| {
+            let parked = self.parked.offsets_with_key(key, Offset::ZERO).next();
+            let leased = self.parked.leased_with_key(key, Offset::ZERO).next();
+            parked.into_iter().chain(leased).any(|earlier| earlier < offset)
+        })
+    }
+
     /// The key that orders a leased record; `None` without an order.
     fn ordered_key(&self, id: u64, offset: Offset) -> Option<u64> {
         if self.policy.order == Order::None {

@@ -7,7 +7,7 @@ use logmill_catalog::planner::declarations::require_connection;
 use logmill_model::{ChunkSet, DeploymentName, DeploymentSpec, LaneId, Offset};
 use logmill_runtime::queues::credit::PartitionEnds;
 use logmill_runtime::queues::sessions::{SessionRole, Sessions};
-use logmill_runtime::queues::{RetryPosition, SettleOutcome};
+use logmill_runtime::queues::{RetryPosition, SettleOutcome, Settling};
 use logmill_runtime::rules::wait::FormatReason;
 use logmill_state::seed::random_bytes;
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
@@ -243,8 +243,8 @@ impl Session {
         let poll = QueuePoll { answers, ..QueuePoll::new(self.name.clone()) };
         check(&poll)?;
         self.check_queue()?;
-        let position = *self.retry_position.lock();
-        let submitted = self.queues.submit(&self.name, &poll.answers, position).await?;
+        let settling = Settling { position: *self.retry_position.lock(), is_in_order: false };
+        let submitted = self.queues.submit(&self.name, &poll.answers, settling).await?;
         // Freed now, so that the next receive can share the commit, but cannot overtake a retry.
         let mut freed = Vec::new();
         self.update(|unsettled| {
