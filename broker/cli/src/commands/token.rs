@@ -164,7 +164,7 @@ fn warn_of_unescaped_patterns(rights: &Rights) {
     for pattern in rights.all_grants().map(|grant| grant.pattern().as_str().to_owned()).unique() {
         if let Some(corrected) = ForeignName::corrected_pattern(&pattern) {
             terminal::note(&format!(
-                "warning: {pattern} matches nothing that an AMQP, SQS or SNS client creates, since an underscore in such a name is stored as _5f; use {corrected}"
+                "warning: {pattern} matches nothing that a client of another protocol creates, since an underscore in such a name is stored as _5f; use {corrected}"
             ));
         }
     }

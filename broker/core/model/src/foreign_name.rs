@@ -122,12 +122,12 @@ impl ForeignName<'_> {
         }
     }
 
-    /// Escapes the underscores that start no escape in a pattern with the prefix of a queue, exchange or topic.
+    /// Escapes the underscores that start no escape in a pattern with the prefix of a foreign name, such as `queue..`.
     /// None if there are none. Such a pattern matches no name that another protocol creates.
     pub fn corrected_pattern(pattern: &str) -> Option<String> {
-        let Some(("queue" | "exchange" | "topic", _)) = pattern.split_once(SEPARATOR) else {
-            return None;
-        };
+        pattern
+            .split_once(SEPARATOR)
+            .filter(|(kind, _)| kind.bytes().all(|byte| byte.is_ascii_lowercase()))?;
         let mut corrected = String::new();
         for (at, character) in pattern.char_indices() {
             corrected.push(character);

@@ -140,7 +140,15 @@ impl Connection {
     }
 
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller> {
-        let caller = self.peer.authenticate(&self.shard, None, token(headers)?).await?;
+        let token = token(headers)?;
+        let caller =
+            self.peer.authenticate(&self.shard, None, token).await.map_err(|mut fault| {
+                if token.is_empty() {
+                    fault.text +=
+                        "; this call has no token, as is the case with PUBSUB_EMULATOR_HOST";
+                }
+                fault
+            })?;
         let admitted = self.visitor.admit(&self.peer.service, caller.account());
         admitted.map_err(|error| Error::new(Code::ResourceExhausted, error.to_string()))?;
         Ok(caller.pinned(Arc::clone(&self.shard)))

@@ -1,7 +1,11 @@
 //! The status of a call that fails.
 
+use logmill_model::WebhookSettings;
 use logmill_service::{Fault, metrics};
 use tonic::{Code, Status};
+
+/// The attribute of a push configuration that allows a private or loopback address, like `--allow-private`.
+pub(crate) const ALLOW_PRIVATE: &str = "x-logmill-allow-private";
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -88,6 +92,7 @@ impl From<Fault> for Error {
             | E::ConfirmationRequired => Code::FailedPrecondition,
             E::Internal | E::Corrupt | E::FilterFailed | E::Unlisted(_) => Code::Internal,
         };
-        Self::new(code, fault.text)
+        let remedy = format!("an administrator to set the push attribute {ALLOW_PRIVATE}=true");
+        Self::new(code, fault.text.replace(WebhookSettings::PRIVATE_GRANT, &remedy))
     }
 }

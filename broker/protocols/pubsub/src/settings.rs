@@ -13,15 +13,13 @@ use logmill_wire::DeployRequest;
 use prost::Message as _;
 
 use crate::api::{self, Subscription};
-use crate::error::{Error, Result};
+use crate::error::{ALLOW_PRIVATE, Error, Result};
 use crate::message::{to_duration, to_ms};
 use crate::names::Name;
 use crate::push::PUSH_FORMAT;
 use crate::{filter, limits};
 
 const ANNOTATION: &str = "pubsub-subscription";
-/// The attribute of a push configuration that allows a private or loopback address, like `--allow-private`.
-const ALLOW_PRIVATE: &str = "x-logmill-allow-private";
 
 /// The subscription that a deployment implements, if any.
 pub(crate) fn from_spec(spec: &DeploymentSpec) -> Option<Subscription> {

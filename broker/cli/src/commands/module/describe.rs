@@ -72,7 +72,7 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     output.show_block(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
     for (name, value) in settings(deployment) {
         if !value.is_empty() {
-            output.text(format_args!("  {name:<14}{value}"))?;
+            output.text(format_args!("  {name:<13} {value}"))?;
         }
     }
     let listed = deployment.lanes.iter().filter(|lane| deployment.is_listed(lane));
