@@ -1,5 +1,6 @@
 //! Redis Streams. The replies that these tests expect are those of Redis 7.2.
 
+use futures_util::future::join_all;
 use logmill_client::World;
 use logmill_tests::redis::{Connection, encode};
 use logmill_tests::{Broker, Cluster, Connector, ObjectStore, Rng, Setup, guest, until};
@@ -200,7 +201,7 @@ async fn one_of_several_consumers_claims_an_idle_entry() {
     let claims = (0..8).map(async |n| {
         Connection::open(&broker).await.call(&format!("XAUTOCLAIM s g c{n} 3600000 0")).await
     });
-    let replies = futures_util::future::join_all(claims).await;
+    let replies = join_all(claims).await;
     assert_eq!(replies.iter().map(|reply| ids(&reply[1]).len()).sum::<usize>(), 1);
 }
 
@@ -249,6 +250,26 @@ async fn a_reply_is_bounded_however_often_a_read_names_its_stream() {
     redis.call(&format!("XADD s * f {}", "x".repeat(1 << 20))).await;
     let read = redis.call(&format!("XREAD STREAMS{}{}", " s".repeat(40), " +".repeat(40))).await;
     assert!(read.as_array().unwrap().len() <= 32);
+}
+
+#[tokio::test]
+async fn readers_that_need_more_than_the_memory_for_responses_take_turns() {
+    let (broker, mut redis) = start().await;
+    redis.call("XGROUP CREATE s g 0 MKSTREAM").await;
+    redis.pipeline(&vec![format!("XADD s * f {}", "x".repeat(10_000)); 300]).await;
+    let mut readers = Vec::new();
+    for _ in 0..300 {
+        readers.push(Connection::open(&broker).await);
+    }
+    let reads =
+        readers.iter_mut().map(|reader| reader.call("XREADGROUP GROUP g c COUNT 1 STREAMS s >"));
+    for reply in join_all(reads).await {
+        assert_eq!(ids(&reply[0][1]).len(), 1);
+    }
+    for reply in join_all(readers[..40].iter_mut().map(|reader| reader.call("XRANGE s - +"))).await
+    {
+        assert_eq!(ids(&reply).len(), 300);
+    }
 }
 
 #[tokio::test]

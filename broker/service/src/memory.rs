@@ -8,6 +8,8 @@
 //!
 //! Incomplete frames could still hold all memory. So one frame at a time, the one with the fewest
 //! missing bytes, may exceed the budget. While others wait, the slowest sender's frame is evicted.
+//!
+//! **A task that holds a permit may grow that, but must not wait for another**: its own could be the one beyond the budget.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};

@@ -31,9 +31,9 @@ pub(crate) async fn deliver(
     queue.worker = Some(consumer.to_owned());
     let (mut entries, mut done) = (Vec::new(), Vec::new());
     while entries.len() < count && cx.output.has_room() {
-        let max = u32::try_from(count - entries.len()).unwrap_or(u32::MAX);
-        let records = match Box::pin(queue.receive(max.min(QueuePoll::RECORDS_MAX), 0, None)).await
-        {
+        let max =
+            u32::try_from(count - entries.len()).unwrap_or(u32::MAX).min(QueuePoll::RECORDS_MAX);
+        let records = match Box::pin(queue.receive_reserved(max, 0, None)).await {
             // These entries are delivered by now. The next read reports the error.
             Err(_) if !entries.is_empty() => break,
             polled => polled?.records,
@@ -154,7 +154,7 @@ pub(crate) async fn list(
         let Some(lease) = next else { break };
         offsets.start = lease.offset.next();
         let Some(id) = id_at(&mut view, Some(lease.offset)).await? else { continue };
-        cx.require_room()?;
+        cx.require_room().await?;
         cx.output.charge(4 * size_of::<Reply>() + lease.worker.len());
         listed.push(Reply::Array(vec![
             Reply::text(id),

@@ -59,7 +59,7 @@ async fn range(
             false => view.pop_first(&mut offsets).await?,
         };
         let Some(entry) = next else { break };
-        cx.require_room()?;
+        cx.require_room().await?;
         entries.push(cx.send_entry(entry.id, &entry.record));
     }
     Ok(Reply::Array(entries))

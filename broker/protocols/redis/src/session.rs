@@ -78,10 +78,11 @@ impl Context<'_> {
     }
 
     /// For a command whose client would mistake a shorter reply for the whole.
-    pub(crate) fn require_room(&mut self) -> Result<()> {
+    pub(crate) async fn require_room(&mut self) -> Result<()> {
+        self.output.reserve().await;
         self.output.has_room().then_some(()).ok_or_else(|| {
             Error::new(format_args!(
-                "the reply exceeds {} MiB or the free memory; read it in parts with a lower count",
+                "the reply exceeds {} MiB; read it in parts with a lower count",
                 REPLY_BYTES_MAX >> 20
             ))
         })

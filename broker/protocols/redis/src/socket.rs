@@ -151,11 +151,11 @@ impl Output {
         }
     }
 
-    /// Waits for the memory to read from the log.
+    /// Waits for the memory to read further from the log.
     pub(crate) async fn reserve(&mut self) {
-        if self.reserved == 0 {
-            self.memory.grow(READ_BYTES, 0).await;
-            self.reserved = READ_BYTES;
+        if self.used >= self.reserved && self.used < REPLY_BYTES_MAX {
+            self.reserved = self.used + READ_BYTES;
+            self.memory.grow(self.reserved, 0).await;
         }
     }
 

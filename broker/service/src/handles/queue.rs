@@ -173,9 +173,22 @@ impl Queue {
     /// # Errors
     /// Forbidden without the right to consume; unauthenticated or shutting down, also while it waits.
     pub async fn receive(&self, max: u32, wait_ms: u64, lease_ms: Option<u64>) -> Result<Polled> {
-        let cx = self.consumer()?;
         // Leases nothing while the response would not fit. A long poll holds no memory.
-        wait_for_response_memory(&cx.caller).await;
+        wait_for_response_memory(&self.cx.caller).await;
+        self.receive_reserved(max, wait_ms, lease_ms).await
+    }
+
+    /// Like [`receive`](Self::receive), for a caller that holds the memory for its response. It must not wait for more.
+    ///
+    /// # Errors
+    /// As [`receive`](Self::receive).
+    pub async fn receive_reserved(
+        &self,
+        max: u32,
+        wait_ms: u64,
+        lease_ms: Option<u64>,
+    ) -> Result<Polled> {
+        let cx = self.consumer()?;
         let request = QueuePoll {
             max,
             wait_ms,
