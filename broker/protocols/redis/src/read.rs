@@ -180,10 +180,10 @@ impl Reading {
         let mut groups = Vec::new();
         for (key, _) in &self.read.streams {
             let name = GroupName { key: key.clone(), group: group.to_owned() };
-            groups.push(Group::open(cx, &name).await?);
+            groups.push((Group::open(cx, &name).await?, name));
         }
         let mut found = Vec::new();
-        for ((key, from), group) in self.read.streams.iter().zip(groups) {
+        for ((key, from), (group, name)) in self.read.streams.iter().zip(groups) {
             let Read { count, acks_at_once, .. } = self.read;
             let entries = match *from {
                 ReadFrom::After(id) => pending::history(cx, &group, consumer, id, count).await,
@@ -192,7 +192,8 @@ impl Reading {
             match entries {
                 // The entries of the other streams are delivered by now. The next read reports the error.
                 Err(_) if !found.is_empty() => break,
-                Err(error) => return Err(error),
+                // Workers recreate a group on `NOGROUP`, so report a concurrent deletion as that.
+                Err(error) => return Group::open(cx, &name).await.and(Err(error)),
                 Ok(entries) if entries.is_empty() && *from == ReadFrom::New => {
                     self.changes.push(Box::pin(async move {
                         unless_missing(group.queue.wait_for_records().await)?;
