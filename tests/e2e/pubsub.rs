@@ -100,7 +100,7 @@ async fn filters_select_by_attributes_and_a_missing_one_is_unequal() {
 
 #[tokio::test]
 async fn a_message_is_forwarded_after_its_last_attempt_with_its_source() {
-    let (_broker, client) = start().await;
+    let (broker, client) = start().await;
     client.create_topic("dead").await;
     client.subscribe("dead", "dead", Subscription::default()).await;
     let policy =
@@ -124,9 +124,13 @@ async fn a_message_is_forwarded_after_its_last_attempt_with_its_source() {
     let source = source.map(|name| &attributes[&format!("CloudPubSubDeadLetterSource{name}")]);
     assert_eq!(source, ["5", "sub", "p"]);
     assert_eq!((attributes.len(), &*attributes["k"], dead.delivery_attempt), (5, "v", 0));
-    let deleted = client
-        .call::<()>("Publisher/DeleteTopic", api::DeleteTopicRequest { topic: topic("dead") });
-    assert_eq!(deleted.await.unwrap_err().code(), Code::FailedPrecondition);
+    // It holds even for a token that cannot see the subscription.
+    let owner = broker.with_token("owner", "--allow admin --topic pubsub..p..dead").await;
+    let delete = api::DeleteTopicRequest { topic: topic("dead") };
+    let denied =
+        Client::open(&owner).await.call::<()>("Publisher/DeleteTopic", delete).await.unwrap_err();
+    assert_eq!(denied.code(), Code::FailedPrecondition);
+    assert!(!denied.message().contains("pull..p..sub"), "{denied}");
 }
 
 #[tokio::test]

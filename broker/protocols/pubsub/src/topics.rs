@@ -207,27 +207,11 @@ pub(crate) async fn update(
 }
 
 pub(crate) async fn delete(caller: &Caller, request: api::DeleteTopicRequest) -> Result<()> {
-    let (name, path) = (&Name::topic(&request.topic)?, &request.topic);
+    let name = &Name::topic(&request.topic)?;
     let attempt = |caller: Caller| async move {
         let topology = caller.topology()?;
         Topic::open(&topology, name, Right::Admin).await?.require_own()?;
-        let all = subscriptions::of_topic(&topology, None).await?;
-        let forwarding = all.iter().find(|subscription| {
-            let policy = subscription.settings.dead_letter_policy.as_ref();
-            policy.is_some_and(|policy| policy.dead_letter_topic == *path)
-        });
-        if let Some(subscription) = forwarding {
-            return Err(Error::precondition(format!(
-                "it is the dead-letter topic of {}, which would lose messages; change that first",
-                subscription.name
-            )));
-        }
-        let topic = name.to_topic();
-        let command = match all.iter().any(|subscription| subscription.topic == *name) {
-            true => Command::DrainTopic(topic),
-            false => Command::Change(ops::TopicDelete { topic, owner: None }.into()),
-        };
-        topology.apply(vec![command], Mode::Force).await?;
+        topology.apply(vec![Command::DrainTopic(name.to_topic())], Mode::Force).await?;
         Ok(())
     };
     caller.retry_on_conflict(attempt).await

@@ -38,6 +38,7 @@ pub enum Command {
         if_unused: bool,
     },
     /// Deletes a topic once no deployment uses it. Until then, it is [draining](logmill_model::TopicLifetime::Draining).
+    /// It is rejected while a queue routes dead letters to the topic.
     DrainTopic(TopicName),
     /// Creates a queue with its topic for a connection, unless the queue exists.
     DeclareQueue(Box<QueueDeclaration>, Option<u64>),

@@ -36,13 +36,14 @@ impl Planner<'_> {
             )));
         }
         // A project gives up no records by omitting a topic.
-        if let Some(queue) = self.queue_routing_to(name).filter(|_| owner.is_some()) {
-            return Err(Error::TopicInUse { topic: name.clone(), deployment: queue.clone() });
+        if owner.is_some() {
+            self.require_no_dead_letter_route(name)?;
         }
         self.delete(Deletion::Topic(name, Unbind::None))
     }
 
     pub(super) fn drain_topic(&mut self, name: &TopicName) -> Result<(), Error> {
+        self.require_no_dead_letter_route(name)?;
         match self.delete_topic(&ops::TopicDelete { topic: name.clone(), owner: None }) {
             Err(Error::TopicInUse { .. }) => {
                 let topic = TopicRecord { lifetime: TopicLifetime::Draining, ..self.topic(name)? };
@@ -133,6 +134,12 @@ impl Planner<'_> {
         outcome.removal.deployments.extend(removal.deployments);
         outcome.removal.topics.extend(removal.topics);
         Ok(())
+    }
+
+    fn require_no_dead_letter_route(&self, topic: &TopicName) -> Result<(), Error> {
+        self.queue_routing_to(topic).map_or(Ok(()), |queue| {
+            Err(Error::TopicInUse { topic: topic.clone(), deployment: queue.clone() })
+        })
     }
 
     /// A queue whose failed records go to a topic, although it does not keep that from being deleted.
