@@ -134,6 +134,26 @@ async fn a_message_is_forwarded_after_its_last_attempt_with_its_source() {
 }
 
 #[tokio::test]
+async fn a_pull_does_not_combine_messages_beyond_what_a_client_accepts() {
+    let (_broker, client) = start().await;
+    client.subscribe("sub", "top", Subscription::default()).await;
+    let sizes = [1_900_000, 3_000_000];
+    client.publish("top", sizes.map(|size| message(vec![b'x'; size], &[])).into()).await.unwrap();
+    for size in sizes {
+        let request = api::PullRequest {
+            subscription: subscription("sub"),
+            max_messages: 10,
+            ..Default::default()
+        };
+        let response: api::PullResponse = client.call("Subscriber/Pull", request).await.unwrap();
+        assert_eq!(
+            Vec::from_iter(data(&response.received_messages).iter().map(Bytes::len)),
+            [size]
+        );
+    }
+}
+
+#[tokio::test]
 async fn with_exactly_once_only_the_current_ack_id_counts() {
     let (_broker, client) = start().await;
     let settings = Subscription { enable_exactly_once_delivery: true, ..Default::default() };

@@ -48,6 +48,11 @@ async fn receive(
     Ok(messages.collect())
 }
 
+/// Whether a message is so large that it is leased alone.
+fn is_large(message: &ReceivedMessage) -> bool {
+    message.encoded_len() > QueuePoll::BYTES_MAX as usize
+}
+
 /// Responds before the client's `deadline`, with no messages if there are none.
 pub(crate) async fn pull(
     caller: &Caller,
@@ -65,6 +70,14 @@ pub(crate) async fn pull(
     while response.received_messages.len() < max && response.encoded_len() < PULL_BYTES {
         let messages = &mut response.received_messages;
         match receive(&subscription, &queue, max - messages.len(), None, None).await {
+            // The next call returns it alone, in a response that the client accepts.
+            Ok(received) if !messages.is_empty() && received.first().is_some_and(is_large) => {
+                let leases = received.iter().filter_map(|large| large.ack_id.parse().ok());
+                // If this fails, the lease expires.
+                let _ =
+                    queue.settle(leases.map(|lease| (lease, Disposition::Release)).collect()).await;
+                break;
+            }
             Ok(received) if !received.is_empty() => messages.extend(received),
             // These messages are leased by now. The next call reports any error.
             _ if !messages.is_empty() => break,
