@@ -101,7 +101,7 @@ fn describe(page: &mut Page, command: &Command, parent: &Command, parent_path: &
             page.lines(arguments.into_iter().map(argument));
         }
     }
-    examples(page, &text(command.get_after_help()));
+    examples(page, &text(command.get_after_long_help()));
     for subcommand in subcommands(command) {
         describe(page, subcommand, command, &path);
     }

@@ -84,9 +84,15 @@ pub(crate) fn named(repository: &Repository) -> Vec<String> {
 }
 
 /// The command line, according to its help.
-#[derive(Default)]
 struct Program {
+    root: clap::Command,
     helps: HashMap<String, String>,
+}
+
+impl Default for Program {
+    fn default() -> Self {
+        Self { root: logmill_cli::command(), helps: HashMap::new() }
+    }
 }
 
 impl Program {
@@ -99,13 +105,11 @@ impl Program {
         })
     }
 
-    fn subcommands(&mut self, command: &str) -> Vec<String> {
-        let help = self.help(command).lines().skip_while(|line| *line != "Commands:").skip(1);
-        let names = help.take_while(|line| !line.is_empty()).filter_map(|line| {
-            let name = line.strip_prefix("  ").filter(|rest| !rest.starts_with(' '))?;
-            name.split(' ').next().map(str::to_owned)
-        });
-        names.collect()
+    fn subcommands(&self, command: &str) -> Vec<String> {
+        let mut words = command.split_whitespace();
+        let found = words.try_fold(&self.root, |parent, name| parent.find_subcommand(name));
+        let all = found.into_iter().flat_map(clap::Command::get_subcommands);
+        all.map(|command| command.get_name().to_owned()).collect()
     }
 
     /// Whether a command has a flag. A placeholder stands for any of several commands.
@@ -114,7 +118,7 @@ impl Program {
         let mut words = lines.flat_map(|line| line.split([' ', ',', '[']));
         let has_own = words.any(|word| word == flag);
         let names = if command.is_empty() { Vec::new() } else { self.subcommands(command) };
-        let mut names = names.into_iter().filter(|name| name != "help");
+        let mut names = names.into_iter();
         has_own || names.any(|name| self.has_flag(&format!("{command} {name}"), flag))
     }
 

@@ -13,7 +13,7 @@ use crate::commands::{
     status, timeline, token, top, topic, trace, webhook,
 };
 use crate::output::OutputFormat;
-use crate::{Failure, Hooks, Output, Result, Session, logging, usage};
+use crate::{Failure, Hooks, Output, Result, Session, help, logging, usage};
 
 /// A durable log broker that runs your WebAssembly modules
 #[derive(Debug, Parser)]
@@ -54,7 +54,7 @@ struct Global {
 
 #[derive(Debug, Subcommand)]
 enum Commands {
-    /// Run a demo: process webhooks through modules and survive a broker crash without data loss
+    /// Run a demo that processes webhooks through crashes
     ///
     /// Builds the modules in examples/github-triage and starts a broker with temporary data.
     /// Produces the example's 329 deliveries for each of 20 repositories, including duplicates and
@@ -122,7 +122,7 @@ enum Commands {
 /// Returns the definition of all commands and flags, for generating documentation and completions.
 #[must_use]
 pub fn command() -> Command {
-    allow_negative_numbers(Cli::command())
+    help::arrange(allow_negative_numbers(Cli::command()))
 }
 
 fn allow_negative_numbers(command: Command) -> Command {
@@ -144,8 +144,7 @@ impl Cli {
                 return Failure::HelpShown(u8::try_from(error.exit_code()).unwrap_or(2));
             }
             let message = on_one_line(&error.render().to_string());
-            let tip =
-                repair_tip(&error, args).or_else(|| hyphen_tip(&error, args)).unwrap_or_default();
+            let tip = hyphen_tip(&error, args).unwrap_or_default();
             Failure::Usage(format!("{message}{tip}; see `{} --help`", command_path(args)))
         })
     }
@@ -251,19 +250,6 @@ fn hyphen_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
     works(last).then(|| format!("; if it is a value, end the command with -- {value}"))
 }
 
-/// Points from the former ways to repair a deployment to the current one.
-fn repair_tip(error: &clap::Error, args: &[OsString]) -> Option<String> {
-    let former: &[&str] = match command_path(args).as_str() {
-        "logmill module" => &["rebuild"],
-        "logmill replay" => &["live", "repair", "again", "failed"],
-        _ => return None,
-    };
-    let mut words = error.context().map(|(_, value)| value.to_string());
-    words
-        .any(|word| former.contains(&word.trim_start_matches('-')))
-        .then(|| "; to repair, run `logmill replay NAME --from POSITION --apply`".to_owned())
-}
-
 /// Joins clap's error and suggestions into one line.
 fn on_one_line(text: &str) -> String {
     let text = text.strip_prefix("error: ").unwrap_or(text);
@@ -296,14 +282,6 @@ mod tests {
 
     fn read(line: &str) -> Result<Cli, Failure> {
         Cli::read(&line.split(' ').map(OsString::from).collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn former_ways_to_repair_point_to_the_current_one() {
-        for rest in ["module rebuild m", "replay m --from 0 --mode live", "replay m --again"] {
-            let error = read(&format!("logmill {rest}")).unwrap_err().to_string();
-            assert!(error.contains("--from POSITION --apply"), "{error}");
-        }
     }
 
     #[test]

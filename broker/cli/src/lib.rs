@@ -16,6 +16,7 @@ mod confirm;
 mod connection_file;
 mod embedded;
 mod error;
+mod help;
 mod hooks;
 mod input;
 mod lane_flags;
