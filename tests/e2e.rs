@@ -67,6 +67,7 @@ mod e2e {
     mod pointers;
     mod positions;
     mod postgres;
+    mod progress;
     mod pubsub;
     mod pubsub_redis_clients;
     mod python;

@@ -37,6 +37,7 @@ const CONVENTIONS: &str = "
 | `LOGMILL_ENV` | The [environment](../guides/apply.md#environments) of a project file, if `--env` is absent. |
 | `LOGMILL_LOG` | The level of the log on stderr, such as `debug` or `info,logmill_engine=trace`. |
 | `LOGMILL_NO_INSTALL` | If `1`, a module build fails instead of installing a missing WebAssembly target or toolchain, and never updates `.venv` or `node_modules`. |
+| `LOGMILL_NO_PROGRESS` | If `1`, long operations show no progress. Otherwise they show it on stderr: as a line every 5 seconds, if that is not a terminal. |
 
 `logmill serve` also reads a variable for each key of the [server configuration](configuration.md).
 ";

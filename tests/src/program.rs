@@ -57,6 +57,8 @@ impl Program {
             }
         }
         command.env("LOGMILL_FREE_PORTS", "true").env("PATH", crate::tools::search_path());
+        // Otherwise the output would depend on the speed of the machine.
+        command.env("LOGMILL_NO_PROGRESS", "1");
         command.env("XDG_CACHE_HOME", crate::caches::home());
         // The tests must not find the user's own broker, so this can't be a directory.
         command.env("XDG_RUNTIME_DIR", "/dev/null").env_remove("RUST_BACKTRACE").kill_on_drop(true);

@@ -40,7 +40,12 @@ impl ConfirmFlag {
         admin: &Admin,
         changes: &[Change],
     ) -> Result<Vec<ChangeReport>> {
-        self.send(async |mode| admin.apply(changes.to_vec(), mode).await).await
+        let apply = async |mode| {
+            // The broker may have to compile a module.
+            let _progress = terminal::spinner("waiting for the broker");
+            admin.apply(changes.to_vec(), mode).await
+        };
+        self.send(apply).await
     }
 
     /// [Sends](Self::send) a change that activates a version.

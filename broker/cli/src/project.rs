@@ -186,7 +186,7 @@ impl Builds {
     }
 }
 
-/// Builds a module's component, and shows the progress on a terminal.
+/// Builds a module's component, and shows the progress.
 pub(crate) async fn component(module: &Module) -> Result<Built> {
     Builds::default().component(module).await
 }
@@ -198,7 +198,7 @@ fn build(module: &Module, incremental: bool) -> (Result<Built>, Inputs) {
     })
 }
 
-/// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress on a terminal.
+/// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress.
 pub(crate) fn install_dependencies(module: &Module) -> Result<()> {
     let title = format!("preparing {}", module.name);
     with_progress(title, |options| logmill_build::install_dependencies(module, &options)).0
@@ -209,8 +209,7 @@ fn with_progress<T>(
     work: impl FnOnce(Options<'_>) -> Result<T, logmill_build::Error>,
 ) -> (Result<T>, Inputs) {
     let inputs = RefCell::new(Inputs::default());
-    let spinner = terminal::spinner("{spinner} {prefix} {wide_msg:.dim}");
-    spinner.set_prefix(title);
+    let spinner = terminal::spinner(title);
     let may_install = |command: &str| spinner.suspend(|| may_install(command));
     let progress = |progress: Progress<'_>| match progress {
         Progress::Note(text) => spinner.suspend(|| terminal::note(text)),

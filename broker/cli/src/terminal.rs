@@ -5,13 +5,17 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use logmill_model::is_unsafe_to_display;
 
 use crate::Result;
 
 /// How often a progress line is redrawn.
 const TICK: Duration = Duration::from_millis(120);
+/// How often progress is printed if stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// If this is `1`, no progress is shown.
+const NO_PROGRESS_VARIABLE: &str = "LOGMILL_NO_PROGRESS";
 
 /// Escapes control characters, line breaks and bidirectional overrides, so that untrusted text from
 /// records, logs or errors stays on one harmless line.
@@ -62,18 +66,38 @@ pub(crate) fn ask(question: &str) -> Result<bool> {
     Ok(is_yes(&answer))
 }
 
-/// A counter on stderr; hidden if stderr is not a terminal.
+/// Shows a count of `noun` on stderr, until it is finished or dropped.
 pub(crate) fn counter(noun: &'static str) -> ProgressBar {
-    spinner("{spinner} {human_pos} {prefix} ({per_sec})").with_prefix(noun)
+    let line = move |bar: &ProgressBar| format!("{} {noun}", bar.position());
+    progress("{spinner} {human_pos} {prefix} ({per_sec})", line).with_prefix(noun)
 }
 
-/// A spinner on stderr; hidden if stderr is not a terminal.
-pub(crate) fn spinner(template: &str) -> ProgressBar {
-    let style =
-        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner());
-    let spinner = ProgressBar::new_spinner().with_style(style);
-    spinner.enable_steady_tick(TICK);
-    spinner
+/// Shows an activity and its latest message on stderr, until it is finished or dropped.
+pub(crate) fn spinner(activity: impl Into<Cow<'static, str>>) -> ProgressBar {
+    let line = |bar: &ProgressBar| format!("{} {}", bar.prefix(), escaped(&bar.message()));
+    progress("{spinner} {prefix} {wide_msg:.dim}", line).with_prefix(activity)
+}
+
+/// A terminal gets one line that is redrawn. Anything else gets a new `line` at an interval.
+fn progress(template: &str, line: impl Fn(&ProgressBar) -> String + Send + 'static) -> ProgressBar {
+    if std::env::var_os(NO_PROGRESS_VARIABLE).is_some_and(|value| value == "1") {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template(template).expect("the templates are valid");
+    let bar = ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear);
+    if !bar.is_hidden() {
+        bar.enable_steady_tick(TICK);
+        return bar;
+    }
+    let weak = bar.downgrade();
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(LINE_INTERVAL);
+            let Some(bar) = weak.upgrade().filter(|bar| !bar.is_finished()) else { return };
+            note(&format!("{} ({}s)", line(&bar).trim_end(), bar.elapsed().as_secs()));
+        }
+    });
+    bar
 }
 
 fn is_yes(answer: &str) -> bool {

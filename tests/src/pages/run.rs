@@ -308,6 +308,7 @@ fn bash(environment: &Environment, script: &str, dir: &Path) -> process::Command
         .env("XDG_CACHE_HOME", root.join("cache"))
         .env("XDG_RUNTIME_DIR", root.join("run"))
         .env("LOGMILL_FREE_PORTS", "true")
+        .env("LOGMILL_NO_PROGRESS", "1")
         .env("CARGO_TERM_COLOR", "never")
         .env("PYTHONUNBUFFERED", "1");
     bash

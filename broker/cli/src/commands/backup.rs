@@ -83,7 +83,7 @@ impl Args {
 
 /// Shows progress until the future is dropped.
 async fn show_progress(admin: &Admin) -> std::convert::Infallible {
-    let line = terminal::spinner("{spinner} copied {msg}");
+    let line = terminal::spinner("copying");
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         ticks.tick().await;

@@ -122,6 +122,7 @@ async fn drain(session: &mut Session, name: String, undo: bool) -> Result<()> {
         return session.output.show(&json!({"id": id, "is_drained": false}), line);
     }
     let deadline = Instant::now() + DRAIN_WAIT;
+    let progress = terminal::spinner(format!("moving the shards of broker {id}"));
     let after = loop {
         let cluster = admin.cluster().await?;
         let is_empty =
@@ -136,6 +137,7 @@ async fn drain(session: &mut Session, name: String, undo: bool) -> Result<()> {
         );
         sleep(POLL_INTERVAL).await;
     };
+    drop(progress);
     let mut moved = Vec::new();
     for owner in &after.brokers {
         for shard in owner.shards.iter().filter(|shard| broker.shards.contains(shard)) {

@@ -86,7 +86,9 @@ struct Accepted {
 }
 
 fn repair(session: &mut Session, directory: &Directory) -> Result<()> {
+    let progress = crate::terminal::spinner("searching for corrupt data");
     let corruptions = logmill_log::accept_losses(&directory.storage, &directory.known);
+    drop(progress);
     let corruptions = corruptions.map_err(failed)?;
     if corruptions.is_empty() {
         return session.output.text("nothing to accept");

@@ -193,7 +193,7 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
 
 /// Shows the progress of a replay until it ends, is paused or awaits confirmation.
 async fn follow(admin: &Admin, replay: ReplayId) -> Result<ReplayDescription, Error> {
-    let line = terminal::spinner("{spinner} {msg}");
+    let line = terminal::spinner(format!("replay {replay}"));
     let mut noted: Option<String> = None;
     loop {
         let now = admin.describe_replay(replay, false).await?;
@@ -210,7 +210,7 @@ async fn follow(admin: &Admin, replay: ReplayId) -> Result<ReplayDescription, Er
         }
         let waiting = now.reason.map(|why| format!("; waiting: {why}")).unwrap_or_default();
         line.set_message(format!(
-            "replay {replay} is {}: {done} of {all} records, {differences}{waiting}",
+            "is {}: {done} of {all} records, {differences}{waiting}",
             now.state
         ));
         tokio::time::sleep(PROGRESS_INTERVAL).await;

@@ -7,7 +7,7 @@ use figment::{Metadata, Profile, Provider};
 const PREFIX: &str = "LOGMILL_";
 /// Variables with that prefix that belong to other commands, tests and benchmarks, like those with
 /// [`BENCH_PREFIX`].
-pub(super) const NOT_SETTINGS: [&str; 10] = [
+pub(super) const NOT_SETTINGS: [&str; 11] = [
     "LOGMILL_BLESS",
     "LOGMILL_CA",
     "LOGMILL_CONNECT",
@@ -15,6 +15,7 @@ pub(super) const NOT_SETTINGS: [&str; 10] = [
     "LOGMILL_FINGERPRINT",
     "LOGMILL_LOG",
     "LOGMILL_NO_INSTALL",
+    "LOGMILL_NO_PROGRESS",
     "LOGMILL_SEED",
     "LOGMILL_SOAK",
     "LOGMILL_TOKEN",
