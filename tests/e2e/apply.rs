@@ -992,7 +992,7 @@ async fn kafka_settings_are_kept_unless_the_file_declares_them() {
     }
     project.run(&broker, "apply --yes").await.ok();
     project.assert_applied(&broker, "").await;
-    let altered = broker.run("topic alter t --reset-kafka-setting segment.ms --yes").await.ok();
+    let altered = broker.run("topic alter t --remove-kafka-setting segment.ms --yes").await.ok();
     assert!(!altered.stdout.contains("kafka-setting"), "{altered}");
 }
 

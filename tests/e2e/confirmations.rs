@@ -212,7 +212,7 @@ async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
     broker.logmill(&["cron", "create", "leap", "--on", "t", "0 0 29 2 *"]).await.ok();
     let effects = "cancel 1 delayed record, and make cron entry leap fail";
     broker.run("topic delete t").await.rejected(2, effects);
-    broker.run("group reset g --topic t --from latest --yes").await.ok();
+    broker.run("group reset g --topic t --to latest --yes").await.ok();
     broker.run("topic delete t").await.rejected(2, "discard the offsets of 1 consumer group (g)");
     assert!(broker.has_topic("t").await);
 }

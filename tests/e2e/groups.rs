@@ -156,9 +156,9 @@ async fn a_group_is_listed_reset_and_deleted() {
         partitions.iter().map(|partition| partition["lag"].as_u64().unwrap()).sum::<u64>()
     };
     assert_eq!(lag().await, 0);
-    broker.run("group reset mailers --topic orders --from earliest --dry-run").await.ok();
+    broker.run("group reset mailers --topic orders --to earliest --dry-run").await.ok();
     assert_eq!(lag().await, 0);
-    broker.run("group reset mailers --topic orders --from earliest --yes").await.ok();
+    broker.run("group reset mailers --topic orders --to earliest --yes").await.ok();
     assert_eq!(lag().await, 3);
     let member = join(&broker.client().await).await;
     until("the member has joined", async || {
@@ -166,7 +166,7 @@ async fn a_group_is_listed_reset_and_deleted() {
     })
     .await;
     let message = "group mailers has members";
-    broker.run("group reset mailers --topic orders --from latest --yes").await.rejected(1, message);
+    broker.run("group reset mailers --topic orders --to latest --yes").await.rejected(1, message);
     broker.run("group delete mailers --yes").await.rejected(1, message);
     member.close().await;
     broker.run("group delete mailers").await.rejected(2, "offsets of group mailers; add --yes");
@@ -174,7 +174,7 @@ async fn a_group_is_listed_reset_and_deleted() {
     broker.run("group describe mailers").await.rejected(1, "group mailers does not exist");
     broker.run("group delete mailers").await.rejected(1, "group mailers does not exist");
     let creation = "create group mailers, which does not exist, and move it to latest in orders";
-    broker.run("group reset mailers --topic orders --from latest").await.rejected(2, creation);
+    broker.run("group reset mailers --topic orders --to latest").await.rejected(2, creation);
     for (flags, message) in [
         ("--topic typo --from latest", "topic typo does not exist"),
         ("--topic orders --partition 9 --from latest", "partition 9"),
@@ -232,7 +232,7 @@ async fn the_lag_of_an_empty_group_includes_partitions_without_an_offset() {
     for value in ["a", "b", "c"] {
         broker.run(&format!("produce orders {value} --partition 0")).await.ok();
     }
-    broker.run("group reset mailers --topic orders --partition 1 --from latest --yes").await.ok();
+    broker.run("group reset mailers --topic orders --partition 1 --to latest --yes").await.ok();
     let group = group(&broker).await;
     let lags = group.partitions.iter().map(|entry| (entry.committed.is_some(), entry.lag));
     assert_eq!(lags.collect::<Vec<_>>(), [(false, 3), (true, 0)]);

@@ -100,7 +100,7 @@ async fn seeking_to_a_time_redelivers_later_records_once_it_is_confirmed() {
     let new = lines(&broker, "queue receive mails").await;
     broker.run(&format!("queue ack mails {}", new[0]["lease"]["id"].as_str().unwrap())).await.ok();
 
-    let seek = format!("queue seek mails --time {}", time.to_rfc3339());
+    let seek = format!("queue reset mails --to @{}", time.to_rfc3339());
     broker.run(&seek).await.rejected(2, "again (up to 1) and revoke leases (1)");
     assert_eq!(lines(&broker, "queue pending mails").await.len(), 1);
     broker.run(&format!("{seek} --yes")).await.ok();
@@ -128,14 +128,14 @@ async fn a_seek_warns_of_expired_records_and_reopened_dead_letters() {
         "back into open dead letters (1)",
         "leave its dead letters open (1)",
     ] {
-        broker.run("queue seek mails --to earliest").await.rejected(2, text);
+        broker.run("queue reset mails --to earliest").await.rejected(2, text);
     }
 }
 
 #[tokio::test]
 async fn a_redrive_delivers_a_record_with_two_dead_letters_once() {
     let broker = start_with_expired_record().await;
-    broker.run("queue seek mails --to earliest --yes").await.ok();
+    broker.run("queue reset mails --to earliest --yes").await.ok();
     broker.described("mails", |queue| queue.open_dead_letters == 2).await;
     for command in ["dlq redrive mails --dry-run", "dlq redrive mails"] {
         let report = lines(&broker, command).await.remove(0);
@@ -155,7 +155,7 @@ async fn a_dead_letter_stays_open_until_its_record_is_settled_again() {
     };
     let lease = receive().await;
     broker.run(&format!("queue reject mails {lease} invalid")).await.ok();
-    broker.run("queue seek mails --to earliest --yes").await.ok();
+    broker.run("queue reset mails --to earliest --yes").await.ok();
     let lease = receive().await;
     broker.run("dlq redrive mails --offset 0").await.rejected(1, "leased to a worker");
     broker.run(&format!("queue release mails {lease}")).await.ok();
@@ -304,19 +304,19 @@ async fn an_expression_that_fails_on_every_record_is_reported_until_it_is_correc
     broker.produce("jobs", &[r#"{"n":2}"#]).await;
     broker.described("mails", |queue| queue.counts.dropped == 1).await;
     // This restarts the lanes, and evaluates nothing.
-    broker.run("queue seek mails --to latest --yes").await.ok();
+    broker.run("queue reset mails --to latest --yes").await.ok();
     let listed = broker.run("queue ls").await.ok();
     assert!(
         listed.stdout.contains("EXPRESSION FAILURES") && listed.stdout.contains("(last: "),
         "{listed}"
     );
     let status = broker.run("status").await.ok();
-    for text in ["dropping: mails: ", "(last: ", "queue seek mails --to earliest"] {
+    for text in ["dropping: mails: ", "(last: ", "queue reset mails --to earliest"] {
         assert!(status.stdout.contains(text), "{status}");
     }
     broker.run("queue create mails --where value.n>1 --yes").await.ok();
     assert!(!broker.run("status").await.ok().stdout.contains("dropping"));
-    broker.run("queue seek mails --to earliest --yes").await.ok();
+    broker.run("queue reset mails --to earliest --yes").await.ok();
     assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([0]));
 }
 
@@ -326,7 +326,7 @@ async fn seeking_back_warns_of_open_dead_letters() {
     let leased = lines(&broker, "queue receive mails").await;
     let id = leased[0]["lease"]["id"].as_str().unwrap();
     broker.run(&format!("queue reject mails {id} bad")).await.ok();
-    broker.run("queue seek mails --to earliest").await.rejected(2, "dead letters open (1)");
+    broker.run("queue reset mails --to earliest").await.rejected(2, "dead letters open (1)");
 }
 
 #[tokio::test]

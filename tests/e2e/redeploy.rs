@@ -36,12 +36,13 @@ async fn a_deploy_changes_only_the_given_settings() {
     ];
     assert_eq!(second.changed, changed);
     assert_eq!(config(&broker).await, ["tag=us", "region=north"]);
-    let third = deploy("--unset region --config new=1").await;
+    let third = deploy("--remove-config region --config new=1").await;
     let changed =
         [change("config.new", None, Some("1")), change("config.region", Some("north"), None)];
     assert_eq!(third.changed, changed);
     assert_eq!(config(&broker).await, ["tag=us", "new=1"]);
-    let unknown = broker.try_deploy("c", World::Consumer, &component, "--unset region").await;
+    let unknown =
+        broker.try_deploy("c", World::Consumer, &component, "--remove-config region").await;
     unknown.rejected(1, "cannot unset region: its config has tag, new");
     // The list of topics is always complete.
     let fourth = deploy("--on other --out a --out b=out --yes").await;
@@ -73,7 +74,7 @@ async fn the_project_file_has_the_whole_config_and_flags_change_single_values() 
     let report = deploy_file(&broker, &component, "[deploy.config]\ntag = \"us\"", &[]).await;
     assert!(report.contains("config.region: north -> (none)"), "{report}");
     assert_eq!(config(&broker).await, ["tag=us"]);
-    let flags = ["--config", "region=south", "--unset", "tag"];
+    let flags = ["--config", "region=south", "--remove-config", "tag"];
     deploy_file(&broker, &component, "[deploy.config]\ntag = \"us\"", &flags).await;
     assert_eq!(config(&broker).await, ["region=south"]);
     // Removing the table removes the config.

@@ -150,7 +150,7 @@ async fn a_dry_run_shows_the_differences_of_a_fixed_version() {
     );
     assert_eq!(summary["differences"], json!(3));
     let id = &summary["replay"];
-    let shown = broker.run(&format!("replay show {id}")).await.ok().stdout;
+    let shown = broker.run(&format!("replay describe {id}")).await.ok().stdout;
     assert!(shown.contains("in/0@1: dead-letter (rejected)"), "{shown}");
     broker
         .run("replay m --from earliest")
@@ -251,7 +251,7 @@ async fn an_invalid_replay_is_rejected_with_the_reason_and_changes_nothing() {
         ("replay m --from earliest --topic other", "m does not read topic other"),
         ("replay m --from earliest --partition 3", "m reads no such partition"),
         ("replay m --from earliest --version 7", "m has no version 7"),
-        ("replay show 5", "there is no replay 5"),
+        ("replay describe 5", "there is no replay 5"),
         ("replay cancel 5", "there is no replay 5"),
     ] {
         broker.run(line).await.rejected(1, message);

@@ -184,14 +184,14 @@ async fn processed_records_are_removed_in_the_background() {
     let created = broker.json::<Value>("topic create t --remove-processed").await;
     assert_eq!(created["policy"]["remove_processed"], true);
     broker.produce("t", &["a", "b"]).await;
-    broker.run("group reset g --topic t --from latest --yes").await.ok();
+    broker.run("group reset g --topic t --to latest --yes").await.ok();
     starts_at(&broker, "t", 2).await;
 
     broker.run("queue create q --on t").await.ok();
     let commands = [
-        "group reset g --topic t --from latest",
+        "group reset g --topic t --to latest",
         "group delete g",
-        "queue seek q --to latest",
+        "queue reset q --to latest",
         "module reset q --to latest",
         "queue delete q",
         "module delete q",
@@ -199,7 +199,7 @@ async fn processed_records_are_removed_in_the_background() {
     for command in commands {
         broker.run(command).await.rejected(2, "let topic t, which removes processed records,");
     }
-    broker.run("group reset g --topic t --from earliest").await.rejected(2, "in t; add --yes");
+    broker.run("group reset g --topic t --to earliest").await.rejected(2, "in t; add --yes");
     let stranger = broker.with_token("stranger", "--allow consume --topic other").await;
     stranger.run(commands[0]).await.rejected(1, "forbidden");
     stranger.run(commands[1]).await.rejected(1, "forbidden");
@@ -214,10 +214,10 @@ async fn processed_records_are_removed_in_the_background() {
 
 /// Lets a group process the topic `t`, and checks that a later removal leaves its records.
 async fn assert_held(broker: &Broker) {
-    broker.run("group reset g --topic t --from latest --yes").await.ok();
+    broker.run("group reset g --topic t --to latest --yes").await.ok();
     broker.run("topic create witness --remove-processed").await.ok();
     broker.produce("witness", &["a"]).await;
-    broker.run("group reset g --topic witness --from latest --yes").await.ok();
+    broker.run("group reset g --topic witness --to latest --yes").await.ok();
     starts_at(broker, "witness", 1).await;
     assert_eq!(broker.json::<Value>("topic describe t").await["partitions"][0]["start"], 0);
 }
@@ -239,7 +239,7 @@ async fn an_unfinished_replay_retains_processed_records() {
     let component = guest("scripted").await;
     let broker = start().await;
     broker.run("topic create t --remove-processed").await.ok();
-    broker.run("group reset g --topic t --from earliest --yes").await.ok();
+    broker.run("group reset g --topic t --to earliest --yes").await.ok();
     let values: Vec<String> = (0..300).map(|id| format!("{id} done")).collect();
     broker.produce("t", &values).await;
     broker.deploy("m", World::Consumer, &component, "--on t --out out --from earliest").await;

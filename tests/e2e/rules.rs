@@ -246,7 +246,7 @@ async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let replay = broker.prepare_repair("m").await;
     broker.confirm_repair(replay).await;
     wait_for_reason(&broker, replay, "binding b is paused").await;
-    let shown = broker.run(&format!("replay show {replay}")).await.ok().stdout;
+    let shown = broker.run(&format!("replay describe {replay}")).await.ok().stdout;
     assert!(shown.contains("it is waiting: binding b is paused"), "{shown}");
     let listed = broker.run("replay ls").await.ok().stdout;
     assert!(listed.contains("binding b is paused"), "{listed}");

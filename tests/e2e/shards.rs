@@ -83,7 +83,7 @@ async fn the_group_lag_metric_covers_all_shards() {
     let client = broker.client().await;
     for topic in ["t0", "t1", "t2"] {
         produce(&client, topic, 3).await;
-        broker.run(&format!("group reset g --topic {topic} --from latest --yes")).await.ok();
+        broker.run(&format!("group reset g --topic {topic} --to latest --yes")).await.ok();
         produce(&client, topic, 10).await;
     }
     for topic in ["t0", "t1", "t2"] {
@@ -101,7 +101,7 @@ async fn a_purge_keeps_the_delayed_records_of_a_group_on_another_broker() {
     let cluster = start_three_shards().await;
     let broker = &cluster.brokers[&cluster.owner_of(1).await];
     broker.run("queue create q --on t1").await.ok();
-    broker.run("group reset g --topic t1 --from latest --yes").await.ok();
+    broker.run("group reset g --topic t1 --to latest --yes").await.ok();
     broker.run("produce t1 later --delay 1h").await.ok();
     let purged = sqs(broker, "PurgeQueue", &json!({"QueueUrl": "q"})).await;
     purged.rejected(400, "would lose the delayed records (1)");
@@ -146,7 +146,7 @@ async fn groups_and_tokens_apply_to_all_shards() {
         group.partitions.iter().map(|partition| partition.lag).sum::<u64>()
     };
     assert_eq!(lag().await, 10);
-    broker.run("group reset g --topic t1 --from latest --yes").await.ok();
+    broker.run("group reset g --topic t1 --to latest --yes").await.ok();
     assert_eq!(lag().await, 0);
 
     let created: Value = broker.json("token create shop --allow consume --topic t1").await;

@@ -411,7 +411,7 @@ async fn a_move_task_does_not_count_superseded_dead_letters() {
     let broker = Broker::start(PROGRAM).await;
     create_with_dead_letter_queue(&broker, "jobs", "dead").await;
     dead_letter(&broker, "jobs", "twice", 1).await;
-    broker.run("queue seek jobs --to earliest --yes").await.ok();
+    broker.run("queue reset jobs --to earliest --yes").await.ok();
     assert_eq!(receive_and_fail(&broker, "jobs").await["Body"], "twice");
     broker.described("dead", |queue| queue.lanes[0].lag == 2).await;
     call(&broker, "StartMessageMoveTask", json!({"SourceArn": "dead"})).await;

@@ -76,7 +76,7 @@ async fn a_replay_hides_recorded_outputs_of_foreign_topics() {
         .await;
     broker.produce("a.in", &["1 done"]).await;
     broker.settled("a.m").await;
-    broker.deploy("a.m", World::Consumer, &module, "--out a.out --unset tag").await;
+    broker.deploy("a.m", World::Consumer, &module, "--out a.out --remove-config tag").await;
     let shown = tenant.run("replay a.m --from earliest").await.stdout;
     assert!(shown.contains("are hidden") && !shown.contains("private"), "{shown}");
 }
@@ -139,7 +139,7 @@ async fn a_group_with_foreign_members_or_offsets_is_denied() {
     let mut member = Connection::authenticated(&owner, "b").await;
     let (_, id) = member.join("live", "b.in", b"").await.unwrap();
     member.join("no-topics", "", b"").await.unwrap();
-    owner.run("group reset idle --topic b.in --from earliest --yes").await.ok();
+    owner.run("group reset idle --topic b.in --to earliest --yes").await.ok();
 
     let mut intruder = Connection::authenticated(&tenant, "a").await;
     for group in ["idle", "live", "no-topics"] {

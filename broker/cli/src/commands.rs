@@ -12,6 +12,7 @@ pub(crate) mod console;
 pub(crate) mod consume;
 pub(crate) mod cron;
 pub(crate) mod demo;
+mod deployment;
 pub(crate) mod dev;
 pub(crate) mod dlq;
 pub(crate) mod export;

@@ -18,7 +18,7 @@ const QUERIES: [&str; 4] = ["q5", "q8", "q11", "q20"];
 const INPUTS: [&str; 5] = ["q5.counts", "q8.by-person", "q11.by-bidder", "auction", "bid"];
 const SOAK_EVENTS: usize = 100_000;
 const BUG: &str = "--config bug_one_in=20";
-const FIX: &str = "--unset bug_one_in";
+const FIX: &str = "--remove-config bug_one_in";
 
 /// Keeps only these queries. Each last stage gets a copy `QUERY.correct`, which never has the bug.
 fn with_correct_copies(project: &str) -> String {

@@ -53,7 +53,7 @@ async fn a_second_repair_corrects_the_results_of_the_first() {
     assert_eq!(broker.repair(ALL_EMITTING).await.counts, RepairCounts::default());
     broker.run("replay r --from earliest").await.ok();
     produce(&broker, "0", &["3 count a"]).await;
-    deploy(&broker, "--config step=5 --unset max").await;
+    deploy(&broker, "--config step=5 --remove-config max").await;
     broker.repair(ALL_EMITTING).await;
     let second = ["retract a 1", "add a 5", "retract a 2", "add a 10", "retract a 3", "add a 15"];
     assert_eq!(broker.corrections("r").await[3..], second);

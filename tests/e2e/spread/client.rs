@@ -53,7 +53,7 @@ async fn clients_reach_every_shard_of_a_topic() {
     };
     assert_eq!(lag().await, 2);
     for (from, expected) in [("earliest", 10), ("latest", 0)] {
-        broker.run(&format!("group reset g --topic t --from {from} --yes")).await.ok();
+        broker.run(&format!("group reset g --topic t --to {from} --yes")).await.ok();
         assert_eq!(lag().await, expected, "{from}");
     }
     // The broker resolves the position, as it must for the console.

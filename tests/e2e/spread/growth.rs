@@ -154,7 +154,7 @@ async fn an_interrupted_growth_is_repeated_and_keeps_state_and_history() {
     broker.run("dlq redrive m").await.ok();
     produce(&broker, "in", "claim c; count n; timer t processing +3600000 say late").await;
     assert_outputs(&broker, &["n=1", "n=2"]).await;
-    broker.run("group reset g --topic out --from latest --yes").await.ok();
+    broker.run("group reset g --topic out --to latest --yes").await.ok();
     let traced = traces(&broker).await;
     let backup = back_up(&broker).await;
     broker.kill().await;

@@ -308,7 +308,7 @@ async fn check_queue(broker: &Broker) {
     broker.run("queue create work --on jobs --lease 1h").await.ok();
     send_to_each(broker, "jobs", 2, "job").await;
     work_off(broker, "work", 2).await;
-    broker.run("queue seek work --to earliest --yes").await.ok();
+    broker.run("queue reset work --to earliest --yes").await.ok();
     call_sqs(broker, "SendMessage", json!({"QueueUrl": "work", "MessageBody": "sqs"})).await;
     let mut bodies = BTreeSet::new();
     for _ in 0..3 {

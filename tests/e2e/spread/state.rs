@@ -92,9 +92,9 @@ async fn check_queue(broker: &Broker) {
     let settled = admin.poll_queue(QueuePoll { answers, max: 0, ..poll.clone() }).await.unwrap();
     assert_eq!(settled.outcomes, [SettleOutcome::Done, SettleOutcome::Done]);
 
-    broker.run("queue seek mails --to earliest").await.rejected(2, "in shard 1");
+    broker.run("queue reset mails --to earliest").await.rejected(2, "in shard 1");
     assert_eq!(admin.poll_queue(poll.clone()).await.unwrap().records, None);
-    broker.run("queue seek mails --to earliest --yes").await.ok();
+    broker.run("queue reset mails --to earliest --yes").await.ok();
     let mut partitions = BTreeSet::new();
     for _ in 0..2 {
         partitions.insert(admin.poll_queue(long.clone()).await.unwrap().records.unwrap().partition);

@@ -282,7 +282,7 @@ async fn a_check_rejects_a_version_that_cannot_read_the_current_state() {
         [(1, "--config format=2 --check-last 1h"), (2, "--config format=2 --check-last 1ms")]
     {
         deploy(flags).await.rejected(3, "the new version fails on the current state");
-        let checked = fixture.run(&format!("replay show {id}")).await;
+        let checked = fixture.run(&format!("replay describe {id}")).await;
         for expected in
             ["in/0@0, on the current state", "timer \"t\"", "unknown format", "3 differences"]
         {

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     max: u32,
 }
 
-fn parse_time(text: &str) -> Result<Timestamp> {
+pub(super) fn parse_time(text: &str) -> Result<Timestamp> {
     match text.parse() {
         Ok(StartPosition::Time(time)) => Ok(time),
         Ok(StartPosition::Ago(ms)) => Ok(logmill_engine::clock::now().minus_ms(ms)),

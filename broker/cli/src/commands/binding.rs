@@ -9,16 +9,16 @@ use logmill_model::{
 };
 use logmill_wire::DeployRequest;
 
+use crate::commands::deployment;
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::parse_assignment;
-use crate::{Result, Session, usage};
+use crate::{Result, Session};
 
 /// Route records to additional topics by key, header or value
 ///
 /// Records are copied at produce time, and always remain in their source topic.
-/// A binding is a deployment without a module: `logmill module` describes, pauses and resumes it.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'")]
@@ -34,6 +34,8 @@ pub(crate) enum Commands {
     /// List bindings
     #[command(after_help = "Example:\n  logmill binding ls")]
     Ls,
+    #[command(flatten)]
+    Shared(deployment::Commands),
     /// Delete a binding, or a whole SNS subscription
     ///
     /// Its topics remain, unless it is the last binding of an auto-delete topic or of an `amq.*` exchange,
@@ -154,15 +156,9 @@ impl Commands {
                     row![binding.name, binding.state, on, conditions, to, unrouted, failures]
                 })
             }
+            Self::Shared(command) => command.run(session, Some(World::Binding)).await,
             Self::Delete { name, confirm } => {
-                let admin = session.admin().await?;
-                let found = admin.deployment(name.clone()).await?;
-                let world = found.world;
-                if world != World::Binding {
-                    let text = format!("{name} is a {world}; use `logmill module delete {name}`");
-                    return Err(usage(text));
-                }
-                super::module::delete(session, name, confirm).await
+                deployment::delete(session, name, Some(World::Binding), confirm).await
             }
         }
     }

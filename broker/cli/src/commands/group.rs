@@ -30,8 +30,8 @@ pub(crate) enum Commands {
     ///
     /// The group must have no members: stop them first.
     #[command(after_help = "Example:\n  \
-        logmill group reset mailers --topic orders --from -1h --dry-run\n  \
-        logmill group reset mailers --topic orders --from earliest --yes")]
+        logmill group reset mailers --topic orders --to -1h --dry-run\n  \
+        logmill group reset mailers --topic orders --to earliest --yes")]
     Reset {
         /// The group
         group: GroupName,
@@ -43,7 +43,7 @@ pub(crate) enum Commands {
         partition: Option<u32>,
         /// New position: earliest, latest, an offset, @TIME or -DURATION
         #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-        from: StartPosition,
+        to: StartPosition,
         /// Only show what would change
         #[arg(long)]
         dry_run: bool,
@@ -76,7 +76,7 @@ impl Commands {
                 let group = session.admin().await?.group(group).await?;
                 describe(&mut session.output, &group)
             }
-            Self::Reset { group, topic, partition, from: to, dry_run, confirm } => {
+            Self::Reset { group, topic, partition, to, dry_run, confirm } => {
                 let admin = session.admin().await?;
                 let reset = async |mode| {
                     let (group, topic) = (group.clone(), topic.clone());

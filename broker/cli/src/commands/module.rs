@@ -7,7 +7,7 @@ pub(crate) mod describe;
 pub(crate) mod logs;
 pub(crate) mod new;
 mod reset;
-mod resume;
+pub(super) mod resume;
 pub(crate) mod state;
 mod test;
 mod versions;
@@ -18,6 +18,7 @@ use clap::Subcommand;
 use logmill_model::{DeploymentName, LimitsChange};
 use logmill_wire::ops;
 
+use super::deployment;
 use crate::confirm::ConfirmFlag;
 use crate::project;
 use crate::quantity::{format_bytes, parse_bytes, parse_ms};
@@ -40,20 +41,9 @@ pub(crate) enum Commands {
     /// List deployments
     #[command(after_help = "Example:\n  logmill module ls")]
     Ls,
-    /// Show a deployment's settings, lanes and counts
-    #[command(after_help = "Example:\n  logmill module describe triage")]
-    Describe {
-        /// The deployment
-        name: DeploymentName,
-    },
+    #[command(flatten)]
+    Shared(deployment::Commands),
     Logs(logs::Args),
-    /// Pause a deployment
-    #[command(after_help = "Example:\n  logmill module pause triage")]
-    Pause {
-        /// The deployment
-        name: DeploymentName,
-    },
-    Resume(resume::Args),
     Reset(reset::Args),
     AdvanceWatermark(advance::Args),
     /// List the versions of a deployment, newest first
@@ -137,17 +127,8 @@ impl Commands {
                 let deployments = session.admin().await?.deployments().await?;
                 describe::list(&mut session.output, &deployments)
             }
-            Self::Describe { name } => {
-                let deployment = session.admin().await?.deployment(name).await?;
-                describe::show(&mut session.output, &deployment)
-            }
+            Self::Shared(command) => command.run(session, None).await,
             Self::Logs(args) => args.run(session).await,
-            Self::Pause { name } => {
-                session.admin().await?.pause(name.clone()).await?;
-                let paused = serde_json::json!({"paused": name});
-                session.output.show(&paused, format_args!("paused {name}"))
-            }
-            Self::Resume(args) => args.run(session).await,
             Self::AdvanceWatermark(args) => args.run(session).await,
             Self::Reset(args) => args.run(session).await,
             Self::Versions { name } => versions::list(session, name).await,
@@ -169,20 +150,11 @@ impl Commands {
                 versions::limits(session, name, change, confirm).await
             }
             Self::State(args) => args.run(session).await,
-            Self::Delete { name, confirm } => delete(session, name, confirm).await,
+            Self::Delete { name, confirm } => {
+                deployment::delete(session, name, None, confirm).await
+            }
         }
     }
-}
-
-/// Deletes a deployment once that is confirmed, and reports it.
-pub(super) async fn delete(
-    session: &mut Session,
-    name: DeploymentName,
-    confirm: ConfirmFlag,
-) -> Result<()> {
-    let delete = ops::ModuleDelete { name: name.clone(), owner: None, discards_messages: false };
-    confirm.destroy(&session.admin().await?, delete).await?;
-    session.output.show(&serde_json::json!({"deleted": name}), format_args!("deleted {name}"))
 }
 
 async fn build(session: &mut Session, dir: &Path) -> Result<()> {

@@ -1,24 +1,22 @@
 //! `logmill queue`: manages queues, and leases and settles their records.
 
 mod release;
-mod seek;
 mod work;
 
 use clap::Subcommand;
-use logmill_build::values::{parse_count, parse_idle};
+use logmill_build::values::{parse_count, parse_idle, parse_time_limit};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
     Backoff, DeadLetterRoute, DeliverySpec, DeploymentName, DeploymentPatch, FailureAction, Offset,
-    Order, Overflow, RecordSelection, RouteTarget, StartPosition, Timestamp, TopicName, Update,
-    World,
+    Order, Overflow, RecordSelection, RetentionLimit, RouteTarget, StartPosition, Timestamp,
+    TopicName, Update, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
-use logmill_wire::{
-    DeployRequest, DeploymentDescription, Disposition, LeaseId, QueuePoll, SettleOutcome,
-};
+use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
 use serde::Serialize;
 
-use super::module::describe;
+use super::deployment;
+use super::module::{describe, logs};
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -43,16 +41,19 @@ pub(crate) enum Commands {
     /// List queues
     #[command(after_help = "Example:\n  logmill queue ls")]
     Ls,
-    /// Show a queue's settings and its progress per partition
-    #[command(after_help = "Example:\n  logmill queue describe mails")]
-    Describe {
-        /// The queue
-        queue: DeploymentName,
-    },
+    #[command(flatten)]
+    Shared(deployment::Commands),
+    Logs(logs::Args),
     /// List the leased records, with their workers, ages and attempts
     #[command(after_help = "Example:\n  logmill queue pending mails --min-age 5m")]
     Pending(Pending),
-    Seek(seek::Args),
+    /// Move it to a position, to deliver records again or to skip them
+    ///
+    /// Earlier records count as settled. All later ones are delivered, even if they were acknowledged,
+    /// starting with attempt 1. Leases are revoked, pending retries are discarded, and redriven records
+    /// become dead letters again. Records past their TTL expire instead of being delivered.
+    #[command(after_help = "Example:\n  logmill queue reset mails --to -15m --yes")]
+    Reset(deployment::Reset),
     /// Delete a queue, but not its topics, unless an AMQP client has declared it
     #[command(after_help = "Example:\n  logmill queue delete mails --yes")]
     Delete {
@@ -107,15 +108,6 @@ pub(crate) struct Create {
     /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     on: Vec<TopicName>,
-    /// Deliver only the records for which this expression is true, e.g. 'value.amount > 100'
-    #[arg(long = "where", value_name = "CEL")]
-    expression: Option<String>,
-    /// Deliver only the records that this filter selects
-    #[arg(long, value_name = "DEPLOYMENT")]
-    filter: Option<DeploymentName>,
-    /// Remove --where and --filter from an existing queue
-    #[arg(long, conflicts_with_all = ["expression", "filter"])]
-    all_records: bool,
     /// Start position of a new queue: earliest, latest, an offset, @TIME or -DURATION [default:
     /// earliest]
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
@@ -132,6 +124,15 @@ pub(crate) struct Create {
     /// With key, only one record of each key is leased at a time, in order [default: none]
     #[arg(long, value_name = "key|none")]
     order: Option<Order>,
+    /// Deliver only the records for which this expression is true, e.g. 'value.amount > 100'
+    #[arg(long = "where", value_name = "CEL")]
+    expression: Option<String>,
+    /// Deliver only the records that this filter selects
+    #[arg(long, value_name = "DEPLOYMENT")]
+    filter: Option<DeploymentName>,
+    /// Remove --where and --filter from an existing queue
+    #[arg(long, conflicts_with_all = ["expression", "filter"])]
+    all_records: bool,
     /// With drop, failed records are dropped and counted, and the queue has no dead-letter topic
     /// [default: dead-letter]
     #[arg(long, value_name = "dead-letter|drop")]
@@ -149,12 +150,9 @@ pub(crate) struct Create {
     /// Remove --route-to from an existing queue
     #[arg(long, conflicts_with = "route_to")]
     no_route: bool,
-    /// Expire records this long after their append, for this queue only
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    ttl: Option<u64>,
-    /// Remove --ttl from an existing queue
-    #[arg(long, conflicts_with = "ttl")]
-    no_ttl: bool,
+    /// Expire records this long after their append, for this queue only; or `unlimited`
+    #[arg(long, value_name = "D", value_parser = parse_time_limit)]
+    ttl: Option<RetentionLimit>,
     /// Deliver records with a higher header `priority` first, up to this one; 0 ignores priorities
     #[arg(long, value_name = "N")]
     max_priority: Option<u8>,
@@ -260,13 +258,16 @@ struct LeaseJson {
 
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
-        if let Self::Work(args) = self {
-            return args.run(session).await;
+        // These need a connection that outlasts a restart of the broker.
+        match self {
+            Self::Work(args) => return args.run(session).await,
+            Self::Logs(args) => return args.run(session).await,
+            _ => {}
         }
         let admin = session.admin().await?;
         let output = &mut session.output;
         match self {
-            Self::Work(_) => unreachable!("handled above"),
+            Self::Work(_) | Self::Logs(_) => unreachable!("handled above"),
             Self::Create(create) => {
                 let queue = create.queue.clone();
                 let confirm = create.confirm;
@@ -276,18 +277,12 @@ impl Commands {
                 output.show_lines(&deployed, format_args!("{verb} queue {queue}{changes}"))
             }
             Self::Ls => describe::list_queues(output, &admin.call_all(ops::QueueLs).await?),
-            Self::Describe { queue } => {
-                describe::show(output, &describe_queue(&admin, queue).await?)
-            }
+            Self::Shared(command) => command.run(session, Some(World::Queue)).await,
             Self::Delete { queue, confirm } => {
-                let name = describe_queue(&admin, queue.clone()).await?.name;
-                let delete = ops::ModuleDelete { name, owner: None, discards_messages: false };
-                confirm.destroy(&admin, delete).await?;
-                let deleted = serde_json::json!({"deleted": queue});
-                output.show(&deleted, format_args!("deleted queue {queue}"))
+                deployment::delete(session, queue, Some(World::Queue), confirm).await
             }
             Self::Pending(pending) => pending.run(&admin, output).await,
-            Self::Seek(args) => args.run(&admin, output).await,
+            Self::Reset(reset) => reset.run_on_queue(&admin, output).await,
             Self::Receive(receive) => receive.run(&admin, output).await,
             Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
             Self::Retry { leased, after, reason } => {
@@ -302,16 +297,6 @@ impl Commands {
             }
         }
     }
-}
-
-async fn describe_queue(admin: &Admin, queue: DeploymentName) -> Result<DeploymentDescription> {
-    let found = admin.deployment(queue).await?;
-    let DeploymentDescription { name, world, .. } = &found;
-    anyhow::ensure!(
-        *world == World::Queue,
-        "{name} is a {world}, not a queue; see `logmill module`"
-    );
-    Ok(found)
 }
 
 impl Create {
@@ -334,7 +319,10 @@ impl Create {
             route: route
                 .map(|route| Update::Set(route.into()))
                 .or_else(|| self.no_route.then_some(Update::Clear)),
-            ttl_ms: self.ttl.map(Update::Set).or_else(|| self.no_ttl.then_some(Update::Clear)),
+            ttl_ms: self.ttl.map(|limit| match limit {
+                RetentionLimit::Of(ms) => Update::Set(ms),
+                RetentionLimit::Unlimited => Update::Clear,
+            }),
             max_priority: self.max_priority,
             max_length: self
                 .max_length

@@ -89,8 +89,8 @@ enum Commands {
     #[command(after_help = "Example:\n  logmill replay ls")]
     Ls,
     /// Show a replay with its differences
-    #[command(after_help = "Example:\n  logmill replay show 3")]
-    Show {
+    #[command(after_help = "Example:\n  logmill replay describe 3")]
+    Describe {
         /// The replay
         replay: ReplayId,
     },
@@ -149,7 +149,7 @@ impl Args {
         let replay = admin.replay(request).await?.replay;
         let Some(replay) = wait(&admin, replay).await? else {
             terminal::note(&format!(
-                "replay {replay} continues; `logmill replay show {replay}` shows it, `logmill replay cancel {replay}` cancels it"
+                "replay {replay} continues; `logmill replay describe {replay}` shows it, `logmill replay cancel {replay}` cancels it"
             ));
             return Ok(());
         };
@@ -166,7 +166,7 @@ impl Commands {
         };
         let (replay, state) = match self {
             Self::Ls => return list(&mut session.output, &admin.replays().await?),
-            Self::Show { replay } => {
+            Self::Describe { replay } => {
                 let replay = admin.describe_replay(replay, true).await?;
                 return show(&mut session.output, &replay, usize::MAX);
             }
@@ -296,7 +296,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
     }
     let kept = replay.examples.len();
     if kept > examples {
-        output.text(format_args!("`logmill replay show {id}` shows {kept} differences"))?;
+        output.text(format_args!("`logmill replay describe {id}` shows {kept} differences"))?;
     } else if counts.differences > kept as u64 {
         let more = counted(counts.differences - kept as u64, "difference");
         output.text(format_args!("and {more} that were not kept"))?;

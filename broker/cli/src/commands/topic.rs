@@ -69,7 +69,7 @@ pub(crate) enum Commands {
         kafka: KafkaFlags,
         /// Reset a Kafka topic setting to its default; repeatable
         #[arg(long, value_name = "NAME")]
-        reset_kafka_setting: Vec<String>,
+        remove_kafka_setting: Vec<String>,
         #[command(flatten)]
         labels: LabelFlags,
         /// Remove a label; repeatable
@@ -136,7 +136,7 @@ impl Commands {
                 topic,
                 policy,
                 kafka,
-                reset_kafka_setting,
+                remove_kafka_setting,
                 labels,
                 remove_label,
                 partitions,
@@ -145,7 +145,7 @@ impl Commands {
                 webhook_key,
             } => {
                 let change = policy.change();
-                let kafka_settings = kafka.change(reset_kafka_setting)?;
+                let kafka_settings = kafka.change(remove_kafka_setting)?;
                 let labels = labels.change(remove_label)?;
                 let has_settings = change != PolicyChange::default()
                     || webhook_key.is_some()
@@ -155,7 +155,7 @@ impl Commands {
                     return Err(usage(
                         "nothing to change; give --partitions, --retention-time, --retention-bytes, \
                          --compact, --on-full, --remove-processed, --allow-discards, --dedupe-window, --dedupe-scope, --ttl, --on-expired, \
-                         --max-record-size, --kafka-setting, --reset-kafka-setting, --route-only, --label, --remove-label, \
+                         --max-record-size, --kafka-setting, --remove-kafka-setting, --route-only, --label, --remove-label, \
                          --webhook-key or --webhook-secret",
                     ));
                 }

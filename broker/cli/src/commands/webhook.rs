@@ -12,7 +12,9 @@ use logmill_wire::{
     AlterWebhook, CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret,
 };
 
+use crate::commands::deployment;
 use crate::commands::module::deploy::format_changes;
+use crate::commands::module::logs;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::format_time;
@@ -22,7 +24,7 @@ use crate::{Result, Session, usage};
 ///
 /// Each record is sent as the body of a POST request, signed according to Standard Webhooks, and
 /// retried until the receiver returns 2xx. `logmill dlq show NAME` lists rejected records; `logmill
-/// module logs NAME` shows why.
+/// webhook logs NAME` shows why.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
     logmill webhook create billing --on orders --url https://example.com/hooks/orders")]
@@ -31,6 +33,12 @@ pub(crate) enum Commands {
     /// List webhooks
     #[command(after_help = "Example:\n  logmill webhook ls")]
     Ls,
+    #[command(flatten)]
+    Shared(deployment::Commands),
+    Logs(logs::Args),
+    /// Move it to a position, to send records again or to skip them
+    #[command(after_help = "Example:\n  logmill webhook reset billing --to -15m --yes")]
+    Reset(deployment::Reset),
     Alter(AlterArgs),
     /// Replace the secret of a webhook, and print the new one once
     ///
@@ -79,8 +87,8 @@ impl HeaderChanges {
 pub(crate) struct CreateArgs {
     /// Name of the webhook
     name: DeploymentName,
-    /// Source topic; may be repeated
-    #[arg(long, value_name = "TOPIC", required = true)]
+    /// Source topics
+    #[arg(long, num_args = 1.., value_name = "TOPIC", required = true)]
     on: Vec<TopicName>,
     /// Destination URL
     #[arg(long)]
@@ -95,8 +103,8 @@ pub(crate) struct CreateArgs {
     /// Send only the records for which this expression is true, e.g. 'value.amount > 100'
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
-    /// Start position [default: latest]
-    #[arg(long, value_name = "POSITION")]
+    /// Start position: earliest, latest, an offset, @TIME or -DURATION [default: latest]
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     from: Option<StartPosition>,
     /// Failed attempts before a record is dead-lettered [default: 16]
     #[arg(long, value_name = "N")]
@@ -225,16 +233,14 @@ impl Commands {
                 ];
                 session.output.list(&webhooks, &columns, row)
             }
+            Self::Shared(command) => command.run(session, Some(World::Webhook)).await,
+            Self::Logs(args) => args.run(session).await,
+            Self::Reset(reset) => {
+                deployment::require(&session.admin().await?, &reset.name, World::Webhook).await?;
+                reset.run(session, false, false).await
+            }
             Self::Delete { name, confirm } => {
-                let admin = session.admin().await?;
-                let found = admin.deployment(name.clone()).await?;
-                let world = found.world;
-                if world != World::Webhook {
-                    let text =
-                        format!("{name} is a {world}; delete it with `logmill module delete`");
-                    return Err(usage(text));
-                }
-                super::module::delete(session, name, confirm).await
+                deployment::delete(session, name, Some(World::Webhook), confirm).await
             }
         }
     }

@@ -579,7 +579,7 @@ mod tests {
                 (Err(error), Err(message)) => {
                     assert!(error.to_string().contains(message), "{error}")
                 }
-                (result, _) => unreachable!("--config {set} --unset {unset}: {result:?}"),
+                (result, _) => unreachable!("--config {set} --remove-config {unset}: {result:?}"),
             }
         }
     }

@@ -32,7 +32,7 @@ const VALUE_CHARS_MAX: usize = 60;
 ///
 /// Settings come from flags, then logmill.toml, then the previous version, then the defaults.
 /// A setting that is removed from logmill.toml returns to its default.
-/// --config and --unset change single values; --on and --out replace the whole list. Deploying the
+/// --config and --remove-config change single values; --on and --out replace the whole list. Deploying the
 /// same module with the same settings creates no new version. To also create the topics, queues and
 /// other resources of logmill.toml, use `logmill apply`.
 #[derive(Debug, clap::Args)]

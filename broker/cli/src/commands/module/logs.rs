@@ -7,7 +7,8 @@ use logmill_model::{DeploymentName, LogLevel, Offset, Timestamp, TopicName};
 use logmill_wire::ModuleLogLine;
 use serde::Serialize;
 
-use crate::quantity::{format_time, parse_ms};
+use crate::commands::audit::parse_time;
+use crate::quantity::format_time;
 use crate::{Output, Result, Session, terminal};
 
 /// Long-poll timeout for new lines.
@@ -15,7 +16,7 @@ const WAIT: Duration = Duration::from_secs(20);
 /// Maximum responses searched for a record, since the log of a busy module never ends.
 const PAGES_MAX: usize = 100;
 
-/// Show a module's log since the broker started
+/// Show its log since the broker started
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill module logs triage -f --level warn")]
 pub(crate) struct Args {
@@ -27,16 +28,15 @@ pub(crate) struct Args {
     /// Minimum level: trace, debug, info, warn or error
     #[arg(long, value_name = "LEVEL", default_value = "trace")]
     level: LogLevel,
-    /// Only lines newer than this, e.g. 10m
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    since: Option<u64>,
+    /// Only lines from this time on: @TIME or -DURATION
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    from: Option<Timestamp>,
 }
 
 impl Args {
-    pub(super) async fn run(self, session: &mut Session) -> Result<()> {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let client = if self.follow { session.follower().await? } else { session.client().await? };
-        let now = logmill_engine::clock::now();
-        let oldest = self.since.map_or(Timestamp::ZERO, |ms| Timestamp(now.0.saturating_sub(ms)));
+        let oldest = self.from.unwrap_or_default();
         let mut log = ModuleLog::new(client.admin(), self.name);
         loop {
             let lines = log.next(if self.follow { WAIT } else { Duration::ZERO }).await?;

@@ -1,10 +1,6 @@
 //! `logmill module reset`: moves the cursors of a deployment.
 
-use logmill_model::{DeploymentName, StartPosition};
-use logmill_wire::{MovedLane, ResetRequest};
-
-use crate::confirm::ConfirmFlag;
-use crate::lane_flags::LaneFlags;
+use crate::commands::deployment::Reset;
 use crate::{Result, Session};
 
 /// Reset a deployment's cursors to reprocess or skip records
@@ -19,13 +15,8 @@ use crate::{Result, Session};
 #[command(after_help = "Example:\n  logmill module reset triage --to earliest --yes\n  \
     logmill module reset triage --to 1200 --topic github.events --partition 3 --yes")]
 pub(crate) struct Args {
-    /// The deployment
-    name: DeploymentName,
-    /// New position: earliest, latest, an offset, @TIME or -DURATION
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    to: StartPosition,
     #[command(flatten)]
-    lanes: LaneFlags,
+    reset: Reset,
     /// Clear all claimed idempotency keys, so that their records are reprocessed. Without
     /// --forget-state, state that counts records counts them twice
     #[arg(long)]
@@ -34,34 +25,12 @@ pub(crate) struct Args {
     /// keys do not restore it
     #[arg(long)]
     forget_state: bool,
-    #[command(flatten)]
-    confirm: ConfirmFlag,
 }
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, to, lanes, forget_claims, forget_state, confirm } = self;
-        let LaneFlags { topic, partition } = lanes;
-        let admin = session.admin().await?;
-        let reset = async |mode| {
-            let (name, topic) = (name.clone(), topic.clone());
-            admin
-                .reset(ResetRequest {
-                    name,
-                    to,
-                    topic,
-                    partition,
-                    forget_claims,
-                    forget_state,
-                    mode,
-                })
-                .await
-        };
-        for lane in confirm.send(reset).await? {
-            let MovedLane { topic, partition, from, to } = &lane;
-            let text = format!("{topic}/{partition} moved from {from} to {to}");
-            session.output.show(&lane, text)?;
-        }
+        let Self { reset, forget_claims, forget_state } = self;
+        reset.run(session, forget_claims, forget_state).await?;
         if forget_claims {
             session.output.text("cleared all claimed idempotency keys")?;
         }

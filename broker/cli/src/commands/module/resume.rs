@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::{Output, Result, Session};
 
-/// Resume a paused deployment, or retry a failed one
+/// Resume it after a pause or a failure
 ///
 /// A lane is lost if retention removed its next record, of a source or a table. It stays halted until
 /// you pass --skip-lost; other lanes continue. A lane that needs corrupt data stays halted until you
@@ -16,7 +16,7 @@ use crate::{Output, Result, Session};
     logmill module resume triage --skip-lost")]
 pub(crate) struct Args {
     /// The deployment
-    name: DeploymentName,
+    pub(crate) name: DeploymentName,
     /// Resume lost lanes at the first available record; skipped source records count as lost
     #[arg(long)]
     skip_lost: bool,
@@ -45,7 +45,7 @@ struct CorruptLane {
 }
 
 impl Args {
-    pub(super) async fn run(self, session: &mut Session) -> Result<()> {
+    pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let admin = session.admin().await?;
         let resume =
             ops::ModuleResume { name: self.name.clone(), skip_lost: self.skip_lost, owner: None };

@@ -316,7 +316,7 @@ impl DeploymentDescription {
         }
         let remedy = match self.world {
             World::Queue => format!(
-                "correct it with `logmill queue create {name} --where CEL`, then get the records back with `logmill queue seek {name} --to earliest`"
+                "correct it with `logmill queue create {name} --where CEL`, then get the records back with `logmill queue reset {name} --to earliest`"
             ),
             World::Webhook => format!(
                 "create the webhook again with a correct one, then get the records back with `logmill module reset {name} --to earliest`"

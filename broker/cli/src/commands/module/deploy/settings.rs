@@ -30,7 +30,7 @@ pub(crate) struct Flags {
     config: Vec<(String, String)>,
     /// Remove a module configuration value, keeping the others
     #[arg(long, value_name = "K", allow_hyphen_values = true)]
-    unset: Vec<String>,
+    remove_config: Vec<String>,
     /// Start position of a new deployment: earliest, latest, an offset, @TIME or -DURATION, e.g.
     /// @2026-07-01T12:00:00Z or -15m [default: latest]. Consumers only
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
@@ -160,7 +160,7 @@ impl Flags {
             world: self.world.or(module.world),
             patch: self.patch()?.or(module.deploy.clone()),
             config_set: self.config.clone(),
-            config_unset: self.unset.clone(),
+            config_unset: self.remove_config.clone(),
             paused: self.paused || module.paused,
             note: self.note.clone(),
             shard_offset: module.shard_offset,
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_flag_overrides_the_file() {
-        let line = "--on c d --on e --out f --out y=g --config team=edge --config k=v=w --unset n \
+        let line = "--on c d --on e --out f --out y=g --config team=edge --config k=v=w --remove-config n \
                     --from 7 --max-attempts 9 --backoff list:1s,2s --dlq t --unrouted keep \
                     --memory 64MiB --deadline 1s --order partition --max-parked 9 \
                     --idempotency key --idempotency-window 7d --world router";
@@ -302,7 +302,7 @@ mod tests {
     fn flags_of_other_worlds_are_rejected() {
         for (line, fits) in [
             (
-                "--on a --config k=v --unset l --memory 1MiB --deadline 1s --paused",
+                "--on a --config k=v --remove-config l --memory 1MiB --deadline 1s --paused",
                 &World::MODULE_WORLDS[..],
             ),
             ("--out b", &[World::Consumer, World::Router]),
