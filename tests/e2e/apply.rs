@@ -66,7 +66,7 @@ deploy = { on = ["orders"], config = { keep = "done" } }
 [[binding]]
 name = "europe"
 on = ["orders"]
-to = ["orders.eu"]
+out = ["orders.eu"]
 pattern = "eu.#"
 
 [[webhook]]
@@ -80,7 +80,7 @@ max_attempts = 2
 [[cron]]
 name = "yearly"
 schedule = "0 3 29 2 *"
-on = "jobs"
+out = "jobs"
 value = "cleanup"
 
 [[token]]
@@ -382,7 +382,7 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
     let empty = state(&broker).await;
     let queue = |keys: &str| format!("[[queue]]\nname = 'q'\non = ['t']\n{keys}");
     let binding =
-        |on: &str, to: &str| format!("[[binding]]\nname = 'b'\non = ['{on}']\nto = ['{to}']\n");
+        |on: &str, to: &str| format!("[[binding]]\nname = 'b'\non = ['{on}']\nout = ['{to}']\n");
     let exchange = "[[topic]]\nname = 'exchange..x'\nroute_only = true";
     let router = module("r", "router", "on = ['q.dlq'], out = ['u']");
     for (resources, expected) in [
@@ -398,7 +398,7 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
         (module("m", "consumer", "on = ['t'], config = { init = 'fail' }"), "init failed"),
         ("[[topic]]\nname = 'u'\nwebhook_secret = 'github:env:UNSET'".into(), "UNSET is not set"),
         (
-            "[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\non = 'u'".into(),
+            "[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\nout = 'u'".into(),
             "no [[topic]] table declares",
         ),
         (binding("exchange..x", "t"), "topic exchange..x does not exist"),
@@ -551,7 +551,7 @@ fn queues(names: &[&str]) -> String {
 
 /// Cron entries on the topic `a.in`, which they declare, each with a value of this many bytes.
 fn crons(count: usize, bytes: usize) -> String {
-    let keys = format!("schedule = '0 3 1 1 *'\non = 'a.in'\nvalue = '{}'", "v".repeat(bytes));
+    let keys = format!("schedule = '0 3 1 1 *'\nout = 'a.in'\nvalue = '{}'", "v".repeat(bytes));
     let crons = (0..count).map(|number| format!("[[cron]]\nname = 'c{number}'\n{keys}\n"));
     format!("[[topic]]\nname = 'a.in'\n{}", crons.collect::<Vec<_>>().concat())
 }
@@ -851,9 +851,9 @@ async fn a_project_derives_and_exports_the_placement_of_its_topics() {
 /// Bindings, routes and modules reach exchanges and other bindings from any shard.
 async fn check_outputs_with_bindings(broker: &Broker) {
     let binding = |name: &str, on: &str, to: &str| {
-        format!("[[binding]]\nname = '{name}'\non = ['{on}']\nto = ['{to}']\n")
+        format!("[[binding]]\nname = '{name}'\non = ['{on}']\nout = ['{to}']\n")
     };
-    broker.run("binding create existing --on a.pinned --to a.far").await.ok();
+    broker.run("binding create existing --on a.pinned --out a.far").await.ok();
     let project = Project::new("").await;
     let mut text = module("m", "consumer", "on = ['a.far'], out = ['exchange..amq.topic']");
     text.push_str(&binding("from-exchange", "exchange..amq.fanout", "a.far"));
@@ -877,7 +877,7 @@ async fn check_outputs_with_bindings(broker: &Broker) {
     project.run(broker, "apply").await.ok();
     project.assert_applied(broker, "").await;
     for exchange in ["topic", "direct"] {
-        let flags = format!("--on exchange..amq.{exchange} --to via-{exchange}");
+        let flags = format!("--on exchange..amq.{exchange} --out via-{exchange}");
         broker.run(&format!("binding create from-{exchange} {flags}")).await.ok();
     }
     broker.produce("a.far", &["1 done"]).await;
@@ -899,8 +899,8 @@ async fn pruning_a_binding_states_the_chain_of_auto_delete_topics() {
         };
         broker.admin().await.call(create).await.unwrap();
     }
-    broker.run("binding create chain --on far --to near").await.ok();
-    let project = Project::new("[[binding]]\nname = 'b'\non = ['near']\nto = ['out']\n").await;
+    broker.run("binding create chain --on far --out near").await.ok();
+    let project = Project::new("[[binding]]\nname = 'b'\non = ['near']\nout = ['out']\n").await;
     project.run(&broker, "apply").await.ok();
     project.declare("[[topic]]\nname = 'other'\n");
     for topic in ["near", "far"] {
@@ -1080,11 +1080,11 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
 
 #[tokio::test]
 async fn prune_keeps_a_resource_that_was_recreated_by_hand_after_the_plan() {
-    let cron = "[[cron]]\nname = 'x'\nschedule = '@daily'\non = 'a.in'";
+    let cron = "[[cron]]\nname = 'x'\nschedule = '@daily'\nout = 'a.in'";
     for (resource, delete, create) in [
         ("[[topic]]\nname = 'x'", "topic delete x --yes", "topic create x"),
         ("[[queue]]\nname = 'x'\non = ['t']", "queue delete x --yes", "queue create x --on t"),
-        (cron, "cron delete x --yes", "cron create x --on a.in @daily v"),
+        (cron, "cron delete x --yes", "cron create x --out a.in @daily v"),
         (
             token("x", "produce", "").as_str(),
             "token revoke x --yes",
@@ -1321,7 +1321,7 @@ async fn an_exchange_keeps_its_type_while_it_has_bindings() {
     };
     let project = Project::new(&exchange("topic")).await;
     project.run(&broker, "apply").await.ok();
-    broker.run("binding create b --on exchange..x --to t --pattern a.*").await.ok();
+    broker.run("binding create b --on exchange..x --out t --pattern a.*").await.ok();
     project.declare(&exchange("fanout"));
     project.run(&broker, "apply --yes").await.rejected(1, "previous type");
     broker.run("binding delete b --yes").await.ok();

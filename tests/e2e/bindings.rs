@@ -28,10 +28,10 @@ async fn produce(broker: &Broker, key: &str, value: &str) {
 async fn a_record_is_copied_to_each_topic_whose_binding_matches() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 2).await;
-    bind(&broker, "eu", &["--to", "eu", "--pattern", "*.eu.#"]).await;
-    bind(&broker, "large", &["--to", "large", "audit", "--where", "value.amount > 100"]).await;
-    bind(&broker, "all", &["--to", "audit"]).await;
-    let urgent = ["--to", "urgent", "--header", "priority=1", "--header", "vip=yes", "--any"];
+    bind(&broker, "eu", &["--out", "eu", "--pattern", "*.eu.#"]).await;
+    bind(&broker, "large", &["--out", "large", "audit", "--where", "value.amount > 100"]).await;
+    bind(&broker, "all", &["--out", "audit"]).await;
+    let urgent = ["--out", "urgent", "--header", "priority=1", "--header", "vip=yes", "--any"];
     bind(&broker, "urgent", &urgent).await;
     let (small, large) = (r#"{"amount":5}"#, r#"{"amount":500}"#);
     produce(&broker, "order.eu", small).await;
@@ -107,7 +107,7 @@ async fn duplicates_are_routed_once_across_kills() {
     let component = guest("scripted").await;
     let mut broker = Broker::start(PROGRAM).await;
     broker.run("topic create t --partitions 3 --dedupe-window 5m").await.ok();
-    bind(&broker, "copy", &["--to", "copies"]).await;
+    bind(&broker, "copy", &["--out", "copies"]).await;
     broker.deploy("r", World::Router, &component, "--on t --out routed").await;
     for stored in [80, 160, 240] {
         broker.running("r").await;
@@ -138,14 +138,14 @@ async fn duplicates_are_routed_once_across_kills() {
 #[tokio::test]
 async fn binding_cycles_terminate_and_unroutable_records_are_never_dropped_silently() {
     let broker = Broker::start(PROGRAM).await;
-    bind(&broker, "there", &["--to", "u", "--pattern", "loop", "--alternate", "rest"]).await;
-    broker.run("binding create back --on u rest --to t v").await.ok();
+    bind(&broker, "there", &["--out", "u", "--pattern", "loop", "--alternate", "rest"]).await;
+    broker.run("binding create back --on u rest --out t v").await.ok();
     produce(&broker, "loop", "a").await;
     produce(&broker, "other", "b").await;
     for (topic, values) in [("t", "a b"), ("u", "a"), ("v", "a b"), ("rest", "b")] {
         assert_eq!(broker.values(topic).await.join(" "), values, "{topic}");
     }
-    let refusing = ["--to", "u", "--pattern", "loop", "--unrouted", "refuse", "--yes"];
+    let refusing = ["--out", "u", "--pattern", "loop", "--unrouted", "refuse", "--yes"];
     bind(&broker, "there", &refusing).await;
     let client = broker.client().await;
     let producer = client.producer("t".parse().unwrap()).await.unwrap();
@@ -192,15 +192,15 @@ async fn an_invalid_or_expensive_expression_is_rejected_or_aborted() {
         ("value.map(x, x)", "map and filter are not available"),
         (&many, "must be at most 3072 bytes"),
     ] {
-        let create = ["binding", "create", "b", "--on", "t", "--to", "u", "--where", expression];
+        let create = ["binding", "create", "b", "--on", "t", "--out", "u", "--where", expression];
         broker.logmill(&create).await.rejected(1, message);
         broker.logmill(&["consume", "t", "--where", expression]).await.rejected(1, message);
     }
-    let flags = ["binding", "create", "b", "--on", "t", "--to", "t"];
+    let flags = ["binding", "create", "b", "--on", "t", "--out", "t"];
     broker.logmill(&flags).await.rejected(1, "both a source and a destination");
 
     let slow = "value.all(a, value.all(b, value.all(c, a == b)))";
-    bind(&broker, "slow", &["--to", "u", "--where", slow]).await;
+    bind(&broker, "slow", &["--out", "u", "--where", slow]).await;
     let numbers = format!("[{}]", vec!["1"; 5000].join(","));
     broker.logmill(&["produce", "t", &numbers]).await.rejected(1, "the expression took more than");
     produce(&broker, "k", "[1, 1, 1]").await;
@@ -267,7 +267,7 @@ async fn consume_counts_the_requested_records_that_its_expression_cannot_evaluat
 #[tokio::test]
 async fn a_binding_mixes_number_types_and_shows_its_failures() {
     let broker = Broker::start(PROGRAM).await;
-    broker.run("binding create big --on in --to out --where value.price*2>800").await.ok();
+    broker.run("binding create big --on in --out out --where value.price*2>800").await.ok();
     broker.produce("in", &[r#"{"price":450}"#, r#"{"price":449.99}"#, "{}"]).await;
     assert_eq!(broker.values("out").await.len(), 2);
     let listed = broker.run("binding ls").await.ok().stdout;
@@ -280,7 +280,7 @@ async fn a_binding_mixes_number_types_and_shows_its_failures() {
 async fn json_numbers_are_parsed_exactly() {
     let broker = Broker::start(PROGRAM).await;
     let expression = "value.x==985.6906946328695||value.x==9007199254740991";
-    broker.run(&format!("binding create b --on in --to out --where {expression}")).await.ok();
+    broker.run(&format!("binding create b --on in --out out --where {expression}")).await.ok();
     let values = [r#"{"x":985.6906946328695}"#, r#"{"x":9007199254740991.0}"#];
     broker.produce("in", &values).await;
     assert_eq!(broker.values("out").await, values);

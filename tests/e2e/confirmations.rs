@@ -195,9 +195,9 @@ async fn changing_a_queue_reports_the_setting_by_name() {
 async fn replacing_a_binding_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
     for _ in 0..2 {
-        broker.run("binding create b --on t --to a").await.ok();
+        broker.run("binding create b --on t --out a").await.ok();
     }
-    let other = "binding create b --on t --to c --pattern eu.#";
+    let other = "binding create b --on t --out c --pattern eu.#";
     broker.run(other).await.rejected(2, "binding b and change its settings (out, pattern)");
     assert_eq!(broker.describe("b").await.active_version, 1);
     broker.run(&format!("{other} --yes")).await.ok();
@@ -209,7 +209,7 @@ async fn deleting_a_topic_states_its_delayed_records_and_cron_entries() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     broker.run("produce t v --delay 1h").await.ok();
-    broker.logmill(&["cron", "create", "leap", "--on", "t", "0 0 29 2 *"]).await.ok();
+    broker.logmill(&["cron", "create", "leap", "--out", "t", "0 0 29 2 *"]).await.ok();
     let effects = "cancel 1 delayed record, and make cron entry leap fail";
     broker.run("topic delete t").await.rejected(2, effects);
     broker.run("group reset g --topic t --to latest --yes").await.ok();
@@ -222,7 +222,7 @@ async fn a_wrong_name_fails_before_the_prompt() {
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create q --on t").await.ok();
     broker.run("token create worker --allow consume").await.ok();
-    broker.logmill(&["cron", "create", "leap", "--on", "t", "0 0 29 2 *"]).await.ok();
+    broker.logmill(&["cron", "create", "leap", "--out", "t", "0 0 29 2 *"]).await.ok();
     for (command, message) in [
         ("token revoke typo", "token typo does not exist"),
         ("token alter typo --allow produce", "token typo does not exist"),

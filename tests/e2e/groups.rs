@@ -176,9 +176,9 @@ async fn a_group_is_listed_reset_and_deleted() {
     let creation = "create group mailers, which does not exist, and move it to latest in orders";
     broker.run("group reset mailers --topic orders --to latest").await.rejected(2, creation);
     for (flags, message) in [
-        ("--topic typo --from latest", "topic typo does not exist"),
-        ("--topic orders --partition 9 --from latest", "partition 9"),
-        ("--topic orders --partition 0 --from 999", "offset out of range"),
+        ("--topic typo --to latest", "topic typo does not exist"),
+        ("--topic orders --partition 9 --to latest", "partition 9"),
+        ("--topic orders --partition 0 --to 999", "offset out of range"),
     ] {
         broker.run(&format!("group reset mailers {flags}")).await.rejected(1, message);
     }

@@ -22,7 +22,7 @@ const HEADERS: [(&str, Option<&str>); 7] = [
 async fn kafka_headers_round_trip_and_stay_data_when_copied() {
     let broker = Broker::start(PROGRAM).await;
     broker.deploy("m", World::Consumer, &guest("scripted").await, "--on bound --out copied").await;
-    broker.run("binding create b --on in --to bound").await.ok();
+    broker.run("binding create b --on in --out bound").await.ok();
     broker.run("queue create imported --on imported").await.ok();
     let mut kafka = Connection::authenticated(&broker, "").await;
     let sent = record("1 copy", &[&HEADERS[..], &[("null", None)]].concat());

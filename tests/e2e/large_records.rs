@@ -153,7 +153,7 @@ async fn the_largest_record_is_routed_filtered_delayed_and_copied() {
     broker.create_topic("copy", 1).await;
     broker.deploy("r", World::Router, &component, &format!("--on in --out out {LIMITS}")).await;
     broker.deploy("f", World::Filter, &component, &format!("--on out {LIMITS}")).await;
-    broker.run("binding create b --on out --to copy").await.ok();
+    broker.run("binding create b --on out --out copy").await.ok();
     for name in ["r", "f", "b"] {
         broker.running(name).await;
     }
@@ -290,7 +290,7 @@ async fn a_cluster_forwards_backs_up_and_restores_the_largest_record() {
     let broker = &cluster.brokers[&0];
     broker.run("topic create in --max-record-size 16MiB --shard-offset 1").await.ok();
     broker.run("topic create far --no-spread").await.ok();
-    broker.run("binding create b --on in --to far").await.ok();
+    broker.run("binding create b --on in --out far").await.ok();
     let value = largest("v");
     // Relayed to the owner, and its copy is forwarded back.
     let controller = &cluster.brokers[&cluster.owner().await];

@@ -45,7 +45,7 @@ async fn the_series_of_each_protocol_start_at_zero() {
 async fn the_exposed_metrics_are_those_of_the_catalog() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
-    broker.run("binding create big --on raw --to big --where value.price>800").await.ok();
+    broker.run("binding create big --on raw --out big --where value.price>800").await.ok();
     broker.produce("raw", &["{}"]).await;
     broker.run("consume raw --group g").await.ok();
     broker.create_topic("in", 1).await;

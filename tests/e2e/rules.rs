@@ -53,7 +53,7 @@ async fn wait_for_status(broker: &Broker, text: &str) {
 #[tokio::test]
 async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
     let broker = with_module().await;
-    broker.run("binding create b --on out --to copies").await.ok();
+    broker.run("binding create b --on out --out copies").await.ok();
     broker.produce("in", &["1 done"]).await;
     broker.settled("m").await;
     assert_eq!(broker.values("copies").await, ["1 done"], "the copy is in the same commit");
@@ -70,7 +70,7 @@ async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
 async fn a_repair_splits_a_commit_whose_copies_do_not_fit() {
     let broker = with_module().await;
     for number in 1..=5 {
-        broker.run(&format!("binding create b{number} --on out --to c{number}")).await.ok();
+        broker.run(&format!("binding create b{number} --on out --out c{number}")).await.ok();
     }
     // The first output leaves room in its commit, and the copies of the second need their own.
     broker.produce("in", &["1 giant 1000", "2 giant 900000"]).await;
@@ -86,7 +86,7 @@ async fn a_route_only_topic_passes_on_outputs_and_delayed_outputs() {
     broker.run("topic alter out --route-only --yes").await.ok();
     assert!(broker.run("topic describe out").await.ok().stdout.contains("route-only"));
     broker.produce("out", &["unrouted"]).await;
-    broker.run("binding create b --on out --to copies").await.ok();
+    broker.run("binding create b --on out --out copies").await.ok();
     broker.produce("in", &["1 done", "2 later 50"]).await;
     assert_eq!(wait_for(&broker, "copies", 2).await, ["1 done", "2 later 50"]);
     let consumed = broker.run("consume out").await.ok();
@@ -100,7 +100,7 @@ async fn duplicate_outputs_are_dropped_with_their_copies_counted_and_traced() {
     let broker = with_module().await;
     run_all(
         &broker,
-        &["topic alter out --dedupe-window 1h", "binding create b --on out --to copies"],
+        &["topic alter out --dedupe-window 1h", "binding create b --on out --out copies"],
     )
     .await;
     broker.produce("in", &["0 keyed a", "1 keyed a", "2 keyed b"]).await;
@@ -123,7 +123,7 @@ async fn duplicate_outputs_are_dropped_with_their_copies_counted_and_traced() {
 async fn an_inherited_key_deduplicates_nothing_before_or_after_a_restart() {
     let broker = with_module().await;
     let lines = [
-        "binding create b --on out --to copies",
+        "binding create b --on out --out copies",
         "topic alter out --dedupe-window 1h",
         "topic alter copies --dedupe-window 1h",
     ];
@@ -144,10 +144,10 @@ async fn an_inherited_key_deduplicates_nothing_before_or_after_a_restart() {
 async fn a_duplicate_copy_goes_on_only_by_another_route() {
     let broker = Broker::start(PROGRAM).await;
     let lines = [
-        "binding create first --on t --to unique side",
-        "binding create second --on unique --to after both",
-        "binding create third --on side --to detour",
-        "binding create fourth --on detour --to both",
+        "binding create first --on t --out unique side",
+        "binding create second --on unique --out after both",
+        "binding create third --on side --out detour",
+        "binding create fourth --on detour --out both",
         "topic alter unique --dedupe-window 1h",
     ];
     run_all(&broker, &lines).await;
@@ -166,7 +166,7 @@ async fn a_duplicate_copy_goes_on_only_by_another_route() {
 async fn a_dead_letter_is_copied_and_survives_every_rule() {
     let broker = with_module().await;
     let lines = [
-        "binding create b --on m.dlq --to alerts --pattern alert --unrouted refuse",
+        "binding create b --on m.dlq --out alerts --pattern alert --unrouted refuse",
         "topic alter m.dlq --dedupe-window 1h",
         "topic alter alerts --dedupe-window 1h --ttl 1ms --yes",
         "queue create q --on alerts",
@@ -190,7 +190,7 @@ async fn the_dead_letters_of_a_queue_wait_for_a_paused_binding() {
     let lines = [
         "topic create jobs --ttl 1ms --on-expired dead-letter",
         "queue create q --on jobs --lease 1s --max-attempts 1",
-        "binding create b --on q.dlq --to alerts",
+        "binding create b --on q.dlq --out alerts",
         "module pause b",
         "produce jobs late",
     ];
@@ -205,7 +205,7 @@ async fn the_dead_letters_of_a_queue_wait_for_a_paused_binding() {
 #[tokio::test]
 async fn a_lane_waits_for_its_destinations_without_spending_an_attempt() {
     let broker = with_module().await;
-    run_all(&broker, &["binding create b --on out --to copies", "module pause b"]).await;
+    run_all(&broker, &["binding create b --on out --out copies", "module pause b"]).await;
     broker.produce("in", &["1 done"]).await;
     wait_for_status(&broker, "binding b is paused").await;
     let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
@@ -237,7 +237,7 @@ async fn wait_for_reason(broker: &Broker, replay: ReplayId, text: &str) {
 #[tokio::test]
 async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let broker = with_module().await;
-    broker.run("binding create b --on out --to copies").await.ok();
+    broker.run("binding create b --on out --out copies").await.ok();
     broker.produce("in", &["1 done"]).await;
     fail_and_fix(&broker).await;
     let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
@@ -290,7 +290,7 @@ async fn a_repair_waits_for_a_deleted_output_topic() {
 #[tokio::test]
 async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let broker = with_module().await;
-    broker.run("binding create b --on out --to copies").await.ok();
+    broker.run("binding create b --on out --out copies").await.ok();
     fail_and_fix(&broker).await;
     broker.run("module pause b").await.ok();
     let mut command = PROGRAM.command();
@@ -312,7 +312,7 @@ async fn without_a_terminal_a_replay_notes_its_wait_once() {
 #[tokio::test]
 async fn an_unrouted_output_fails_only_its_own_record() {
     let broker = with_module().await;
-    let bind = r#"binding create b --on out --to copies --where key=="good" --unrouted refuse"#;
+    let bind = r#"binding create b --on out --out copies --where key=="good" --unrouted refuse"#;
     run_all(&broker, &[bind, "module pause m"]).await;
     for (key, value) in [("good", "1 done"), ("bad", "2 done"), ("good", "3 done")] {
         broker.logmill(&["produce", "in", value, "--key", key]).await.ok();
@@ -326,7 +326,7 @@ async fn an_unrouted_output_fails_only_its_own_record() {
 #[tokio::test]
 async fn a_cycle_of_a_module_and_a_binding_ends_at_the_hop_limit() {
     let broker = with_module().await;
-    broker.run("binding create back --on out --to in").await.ok();
+    broker.run("binding create back --on out --out in").await.ok();
     broker.produce("in", &["1 done"]).await;
     wait_for(&broker, "out", 9).await;
     assert_eq!(broker.settled("m").await.counts.done, 9);
@@ -345,7 +345,7 @@ async fn a_router_and_a_writer_of_its_topic_are_rejected_in_either_order() {
     }
     broker.deploy("m", World::Consumer, &module, "--out other").await;
     broker.deploy("r", World::Router, &module, "--on out --out a").await;
-    for line in ["binding create b --on t --to out", "module rollback m --yes"] {
+    for line in ["binding create b --on t --out out", "module rollback m --yes"] {
         broker.run(line).await.rejected(1, "topic out has a router");
     }
 }
@@ -397,7 +397,7 @@ async fn creating_bindings_never_rejects_a_producer() {
     };
     let creating = async {
         for number in 0..20 {
-            let line = format!("binding create b{number} --on t --to u --pattern other");
+            let line = format!("binding create b{number} --on t --out u --pattern other");
             broker.run(&line).await.ok();
         }
     };
@@ -411,15 +411,15 @@ async fn creating_bindings_never_rejects_a_producer() {
 async fn a_trace_follows_copies_in_both_directions_within_the_rights_of_its_token() {
     let broker = with_module().await;
     let lines = [
-        "binding create b --on out --to work",
-        "binding create other --on out --to rest --pattern never",
+        "binding create b --on out --out work",
+        "binding create other --on out --out rest --pattern never",
         "queue create q --on work",
     ];
     run_all(&broker, &lines).await;
     broker.produce("in", &["1 done"]).await;
     broker.settled("m").await;
     // Neither a change nor a pause hides earlier copies.
-    run_all(&broker, &["binding create b --on out --to rest --yes", "module pause b"]).await;
+    run_all(&broker, &["binding create b --on out --out rest --yes", "module pause b"]).await;
     let copied = "copied to work/0@0 by binding b\n";
     assert_eq!(
         broker.run("trace out/0@0").await.ok().stdout,
@@ -469,7 +469,7 @@ async fn replays_skip_expired_records_and_say_so() {
 #[tokio::test]
 async fn each_dead_letter_of_a_loop_names_its_own_source_record() {
     let broker = with_module().await;
-    broker.run("binding create back --on m.dlq --to in").await.ok();
+    broker.run("binding create back --on m.dlq --out in").await.ok();
     broker.produce("in", &["1 reject"]).await;
     wait_for(&broker, "m.dlq", 3).await;
     let shown = broker.run("dlq show m").await.ok().stdout;
@@ -484,7 +484,7 @@ async fn an_expired_dead_letter_does_not_expire_again() {
     let lines = [
         "topic create jobs --ttl 1ms --on-expired dead-letter",
         "queue create q --on jobs",
-        "binding create back --on q.dlq --to jobs",
+        "binding create back --on q.dlq --out jobs",
         "produce jobs first",
     ];
     run_all(&broker, &lines).await;

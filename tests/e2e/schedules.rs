@@ -69,7 +69,7 @@ async fn invalid_schedules_are_rejected() {
         broker.run(line).await.rejected(code, message);
     }
     let cron = async |expression: &str, flags: &[&str]| {
-        let args = ["cron", "create", "c", "--on", "t", expression, "v"];
+        let args = ["cron", "create", "c", "--out", "t", expression, "v"];
         broker.logmill(&[&args, flags].concat()).await
     };
     cron("0 0 30 2 *", &[]).await.rejected(1, "never matches");
@@ -89,9 +89,9 @@ async fn invalid_schedules_are_rejected() {
 async fn a_cron_schedule_fires_on_time_across_a_kill() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
-    let args = ["cron", "create", "c", "--on", "t", "* * * * * *", "tick", "--key", "k"];
+    let args = ["cron", "create", "c", "--out", "t", "* * * * * *", "tick", "--key", "k"];
     broker.logmill(&args).await.ok();
-    let args = ["cron", "create", "weekly", "--on", "t", "0 9 * * MON", "--timezone"];
+    let args = ["cron", "create", "weekly", "--out", "t", "0 9 * * MON", "--timezone"];
     broker.logmill(&[&args[..], &["Europe/Vienna"]].concat()).await.ok();
     let two = async || (broker.values("t").await.len() >= 2).then_some(());
     until("there are two records", two).await;

@@ -828,7 +828,7 @@ async fn a_queue_of_any_shard_routes_to_a_topic() {
             .await
             .ok();
     }
-    broker.run("binding create back --on topic..orders --to routed").await.ok();
+    broker.run("binding create back --on topic..orders --out routed").await.ok();
     broker.run("queue create far --on far --route-to topic..orders").await.ok();
     broker.produce("far", &["failed"]).await;
     let leased: Value = broker.json("queue receive far --wait 20s").await;
@@ -896,7 +896,7 @@ async fn a_tenant_cannot_redefine_the_binding_of_its_subscription() {
     let id = arn.rsplit(':').next().unwrap();
     let name = ForeignName::Subscription(&["orders".as_bytes(), id.as_bytes()]).deployment("");
     for command in [
-        format!("binding create {name} --on topic..orders --to jobs --yes"),
+        format!("binding create {name} --on topic..orders --out jobs --yes"),
         format!("module rollback {name} --yes"),
     ] {
         let result = tenant.run(&command).await;
@@ -985,8 +985,8 @@ async fn monitoring_reveals_no_setting_secret_or_record() {
     let confirmation = envelope_with(&receiver, "Type", "SubscriptionConfirmation").await;
     let secret = &text(&confirmation, "Token")[32..];
     broker.create_topic("in", 1).await;
-    broker.run("binding create marked --on in --to out --set-header auth=PRIVATE").await.ok();
-    broker.run("binding create failing --on in --to out --where value.m[value.card]>1").await.ok();
+    broker.run("binding create marked --on in --out out --set-header auth=PRIVATE").await.ok();
+    broker.run("binding create failing --on in --out out --where value.m[value.card]>1").await.ok();
     broker.logmill(&["produce", "in", r#"{"m":{},"card":"PRIVATE"}"#]).await.ok();
     let whole = broker.run("status -o json").await.ok().stdout;
     assert!(["PRIVATE", "last_error", secret, id].iter().all(|part| whole.contains(part)));

@@ -240,11 +240,11 @@ async fn rejection(client: &Connector, value: &str, code: ErrorCode) -> String {
 async fn a_producer_does_not_learn_the_foreign_topics_and_bindings_on_its_route() {
     let broker = Broker::start(PROGRAM).await;
     let producer = broker.with_token("ap", "--allow produce --topic a.*").await;
-    broker.run("binding create b.hidden --on a.in --to b.secret").await.ok();
+    broker.run("binding create b.hidden --on a.in --out b.secret").await.ok();
     broker.produce("a.in", &["first"]).await;
 
     broker
-        .run("binding create b.strict --on b.secret --to b.x --pattern x --unrouted refuse")
+        .run("binding create b.strict --on b.secret --out b.x --pattern x --unrouted refuse")
         .await
         .ok();
     assert!(rejection(&producer, "v", ErrorCode::RouterRejected).await.contains("unrouted"));
@@ -264,7 +264,7 @@ async fn a_waiting_lane_does_not_name_a_foreign_binding() {
     let tenant = broker.with_token("a", "--allow admin --topic a.*").await;
     let module = guest("scripted").await;
     broker.deploy("a.m", World::Consumer, &module, "--on a.in --out a.out --dlq a.dlq").await;
-    broker.run("binding create b.hidden --on a.out --to b.secret").await.ok();
+    broker.run("binding create b.hidden --on a.out --out b.secret").await.ok();
     broker.run("module pause b.hidden").await.ok();
     broker.produce("a.in", &["1 done"]).await;
     logmill_tests::until("the lane waits", async || {
@@ -282,8 +282,8 @@ async fn a_wait_reason_is_hidden_only_if_its_own_subject_is() {
     let module = guest("scripted").await;
     broker.deploy("a.m", World::Consumer, &module, "--on a.in --out a.out --dlq a.dlq").await;
     // Both hidden names occur in the text of the visible reason.
-    broker.run("binding create i --on a.out --to d").await.ok();
-    broker.run("binding create a.b --on a.out --to a.copies").await.ok();
+    broker.run("binding create i --on a.out --out d").await.ok();
+    broker.run("binding create a.b --on a.out --out a.copies").await.ok();
     broker.produce("a.in", &["1 done"]).await;
     broker.settled("a.m").await;
     let wait_for = async |text: &str| {

@@ -37,7 +37,7 @@ async fn pipeline() -> Broker {
     broker.create_topic("in", 3).await;
     let flags = "--on work --out out --from earliest --max-attempts 2 --backoff fixed:1ms";
     broker.deploy("m", World::Consumer, &guest("scripted").await, flags).await;
-    broker.run("binding create b --on in --to work").await.ok();
+    broker.run("binding create b --on in --out work").await.ok();
     send(&broker, "in", "other", "0 done").await;
     send(&broker, "in", "k", "1 done").await;
     broker.described("m", |module| module.counts.done == 2).await;

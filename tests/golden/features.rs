@@ -205,7 +205,7 @@ async fn add_routing(broker: &Broker) {
         .await;
     broker.deploy("filter", World::Filter, &module, "--on routed --config keep=to").await;
     produce(broker, "routed", "k", &["1 to routed.out", "2 none"]).await;
-    let binding = "binding create large --on orders --to orders.large --pattern eu.# --where value.amount>100";
+    let binding = "binding create large --on orders --out orders.large --pattern eu.# --where value.amount>100";
     broker.run(binding).await.ok();
     produce(broker, "orders", "eu.a", &[r#"{"amount":1}"#, r#"{"amount":101}"#]).await;
 }
@@ -303,7 +303,7 @@ async fn add_topics(broker: &Broker) {
     broker.logmill_with_stdin(&arguments, &vec![b'x'; 300_000]).await.ok();
     // Daily, and first due in one to two hours: not before the test advances the clock.
     let daily = format!("0 {} * * *", (clock::now().0 / 3_600_000 + 2) % 24);
-    broker.logmill(&["cron", "create", "daily", "--on", "jobs", &daily, "cron"]).await.ok();
+    broker.logmill(&["cron", "create", "daily", "--out", "jobs", &daily, "cron"]).await.ok();
 }
 
 /// The decision of an output that a dedupe window dropped.

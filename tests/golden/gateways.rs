@@ -55,8 +55,8 @@ async fn add_routing(broker: &Broker) {
         "topic create fan --route-only --label team=billing",
         "topic create exact --remove-processed",
         "queue create taker --on exact --on-failure drop --max-attempts unlimited",
-        "binding create exact --on fan --to exact --key a.* --set-header via=fan",
-        r#"binding create large --on fan --to large --filter-policy {"n":[2]} --filter-policy-scope MessageBody"#,
+        "binding create exact --on fan --out exact --key a.* --set-header via=fan",
+        r#"binding create large --on fan --out large --filter-policy {"n":[2]} --filter-policy-scope MessageBody"#,
         r#"produce fan {"n":2} --key a.*"#,
     ] {
         broker.run(line).await.ok();

@@ -16,7 +16,7 @@ pub(crate) async fn add_transactions(broker: &Broker, store: Store) -> Vec<Trans
     for topic in ["ledger", "ledger.copy"] {
         broker.run(&format!("topic create {topic}{shard}")).await.ok();
     }
-    broker.run("binding create copier --on ledger --to ledger.copy").await.ok();
+    broker.run("binding create copier --on ledger --out ledger.copy").await.ok();
     let mut kafka = Connection::authenticated(broker, "").await;
     for (id, commits) in [("committed", true), ("aborted", false)] {
         let transaction = Transaction::begin(&mut kafka, id).await;

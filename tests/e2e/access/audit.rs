@@ -83,7 +83,7 @@ async fn the_audit_log_holds_no_secrets_or_payloads() {
     broker.described("m", |module| module.counts.dead_lettered == 1).await;
     broker.run(&format!("dlq edit m 0 --value-file {file}")).await.ok();
     broker.run(&format!("topic alter in --webhook-secret github:file:{file}")).await.ok();
-    broker.logmill(&["cron", "create", "c", "--on", "in", "0 0 1 1 *", "hunter2"]).await.ok();
+    broker.logmill(&["cron", "create", "c", "--out", "in", "0 0 1 1 *", "hunter2"]).await.ok();
     sqs(&broker, "CreateQueue", &json!({"QueueName": "q", "tags": {"key": "hunter2"}})).await;
     let token: Value = broker.json("token create app --allow produce --aws").await;
     let webhook: Value =
@@ -214,7 +214,7 @@ async fn entries_have_the_settings_of_built_in_deployments_but_not_the_values_of
     let broker = Broker::start(PROGRAM).await;
     for (line, expected) in [
         (
-            "binding create b --on in --to out --pattern hunter2 --header key=hunter2 --where key=='hunter2'",
+            "binding create b --on in --out out --pattern hunter2 --header key=hunter2 --where key=='hunter2'",
             &["pattern=true", r#"headers=["key"]"#, "where=true", "version=1"][..],
         ),
         ("queue create q --on in --lease 7s", &["lease_ms=7000"][..]),

@@ -13,7 +13,7 @@ async fn a_rejection_by_a_binding_is_a_client_error_in_every_protocol() {
     const INVALID_RECORD: i16 = 87;
     let broker = Broker::start(PROGRAM).await;
     broker.run("queue create q --on t").await.ok();
-    broker.run("binding create b --on t --to eu --pattern eu.# --unrouted refuse").await.ok();
+    broker.run("binding create b --on t --out eu --pattern eu.# --unrouted refuse").await.ok();
     broker.running("b").await;
     let sent = sqs(&broker, "SendMessage", &json!({"QueueUrl": "q", "MessageBody": "v"})).await;
     assert_eq!(Outcome::from(sent).status, "400 InvalidMessageContents");

@@ -204,7 +204,7 @@ async fn a_trace_hides_a_copy_that_a_foreign_topic_dropped() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("a.t", 1).await;
     broker.run("topic create b.dd --dedupe-window 1h").await.ok();
-    broker.run("binding create hidden --on a.t --to b.dd").await.ok();
+    broker.run("binding create hidden --on a.t --out b.dd").await.ok();
     broker.run("produce b.dd z --idempotency-key K").await.ok();
     let app = broker.with_token("app", "--allow admin --topic a.*").await;
     app.run("produce a.t 1 --idempotency-key K").await.ok();

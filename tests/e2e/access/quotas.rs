@@ -70,7 +70,7 @@ async fn the_cron_entries_of_a_token_must_fit_its_byte_rate() {
         broker.with_token("app", "--allow deploy --topic a.* --max-bytes-per-second 1000").await;
     let value = "x".repeat(600);
     let create = async |client: &Connector, name: &str, topic: &str, expression: &str| {
-        client.logmill(&["cron", "create", name, "--on", topic, expression, &value]).await
+        client.logmill(&["cron", "create", name, "--out", topic, expression, &value]).await
     };
     let every_second = "* * * 1 1 *";
     create(&broker, "foreign", "b.in", every_second).await.ok();

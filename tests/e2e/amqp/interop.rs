@@ -204,7 +204,7 @@ async fn router_outputs_and_copies_keep_the_order_of_their_messages_in_a_queue()
         client.call(durable(queue, &[])).await;
     }
     for (on, to) in [("orders", "q"), ("via", "q"), ("q", "next")] {
-        broker.run(&format!("binding create {on}-{to} --on {on} --to {to}")).await.ok();
+        broker.run(&format!("binding create {on}-{to} --on {on} --out {to}")).await.ok();
     }
     let component = guest("simulated-router").await;
     for (name, to) in [("a", "q"), ("b", "q"), ("c", "via")] {
@@ -243,7 +243,7 @@ async fn messages_keep_their_order_through_the_partitions_of_other_shards() {
         client.call(durable(&queue, &[])).await;
         client.call(durable("other", &[])).await;
         broker.run(&format!("topic create {topic} {flags}")).await.ok();
-        let flags = format!("--on {topic} --to {queue} --pattern k.* --unrouted refuse");
+        let flags = format!("--on {topic} --out {queue} --pattern k.* --unrouted refuse");
         broker.run(&format!("binding create {topic}-b {flags}")).await.ok();
         // Each round is a commit for shard 1, one for both partitions, and one that is rejected and bisected.
         let commits: [&[&str]; 3] =
@@ -307,7 +307,7 @@ async fn check_auto_delete_of_a_remote_output(broker: &Broker) {
     client.call(exchange::Declare { auto_delete: true, ..typed_exchange("brief", "fanout") }).await;
     client.call(durable("bound", &[])).await;
     client.call(binding("bound", "brief", "")).await;
-    broker.run("binding create into --on remote --to exchange..brief").await.ok();
+    broker.run("binding create into --on remote --out exchange..brief").await.ok();
     broker.run("produce remote chained --key k.1").await.ok();
     ready(&mut client, "bound", 1).await;
     client.call(queue::Delete { queue: "bound".into(), ..Default::default() }).await;

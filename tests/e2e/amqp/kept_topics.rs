@@ -72,7 +72,10 @@ async fn a_kept_topic_loses_only_the_bindings_that_clients_made_to_the_deleted_q
                 call_sqs(&broker, "CreateQueue", json!({"QueueName": name})).await;
             }
             broker.run(&format!("queue create {other} --on {name}")).await.ok();
-            broker.run(&format!("binding create tap-{name} --on in-{name} --to {name}")).await.ok();
+            broker
+                .run(&format!("binding create tap-{name} --on in-{name} --out {name}"))
+                .await
+                .ok();
             client.call(binding(&name, "x", &name)).await;
             client.call(binding(&other, "x", &other)).await;
             delete(&broker, &mut client, &name, through).await;
@@ -210,7 +213,7 @@ async fn a_client_neither_takes_over_nor_deletes_the_topic_of_an_operator() {
 #[tokio::test]
 async fn a_native_binding_does_not_change_a_predeclared_exchange() {
     let (broker, mut client) = start().await;
-    broker.run("binding create tap --on exchange..amq.fanout --to tap").await.ok();
+    broker.run("binding create tap --on exchange..amq.fanout --out tap").await.ok();
     assert!(describe(&broker, "exchange..amq.fanout").await.policy.route_only);
     client.call(durable("q", &[])).await;
     client.call(binding("q", "amq.fanout", "")).await;
@@ -226,8 +229,8 @@ async fn a_native_binding_does_not_change_a_predeclared_exchange() {
 async fn the_topic_of_an_exchange_or_sns_topic_is_not_created_on_first_use() {
     let (broker, _client) = start().await;
     for (command, topic) in [
-        ("binding create tap --on exchange..x --to tap", "exchange..x"),
-        ("binding create tap --on in --to topic..x", "topic..x"),
+        ("binding create tap --on exchange..x --out tap", "exchange..x"),
+        ("binding create tap --on in --out topic..x", "topic..x"),
         ("queue create q --on exchange..amq.fanout", "exchange..amq.fanout"),
         ("produce exchange..amq.fanout m", "exchange..amq.fanout"),
     ] {
@@ -242,9 +245,9 @@ async fn the_audit_entry_of_a_removal_names_the_deleted_bindings_and_topics() {
     client.call(typed_exchange("x", "fanout")).await;
     client.call(durable("q", &[])).await;
     client.call(binding("q", "x", "")).await;
-    broker.run("binding create archive --on exchange..x --to log").await.ok();
+    broker.run("binding create archive --on exchange..x --out log").await.ok();
     client.call(durable("other", &[])).await;
-    broker.run("binding create feed --on exchange..x --to other").await.ok();
+    broker.run("binding create feed --on exchange..x --out other").await.ok();
     delete(&broker, &mut client, "other", "command").await;
     client.call(binding("q", "amq.fanout", "")).await;
     delete(&broker, &mut client, "q", "amqp").await;

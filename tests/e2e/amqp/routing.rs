@@ -366,7 +366,7 @@ async fn later_messages_do_not_overtake_one_that_is_retried() {
     let (broker, mut client) = start().await;
     client.call(durable("q", &[])).await;
     broker.run("topic create orders").await.ok();
-    broker.run("binding create b --on orders --to q --pattern #").await.ok();
+    broker.run("binding create b --on orders --out q --pattern #").await.ok();
     // Writes to `orders` now fail with a transient error, while direct writes to `q` would succeed.
     broker.run("module pause b").await.ok();
     let sent = ["1", "2", "3", "4"];
@@ -485,7 +485,7 @@ async fn a_binding_that_is_created_while_messages_wait_does_not_reorder_them() {
     }
     client.next::<connection::Blocked>().await.unwrap();
     for name in ["early", "late"] {
-        broker.run(&format!("binding create to-{name} --on source --to {name}")).await.ok();
+        broker.run(&format!("binding create to-{name} --on source --out {name}")).await.ok();
     }
 
     broker.run("topic alter q --retention-bytes 10MiB --yes").await.ok();

@@ -125,7 +125,7 @@ async fn a_timeout_aborts_the_transaction_and_bumps_the_epoch() {
 async fn the_gap_that_a_retriable_error_leaves_is_retriable_too() {
     let (broker, mut producer, _) = start().await;
     producer.write("t", "stored").await;
-    broker.run("binding create b --on t --to copies").await.ok();
+    broker.run("binding create b --on t --out copies").await.ok();
     broker.run("module pause b").await.ok();
     assert_eq!(producer.produce("t", "blocked").await.0, REQUEST_TIMED_OUT);
     broker.run("module resume b").await.ok();
@@ -217,7 +217,7 @@ async fn open_and_aborted_transactions_survive_a_kill() {
 async fn the_copies_of_a_binding_join_the_transaction() {
     let (broker, mut producer, mut kafka) = start().await;
     broker.create_topic("copies", 1).await;
-    broker.run("binding create all --on t --to copies").await.ok();
+    broker.run("binding create all --on t --out copies").await.ok();
     producer.write("t", "aborted").await;
     assert_eq!(latest(&mut kafka, "copies", UNCOMMITTED).await, 1);
     assert_eq!(latest(&mut kafka, "copies", COMMITTED).await, 0);
@@ -234,7 +234,7 @@ async fn copies_without_a_key_stay_in_the_shard_of_their_transactional_record() 
     let broker = &cluster.brokers[&0];
     broker.run("topic create t --partitions 2").await.ok();
     broker.run("topic create copies --partitions 2").await.ok();
-    broker.run("binding create all --on t --to copies").await.ok();
+    broker.run("binding create all --on t --out copies").await.ok();
     let mut producer = Producer::start(broker, "p").await;
     let values: Vec<_> = (0..16).map(|number| number.to_string()).collect();
     for value in &values {
@@ -307,8 +307,8 @@ async fn writes_that_an_abort_could_not_undo_are_rejected() {
     for topic in ["deduped --dedupe-window 5m", "bound", "routed", "later"] {
         broker.run(&format!("topic create {topic}")).await.ok();
     }
-    broker.run("binding create near --on bound --to deduped").await.ok();
-    broker.run("binding create away --on t --to far").await.ok();
+    broker.run("binding create near --on bound --out deduped").await.ok();
+    broker.run("binding create away --on t --out far").await.ok();
     broker.deploy("r", World::Router, &guest("scripted").await, "--on routed --out later").await;
     broker.running("r").await;
     let mut producer = Producer::start(broker, "p").await;

@@ -10,12 +10,12 @@ use crate::PROGRAM;
 async fn the_topic_can_be_read_before_a_repair_and_belongs_to_its_module() {
     let broker = start().await;
     assert!(!broker.has_topic("r.corrections").await);
-    broker.run("binding create copy --on r.corrections --to copies").await.ok();
+    broker.run("binding create copy --on r.corrections --out copies").await.ok();
     for line in [
         "produce r.corrections v",
         "produce r.corrections v --delay 5m",
-        "cron create c --on r.corrections @daily v",
-        "binding create b --on in --to r.corrections",
+        "cron create c --out r.corrections @daily v",
+        "binding create b --on in --out r.corrections",
         "queue create q --on in --dlq r.corrections",
         "topic alter r.corrections --compact --yes",
         "topic delete r.corrections --yes",
@@ -81,7 +81,8 @@ async fn reading_needs_the_state_and_all_present_and_former_destinations() {
             grants.join(" --grant ")
         );
         let reader = broker.with_token(&format!("t{omitted}"), &flags).await;
-        for line in ["consume r.corrections", "binding create b --on r.corrections --to r.copies"] {
+        for line in ["consume r.corrections", "binding create b --on r.corrections --out r.copies"]
+        {
             let result = reader.run(line).await;
             if omitted < all.len() {
                 result.rejected(1, "read-state");

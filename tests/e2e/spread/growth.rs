@@ -135,7 +135,7 @@ async fn an_interrupted_growth_is_repeated_and_keeps_state_and_history() {
         "topic create out --partitions 4",
         "topic create copies --shard-offset 5",
         "topic create gates --partitions 2 --compact",
-        "binding create copy --on out --to copies",
+        "binding create copy --on out --out copies",
         "produce copies first --delay 1h",
     ] {
         broker.run(command).await.ok();

@@ -84,8 +84,8 @@ async fn expect(broker: &Broker, topic: &str, texts: &[&str], others: &[&str]) {
 async fn check_window(broker: &Broker) {
     broker.create_topic("in", 3).await;
     broker.run(&format!("topic create unique {WINDOW}")).await.ok();
-    broker.run("binding create before --on in --to unique").await.ok();
-    broker.run("binding create behind --on unique --to copies").await.ok();
+    broker.run("binding create before --on in --out unique").await.ok();
+    broker.run("binding create behind --on unique --out copies").await.ok();
     for partition in 0..3 {
         post(broker, "unique/records", "listed", "listed").await;
         post(broker, &format!("in/records?partition={partition}"), "copied", "copied").await;

@@ -11,7 +11,7 @@ async fn forwarded_records_use_added_partitions_at_once() {
     let broker = &cluster.brokers[&0];
     broker.run("topic create from --partitions 1").await.ok();
     broker.run("topic create to --shard-offset 1 --no-spread").await.ok();
-    broker.run("binding create copy --on from --to to").await.ok();
+    broker.run("binding create copy --on from --out to").await.ok();
     broker.run("topic delete to --yes").await.rejected(1, "is in use by");
     broker.run("topic alter to --partitions 4 --yes").await.ok();
     let key = ["a", "b", "c", "d"]
@@ -40,7 +40,7 @@ async fn check_name_is_released(broker: &Broker) {
 async fn check_recreated_target(broker: &Broker, key: &str) {
     broker.run("topic create source --partitions 2").await.ok();
     broker.run("topic create target --partitions 4 --no-spread").await.ok();
-    let bind = "binding create again --on source --to target";
+    let bind = "binding create again --on source --out target";
     broker.run(bind).await.ok();
     broker.run("binding delete again --yes").await.ok();
     broker.run("topic delete target --yes").await.ok();
@@ -58,7 +58,7 @@ async fn check_topics_in_use(broker: &Broker) {
     broker.run("topic create lone --partitions 1 --shard-offset 1").await.ok();
     for (topic, flags) in [("wide", "--partitions 2"), ("far", "--partitions 1")] {
         broker.run(&format!("topic create {topic} {flags}")).await.ok();
-        broker.run(&format!("binding create to-{topic} --on lone --to {topic}")).await.ok();
+        broker.run(&format!("binding create to-{topic} --on lone --out {topic}")).await.ok();
         broker.run(&format!("topic delete {topic} --yes")).await.rejected(1, "is in use by");
     }
 }

@@ -133,7 +133,7 @@ async fn check_deletion_during_a_deploy(broker: &Broker) {
     for round in 0..4 {
         let output = format!("raced{round}");
         broker.run(&format!("topic create {output}")).await.ok();
-        let bind = format!("binding create {output} --on racing --to {output}");
+        let bind = format!("binding create {output} --on racing --out {output}");
         let delete = format!("topic delete {output} --yes");
         let (bound, _) = tokio::join!(broker.run(&bind), broker.run(&delete));
         bound.ok();
@@ -160,8 +160,8 @@ async fn check_rules_between_shards(broker: &Broker) {
     back.rejected(1, "would depend on itself");
 
     let (forth, back) = tokio::join!(
-        broker.run("binding create rightward --on left --to right"),
-        broker.run("binding create leftward --on right --to left"),
+        broker.run("binding create rightward --on left --out right"),
+        broker.run("binding create leftward --on right --out left"),
     );
     forth.ok();
     back.ok();
@@ -180,7 +180,7 @@ async fn check_binding_and_delayed_output(broker: &Broker) {
     for topic in ["copies", "delayed"] {
         broker.run(&format!("topic create {topic} --shard-offset 1")).await.ok();
     }
-    broker.run("binding create copy --on source --to copies").await.ok();
+    broker.run("binding create copy --on source --out copies").await.ok();
     deploy(broker, "delay", "--on source --out delayed --from earliest").await;
     send_to_each(broker, "source", 2, "later 300").await;
     for topic in ["copies", "delayed"] {

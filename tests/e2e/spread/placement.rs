@@ -175,9 +175,9 @@ async fn check_chain(broker: &Broker) {
         "topic create first --partitions 3",
         "topic create second",
         "topic create third --partitions 2 --shard-offset 1",
-        "binding create one --on first --to second",
-        "binding create two --on second --to third",
-        "binding create three --on third --to fourth",
+        "binding create one --on first --out second",
+        "binding create two --on second --out third",
+        "binding create three --on third --out fourth",
     ] {
         broker.run(line).await.ok();
     }
@@ -361,7 +361,7 @@ async fn check_producers(broker: &Broker) {
         );
     }
 
-    broker.logmill(&["cron", "create", "tick", "--on", "ticks", "* * * * * *", "v"]).await.ok();
+    broker.logmill(&["cron", "create", "tick", "--out", "ticks", "* * * * * *", "v"]).await.ok();
     wait_for_values(broker, "ticks", 1).await;
     assert_eq!(broker.admin().await.crons().await.unwrap().len(), 1);
     broker.run("cron delete tick --yes").await.ok();

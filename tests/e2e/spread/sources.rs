@@ -22,7 +22,7 @@ async fn signed_webhooks_and_cron_entries_reach_other_shards() {
         .into_iter()
         .find(|key| partition_of_key(key.as_bytes(), 2) == 1)
         .unwrap();
-    let create = ["cron", "create", "tick", "--on", "ticks", "--key", key, "* * * * * *", "v"];
+    let create = ["cron", "create", "tick", "--out", "ticks", "--key", key, "* * * * * *", "v"];
     broker.logmill(&create).await.ok();
 
     let secret = secrets.write_secret("webhook", "secret");

@@ -109,9 +109,9 @@ async fn traces_follow_copies_and_dedupe_windows(broker: &Broker, client: &Clien
         "topic create wider --partitions 2",
         "topic create once --partitions 1 --shard-offset 1 --dedupe-window 1h",
         "topic create last --partitions 1",
-        "binding create widen --on raw --to wide",
-        "binding create again --on wide --to wider",
-        "binding create back --on once --to last",
+        "binding create widen --on raw --out wide",
+        "binding create again --on wide --out wider",
+        "binding create back --on once --out last",
     ] {
         broker.run(command).await.ok();
     }

@@ -66,9 +66,9 @@ async fn the_timers_topic_belongs_to_its_module() {
     for line in [
         "produce s.timers v",
         "produce s.timers v --delay 5m",
-        "cron create c --on s.timers @daily v",
-        "binding create b --on in --to s.timers",
-        "binding create b --on s.timers --to copies",
+        "cron create c --out s.timers @daily v",
+        "binding create b --on in --out s.timers",
+        "binding create b --on s.timers --out copies",
         "topic alter s.timers --partitions 2 --yes",
         "topic alter s.timers --retention-time 1h --yes",
         "topic delete s.timers --yes",

@@ -21,15 +21,15 @@ use crate::{Result, Session};
 /// Records are copied at produce time, and always remain in their source topic.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  \
-    logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'")]
+    logmill binding create eu-orders --on orders --out orders.eu --pattern '*.eu.#'")]
 pub(crate) enum Commands {
     /// Create or replace a binding
     ///
     /// Without conditions, every record is copied. With several, all must match. Replacing a binding
     /// with a different one needs confirmation.
     #[command(after_help = "Example:\n  \
-        logmill binding create eu-orders --on orders --to orders.eu --pattern '*.eu.#'\n  \
-        logmill binding create large --on orders --to audit --where 'value.amount > 1000'")]
+        logmill binding create eu-orders --on orders --out orders.eu --pattern '*.eu.#'\n  \
+        logmill binding create large --on orders --out audit --where 'value.amount > 1000'")]
     Create(Box<Create>),
     /// List bindings
     #[command(after_help = "Example:\n  logmill binding ls")]
@@ -58,7 +58,7 @@ pub(crate) struct Create {
     on: Vec<TopicName>,
     /// Destination topics; created if missing, with as many partitions as the largest source
     #[arg(long, num_args = 1.., required = true, value_name = "TOPIC")]
-    to: Vec<TopicName>,
+    out: Vec<TopicName>,
     /// Copy records with exactly this key, in which * and # are ordinary characters; may be empty
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     key: Option<String>,
@@ -100,7 +100,7 @@ pub(crate) struct Create {
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { name, on, to, key, pattern, header: headers, any, expression, .. } = self;
+        let Self { name, on, out, key, pattern, header: headers, any, expression, .. } = self;
         let conditions = RecordConditions {
             key,
             pattern,
@@ -114,7 +114,7 @@ impl Create {
         let alternate = self.alternate.map(Unrouted::Alternate);
         let patch = DeploymentPatch {
             on: Some(on),
-            out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
+            out: Some(out.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
             unrouted: Some(self.unrouted.or(alternate).unwrap_or_default()),
             ..DeploymentPatch::default()
         };
@@ -140,7 +140,7 @@ impl Commands {
                 let mut bindings = session.admin().await?.deployments().await?;
                 bindings.retain(|binding| binding.world == World::Binding);
                 let columns =
-                    ["binding", "state", "on", "copies", "to", "unrouted", "expression failures"];
+                    ["binding", "state", "on", "copies", "out", "unrouted", "expression failures"];
                 session.output.list(&bindings, &columns, |binding| {
                     let (conditions, unrouted) = match &binding.settings.kind {
                         DeploymentKind::Binding { conditions, unrouted, .. } => {
@@ -172,18 +172,18 @@ mod tests {
     #[test]
     fn flags_become_conditions() {
         for (line, shown, unrouted) in [
-            ("b --on t --to a b", "all records", "keep"),
-            ("b --on t --to a --pattern a.# --unrouted refuse", "key a.#", "refuse"),
-            ("b --on t --to a --header x=1 --header y=2 --any", "header x=1 or y=2", "keep"),
-            ("b --on t --to a --header x=1 --where key==null", "header x=1; key==null", "keep"),
-            ("b --on t --to a --key a* --set-header x=1", "key is \"a*\"; sets x=1", "keep"),
-            ("b --on t --to a --filter-policy {}", "MessageAttributes matches {}", "keep"),
+            ("b --on t --out a b", "all records", "keep"),
+            ("b --on t --out a --pattern a.# --unrouted refuse", "key a.#", "refuse"),
+            ("b --on t --out a --header x=1 --header y=2 --any", "header x=1 or y=2", "keep"),
+            ("b --on t --out a --header x=1 --where key==null", "header x=1; key==null", "keep"),
+            ("b --on t --out a --key a* --set-header x=1", "key is \"a*\"; sets x=1", "keep"),
+            ("b --on t --out a --filter-policy {}", "MessageAttributes matches {}", "keep"),
             (
-                "b --on t --to a --filter-policy {} --filter-policy-scope MessageBody",
+                "b --on t --out a --filter-policy {} --filter-policy-scope MessageBody",
                 "MessageBody matches {}",
                 "keep",
             ),
-            ("b --on t --to a --alternate rest", "all records", "copy to rest"),
+            ("b --on t --out a --alternate rest", "all records", "copy to rest"),
         ] {
             let patch = parse::<Create>(line).unwrap().request().patch;
             let conditions = patch.conditions.unwrap();
@@ -192,11 +192,11 @@ mod tests {
         }
         for line in [
             "b --on t",
-            "b --to t",
-            "b --on t --to a --any",
-            "b --on t --to a --filter-policy-scope MessageBody",
-            "b --on t --to a --header x",
-            "b --on t --to a --unrouted keep --alternate c",
+            "b --out t",
+            "b --on t --out a --any",
+            "b --on t --out a --filter-policy-scope MessageBody",
+            "b --on t --out a --header x",
+            "b --on t --out a --unrouted keep --alternate c",
         ] {
             assert!(parse::<Create>(line).is_err(), "{line}");
         }

@@ -15,7 +15,7 @@ use crate::{Result, Session};
 /// Produce records on a recurring schedule
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Example:\n  logmill cron create nightly --on jobs '0 3 * * *' cleanup\n  logmill cron ls"
+    after_help = "Example:\n  logmill cron create nightly --out jobs '0 3 * * *' cleanup\n  logmill cron ls"
 )]
 pub(crate) enum Commands {
     /// Create a cron entry
@@ -23,8 +23,8 @@ pub(crate) enum Commands {
     /// Each scheduled time produces exactly one record, even across broker failures. After a long
     /// outage, only the most recent missed time produces one.
     #[command(
-        after_help = "Example:\n  logmill cron create nightly --on jobs '0 3 * * *' cleanup\n  \
-        logmill cron create report --on jobs '0 9 * * MON' weekly --timezone Europe/Vienna"
+        after_help = "Example:\n  logmill cron create nightly --out jobs '0 3 * * *' cleanup\n  \
+        logmill cron create report --out jobs '0 9 * * MON' weekly --timezone Europe/Vienna"
     )]
     Create {
         /// Name of the entry
@@ -36,7 +36,7 @@ pub(crate) enum Commands {
         value: Option<String>,
         /// Topic to produce to
         #[arg(long, value_name = "T")]
-        on: TopicName,
+        out: TopicName,
         /// The record's key
         #[arg(long, value_name = "K", allow_hyphen_values = true)]
         key: Option<String>,
@@ -63,7 +63,7 @@ pub(crate) enum Commands {
 impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
-            Self::Create { name, expression, value, on, key, header, timezone } => {
+            Self::Create { name, expression, value, out, key, header, timezone } => {
                 let headers = header.into_iter().map(|(name, value)| Header::new(name, value));
                 let record = Record {
                     key: key.map(Into::into),
@@ -72,7 +72,7 @@ impl Commands {
                     ..Record::default()
                 };
                 let entry =
-                    CronEntry { name, topic: on, expression, timezone, record, owner: None };
+                    CronEntry { name, topic: out, expression, timezone, record, owner: None };
                 let cron = session.admin().await?.create_cron(entry).await?;
                 let text = format!("created {}; next: {}", cron.entry.name, next(&cron));
                 session.output.show(&CronJson::from(&cron), text)

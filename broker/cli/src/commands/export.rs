@@ -401,7 +401,7 @@ impl Export {
         let cron = Cron {
             name,
             schedule: expression,
-            on: topic,
+            out: topic,
             key: record.key.map(|key| key.to_vec()),
             value: record.value.unwrap_or_default().to_vec(),
             headers: headers.map(|header| (header.name, header.value.to_vec())).collect(),

@@ -155,11 +155,11 @@ impl Queue {
 impl Binding {
     /// All of its settings.
     pub fn patch(&self) -> DeploymentPatch {
-        let Self { on, to, pattern, headers, any, expression, unrouted, alternate, .. } =
+        let Self { on, out, pattern, headers, any, expression, unrouted, alternate, .. } =
             self.clone();
         DeploymentPatch {
             on: Some(on),
-            out: Some(to.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
+            out: Some(out.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
             queue: self.queue.clone(),
             subscription: self.subscription.clone().map(|declared| Box::new(declared.into())),
             unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
@@ -195,11 +195,11 @@ impl Binding {
             filter_policy_scope,
             set_headers,
         } = conditions.clone();
-        let to = spec.out.iter().map(|grant| grant.topic.clone()).collect();
+        let out = spec.out.iter().map(|grant| grant.topic.clone()).collect();
         Self {
             name,
             on: spec.on.clone(),
-            to,
+            out,
             key,
             pattern,
             headers,

@@ -231,7 +231,7 @@ table! {
         "on" on: Vec<TopicName>;
         /// The destination topics, such as `["orders.eu"]`. They are created if they are missing, except for
         /// AMQP exchanges and SNS topics.
-        "to" to: Vec<TopicName>;
+        "out" out: Vec<TopicName>;
         /// The exact key that a record must have, such as `"eu"`; `*` and `#` are ordinary characters. Default: any key.
         "key" key: Option<String> = None;
         /// A pattern for the dot-separated words of the key, such as `"*.eu.#"`: `*` matches one word, and `#` any
@@ -355,7 +355,7 @@ table! {
         /// seconds.
         "schedule" schedule: String;
         /// The topic to produce to, such as `"jobs"`.
-        "on" on: TopicName;
+        "out" out: TopicName;
         /// The key of the record: text, or `{ base64 = "/w==" }` for other bytes. Default: no key.
         "key" key: Option<Vec<u8>> as Option<Binary> = None;
         /// The value of the record: text, or `{ base64 = "/w==" }` for other bytes. Default: empty.

@@ -160,12 +160,11 @@ fn to_key(kind: Kind, change: &SettingChange) -> SettingChange {
         "deployments" => ("max_deployments", |_| None),
         "digest" => ("component", |digest| digest.get(..12).map(str::to_owned)),
         "state" => ("paused", |state| Some((state == "paused").to_string())),
-        "out" if kind == Kind::Binding => ("to", outputs),
         "out" => ("out", outputs),
         "unrouted" if is_alternate(before) || is_alternate(after) => ("alternate", |policy| {
             Some(alternate(policy).unwrap_or_else(|| format!("(unrouted = {policy})")))
         }),
-        "topic" => ("on", |_| None),
+        "topic" => ("out", |_| None),
         "expression" => ("schedule", |_| None),
         other => (other, |_| None),
     };

@@ -275,7 +275,7 @@ fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
 fn cron(cron: &file::Cron) -> Converted {
     let entry = CronEntry {
         name: cron.name.clone(),
-        topic: cron.on.clone(),
+        topic: cron.out.clone(),
         expression: cron.schedule.clone(),
         timezone: cron.timezone.clone(),
         record: cron.record(),

@@ -32,7 +32,9 @@ struct Found {
 pub(super) fn run(session: &mut Session, dir: &Path, directory: &Directory) -> Result<()> {
     let mut reports = Vec::new();
     let mut visit = |report| reports.push(report);
+    let progress = crate::terminal::spinner("verifying");
     let findings = logmill_log::verify(&directory.storage, &directory.known, &mut visit);
+    drop(progress);
     let findings = findings.map_err(failed)?;
     let has_journal = reports.iter().any(|report| report.path.ends_with(".journal"));
     let all = reports.iter().flat_map(|report| &report.findings);

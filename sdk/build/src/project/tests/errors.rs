@@ -4,9 +4,9 @@ use super::{DEFAULT_ENVIRONMENT, Error, Location, SECRET, declare};
 
 const TOPIC: &str = "[[topic]]\nname = 't'\n";
 const QUEUE: &str = "[[queue]]\nname = 'q'\non = ['t']\n";
-const BINDING: &str = "[[binding]]\nname = 'b'\non = ['t']\nto = ['u']\n";
+const BINDING: &str = "[[binding]]\nname = 'b'\non = ['t']\nout = ['u']\n";
 const WEBHOOK: &str = "[[webhook]]\nname = 'w'\non = ['t']\nurl = 'u'\n";
-const CRON: &str = "[[cron]]\nname = 'c'\nschedule = 's'\non = 't'\n";
+const CRON: &str = "[[cron]]\nname = 'c'\nschedule = 's'\nout = 't'\n";
 const TOKEN: &str = "[[token]]\nname = 'k'\n";
 const MODULE: &str = "name = 'a'\n";
 const DEPLOY: &str = "name = 'a'\n[deploy]\n";
@@ -151,7 +151,7 @@ fn the_second_use_of_a_name_is_located() {
         &[
             (TOPIC, "[[topic]]\nname = »'t'", "the topic on line 2"),
             (TOPIC, "[[topic]]\nname = »'${UNSET:-t}'", "the topic on line 2"),
-            (CRON, "[[cron]]\nname = »'c'\nschedule = 's'\non = 't'", "the cron entry on line 2"),
+            (CRON, "[[cron]]\nname = »'c'\nschedule = 's'\nout = 't'", "the cron entry on line 2"),
             (
                 TOKEN,
                 "grants = ['admin:topic:*']\n[[token]]\nname = »'k'\ngrants = ['admin:topic:*']",
@@ -163,7 +163,7 @@ fn the_second_use_of_a_name_is_located() {
                 "this module has the same name as the queue",
             ),
             (MODULE, "[[queue]]\nname = »'a'\non = ['t']", "the module on line 1"),
-            (WEBHOOK, "[[binding]]\nname = »'w'\non = ['t']\nto = ['u']", "the webhook on line 2"),
+            (WEBHOOK, "[[binding]]\nname = »'w'\non = ['t']\nout = ['u']", "the webhook on line 2"),
             (
                 "[[module]]\nname = 'a'\npath = 'a'\n",
                 "[[module]]\nname = »'a'\npath = 'b'",
