@@ -366,3 +366,21 @@ async fn receiving_from_a_webhook_over_http_says_what_it_is() {
     broker.run(create).await.ok();
     post(&broker, "hook/receive", "").await.rejected(404, "hook is a webhook, not a queue");
 }
+
+#[tokio::test]
+async fn every_kind_of_deployment_has_the_same_verbs() {
+    let broker = start(&["a"]).await;
+    broker.run("binding create copy --on jobs --out copies").await.ok();
+    broker.run("webhook create hook --on jobs --url http://127.0.0.1:1 --allow-private").await.ok();
+    for (kind, name) in [("queue", "mails"), ("binding", "copy"), ("webhook", "hook")] {
+        broker.run(&format!("{kind} pause {name}")).await.ok();
+        assert_eq!(lines(&broker, &format!("{kind} describe {name}")).await[0]["state"], "paused");
+        if kind != "binding" {
+            broker.run(&format!("{kind} reset {name} --to earliest --yes")).await.ok();
+            broker.run(&format!("{kind} logs {name} --from -1h")).await.ok();
+        }
+        broker.run(&format!("{kind} resume {name}")).await.ok();
+    }
+    broker.run("queue pause hook").await.rejected(2, "use `logmill webhook`");
+    broker.run("webhook delete copy --yes").await.rejected(2, "use `logmill binding`");
+}

@@ -183,3 +183,32 @@ fn an_option_names_its_variable_without_its_value() {
         "- `--path <DIR>`: Where to look for `<NAME>`. Default: `bin`. Environment: `PATH`."
     );
 }
+
+#[test]
+fn each_setting_has_the_same_name_as_a_flag_and_in_a_project_file() {
+    let root = logmill_cli::command();
+    let reference = logmill_tests::repository().join("broker/docs/reference/project-file.md");
+    let reference = std::fs::read_to_string(reference).unwrap();
+    // These are about the command, or remove what a file would omit.
+    let is_setting = |flag: &&str| {
+        !["yes", "env", "world", "note", "check-last", "all-records", "no-route"].contains(flag)
+            && !flag.starts_with("remove-c")
+    };
+    for (kind, verb, table) in [
+        ("topic", "create", "[[topic]]"),
+        ("queue", "create", "[[queue]]"),
+        ("binding", "create", "[[binding]]"),
+        ("webhook", "create", "[[webhook]]"),
+        ("cron", "create", "[[cron]]"),
+        ("module", "deploy", "[deploy]"),
+    ] {
+        let section = reference.split("\n## ").find(|text| text.starts_with(&format!("`{table}`")));
+        let command = root.find_subcommand(kind).unwrap().find_subcommand(verb).unwrap();
+        for flag in command.get_arguments().filter_map(Arg::get_long).filter(is_setting) {
+            // The key of a repeated flag may be its plural.
+            let key = flag.trim_start_matches("no-").replace('-', "_");
+            let has = |end| section.unwrap().contains(&format!("| `{key}{end}` |"));
+            assert!(has("") || has("s"), "{table} has no key for --{flag}");
+        }
+    }
+}
