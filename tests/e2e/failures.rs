@@ -175,7 +175,7 @@ async fn a_failure_names_the_line_of_the_module() {
     for expected in [
         format!("invalid digit found in string ({FILE}:{})", line("str::parse")),
         format!("panicked at {FILE}:{}:5: scripted panic", line("scripted panic")),
-        format!("the record has no value ({FILE}:{})", line("value_text()")),
+        format!("the record has no value ({FILE}:{})", line("text()")),
     ] {
         assert!(details.iter().any(|text| text.starts_with(&expected)), "{expected}: {details:?}");
     }

@@ -15,6 +15,7 @@ from logmill import (
     Output,
     StreamModule,
     Table,
+    TimeDomain,
     Timer,
     ValueState,
     Verdict,
@@ -87,7 +88,7 @@ class Billing(StreamModule):
             return DeadLetter("unknown customer")
         price = order.cents - order.cents * customer.discount_percent // 100
         deadline = keyed.processing_time() + timedelta(seconds=customer.pay_within_seconds)
-        UNPAID.set(order.id, price, Due.timer(deadline))
+        UNPAID.set(order.id, price, Due.timer(TimeDomain.PROCESSING, deadline))
         add_to_balance(-price)
         charge = {
             "customer": customer_id,

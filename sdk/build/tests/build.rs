@@ -21,7 +21,7 @@ impl Consumer for Copy {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let text = message.value_text()?;
+        let text = message.text()?;
         Ok(Verdict::done([Output::new().value(text)]))
     }
 }

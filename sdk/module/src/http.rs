@@ -12,7 +12,7 @@
 //!     http::post("https://shop.example.com/orders")
 //!         .header("content-type", "application/json")
 //!         .secret_header("authorization", "Bearer ", "shop-token")
-//!         .body(message.value_text()?)
+//!         .body(message.text()?)
 //!         .reply_to("confirmed")
 //!         .send();
 //!     Ok(Verdict::done([]))

@@ -23,7 +23,7 @@
 //!     }
 //!
 //!     fn handle(&mut self, message: Message) -> Result<Verdict> {
-//!         let text = message.value_text()?; // `?`: an error is a failed attempt with its text
+//!         let text = message.text()?; // `?`: an error is a failed attempt with its text
 //!         if text.is_empty() {
 //!             return Ok(Verdict::drop("empty"));
 //!         }
@@ -45,7 +45,7 @@
 //! # impl Consumer for Triage {
 //! #     fn init(_: &Config) -> Result<Self> { Ok(Self) }
 //! #     fn handle(&mut self, message: Message) -> Result<Verdict> {
-//! #         let text = message.value_text()?;
+//! #         let text = message.text()?;
 //! #         Ok(Verdict::done([Output::to("issues").value(text)]))
 //! #     }
 //! # }

@@ -28,7 +28,7 @@ impl Header {
 /// use logmill_module::Message;
 ///
 /// let message = Message::new(r#"{"number": 1}"#).with_key("octo").with_header("event", "issues");
-/// assert_eq!(message.value_text()?, r#"{"number": 1}"#);
+/// assert_eq!(message.text()?, r#"{"number": 1}"#);
 /// assert_eq!(message.key.as_deref(), Some(&b"octo"[..]));
 /// assert_eq!(message.header_text("event"), Some("issues"));
 /// assert_eq!(message.attempt, 1);
@@ -119,7 +119,7 @@ impl Message {
     /// # Errors
     /// If there is no value, or it is not UTF-8.
     #[track_caller]
-    pub fn value_text(&self) -> Result<&str> {
+    pub fn text(&self) -> Result<&str> {
         str::from_utf8(self.value_bytes()?).ok().context("the value is not UTF-8")
     }
 
@@ -151,9 +151,9 @@ mod tests {
     #[test]
     fn a_missing_or_binary_value_is_reported_as_an_error() {
         let tombstone = Message { value: None, ..Message::new("") };
-        assert_eq!(tombstone.value_text(), Err(Error::new("the record has no value")));
+        assert_eq!(tombstone.text(), Err(Error::new("the record has no value")));
         let bytes = Message::new([0xff]).with_key([0xff]).with_header("h", [0xff]);
-        assert_eq!(bytes.value_text(), Err(Error::new("the value is not UTF-8")));
+        assert_eq!(bytes.text(), Err(Error::new("the value is not UTF-8")));
         assert_eq!((bytes.key_text(), bytes.header_text("h")), (None, None));
     }
 

@@ -5,10 +5,12 @@ import dataclasses
 from typing import Any
 
 import pytest
-from logmill import Done, Due, Output
+from logmill import Done, Due, Output, TimeDomain
 
 
-@pytest.mark.parametrize("value", [Output("v", key="k"), Done(Output("v")), Due.timer(1)])
+@pytest.mark.parametrize(
+    "value", [Output("v", key="k"), Done(Output("v")), Due.timer(TimeDomain.PROCESSING, 1)]
+)
 def test_a_value_is_a_frozen_dataclass(value: Any) -> None:
     assert {value} == {copy.deepcopy(value)}
     for field in dataclasses.fields(value):

@@ -22,6 +22,7 @@ from logmill import (
     MapState,
     Message,
     Sessions,
+    TimeDomain,
     Tumbling,
     ValueState,
     Verdict,
@@ -120,7 +121,7 @@ def test_a_value_of_its_declared_type_is_accepted() -> None:
     "write",
     [
         lambda _, value: state.set_json("v", value),
-        lambda _, value: ValueState("v", dict).set(value, Due.timer(1)),
+        lambda _, value: ValueState("v", dict).set(value, Due.timer(TimeDomain.PROCESSING, 1)),
         lambda _, value: MapState("v", str, dict).set("k", value),
         lambda _, value: Tumbling("v", dict, size=SECOND, reduce=or_).add(value),
         lambda _, value: Hopping("v", dict, size=SECOND, slide=SECOND, reduce=or_).add(value),

@@ -37,7 +37,7 @@ def test_sessions_equal_their_model(gap: int, grace: int, disorder: int) -> None
         # Earlier versions of the SDK stored each session under its slot.
         if below(10) == 0 and (data := keyed.get("s/last")):
             end = int(data.split(b"|")[1])
-            keyed.set(f"s/{end - end % gap:020}", data, Due.timer(end - 1, TimeDomain.EVENT))
+            keyed.set(f"s/{end - end % gap:020}", data, Due.timer(TimeDomain.EVENT, end - 1))
             keyed.delete("s/last")
         return sessions.add(message.text)
 

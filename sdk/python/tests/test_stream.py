@@ -122,7 +122,7 @@ def test_custom_keys_are_stored_and_sorted_as_their_text() -> None:
             seats.set(seat, seat.number)
         assert list(seats) == ordered
         assert list(seats.items(ordered[1], ordered[2])) == [(ordered[1], 10)]
-        shows.set((7, ordered[0]), 1, Due.timer(1000, TimeDomain.EVENT))
+        shows.set((7, ordered[0]), 1, Due.timer(TimeDomain.EVENT, 1000))
         return Done()
 
     def on_timer(timer: Timer) -> Verdict:

@@ -81,14 +81,14 @@ export class Message {
   }
 
   /** Returns the value. Throws in a tombstone. */
-  bytes(): Bytes {
+  valueBytes(): Bytes {
     if (this.value === undefined) throw new TypeError("the record has no value");
     return this.value;
   }
 
   /** Returns the value as text. Throws in a tombstone, or if it is not UTF-8. */
   text(): string {
-    return toText("the value", this.bytes());
+    return toText("the value", this.valueBytes());
   }
 
   /**
@@ -96,7 +96,7 @@ export class Message {
    * does not match the schema. Without a schema, nothing checks that it is a `T`.
    */
   json<T = unknown>(schema?: Schema<T>): T {
-    const value = parse(toText("the value", this.value ?? this.bytes()));
+    const value = parse(toText("the value", this.value ?? this.valueBytes()));
     return schema === undefined ? (value as T) : validate(value, schema);
   }
 

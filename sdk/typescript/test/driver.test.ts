@@ -75,7 +75,7 @@ test("a host serves direct calls, and ignores verdicts", () => {
   host.run(() => {
     state.setJson("b", [state.getJson("a")]);
     state.delete("a");
-    expect(idempotency.claimKey("old")).toEqual({ isFirst: false, by });
+    expect(idempotency.claimKey("old")).toEqual({ isFirst: false, seen: by });
     expect(idempotency.claimKey("new")).toEqual({ isFirst: true });
     http.post("https://example.com", { json: 1, headers: { authorization: { secret: "token" } } });
     console.warn("%s of", 3, { n: [1] });
@@ -161,7 +161,7 @@ test.each(["1e999", '{"a":[null,{"b":-1e999}]}', "[[1e999]]", "NaN"])(
   (value) => {
     const message = new Message({ value });
     expect(() => message.json()).toThrow(SyntaxError);
-    expect(() => Codec.json().decode(message.bytes())).toThrow(SyntaxError);
+    expect(() => Codec.json().decode(message.valueBytes())).toThrow(SyntaxError);
     const host = new TestHost({ state: { a: value } });
     expect(() => host.run(() => state.getJson("a"))).toThrow(SyntaxError);
   },

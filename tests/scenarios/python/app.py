@@ -208,7 +208,7 @@ class Conformance(StreamModule):
             case ["get", name]:
                 return or_none(keyed.get(name))
             case ["scan", prefix, after, limit]:
-                page = keyed.scan(prefix, after=after, limit=limit)
+                page = keyed.scan(prefix, after=after, max=limit)
                 return listed(f"{name}={value.decode()}" for name, value in page)
             case ["names", prefix]:
                 return listed(entry.name for entry in keyed.entries(prefix))
@@ -246,9 +246,9 @@ class Conformance(StreamModule):
             case ["set", name, value]:
                 keyed.set(name, value)
             case ["expire", name, value, domain, ms]:
-                keyed.set(name, value, Due.expiry(time_of(domain) + ms, TimeDomain(domain)))
+                keyed.set(name, value, Due.expiry(TimeDomain(domain), time_of(domain) + ms))
             case ["timer", name, commands, domain, ms]:
-                due = Due.timer(time_of(domain) + ms, TimeDomain(domain))
+                due = Due.timer(TimeDomain(domain), time_of(domain) + ms)
                 keyed.set(name, json.encode(commands), due)
             case ["delete", name]:
                 keyed.delete(name)
@@ -257,13 +257,14 @@ class Conformance(StreamModule):
             case ["note.set", text]:
                 NOTE.set(text)
             case ["alarm.set", text, ms]:
-                ALARM.set(text, Due.timer(keyed.processing_time() + timedelta(milliseconds=ms)))
+                at = keyed.processing_time() + timedelta(milliseconds=ms)
+                ALARM.set(text, Due.timer(TimeDomain.PROCESSING, at))
             case ["scores.set", key, number]:
                 SCORES.set(key, number)
             case ["scores.delete", key]:
                 SCORES.delete(key)
             case ["list.push", name, text]:
-                LISTS[name].append(text)
+                LISTS[name].push(text)
             case ["list.keep", name, count]:
                 LISTS[name].keep_last(count)
             case ["list.clear", name]:

@@ -18,7 +18,7 @@ pub(crate) fn candidates(message: &Message) -> Result<Verdict> {
     }
     let Bid { price } = message.json()?;
     let window = message.create_time_ms / SIZE_MS;
-    highest::candidate(window, price, || Ok(message.value_text()?.to_owned()))
+    highest::candidate(window, price, || Ok(message.text()?.to_owned()))
 }
 
 pub(crate) fn handle(message: &Message) -> Result<Verdict> {

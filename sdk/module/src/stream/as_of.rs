@@ -37,7 +37,7 @@ struct Version {
 /// });
 ///
 /// fn handle(message: Message) -> Result<Verdict> {
-///     let number = message.value_text()?.parse()?;
+///     let number = message.text()?.parse()?;
 ///     match message.topic.as_str() {
 ///         "amounts" => EUROS.left(&message, number),
 ///         _ => EUROS.right(&message, number),

@@ -102,7 +102,7 @@ impl Periods {
 ///     }
 ///
 ///     fn handle(&mut self, message: Message) -> Result<Verdict> {
-///         self.0.add(message.value_text()?.parse()?)
+///         self.0.add(message.text()?.parse()?)
 ///     }
 ///
 ///     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {

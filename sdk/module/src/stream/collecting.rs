@@ -152,7 +152,7 @@ enum Shape {
 /// const READINGS: Collecting<u64> = Collecting::tumbling("readings", Duration::from_secs(60));
 ///
 /// fn handle(message: Message) -> Result<Verdict> {
-///     READINGS.add(message.value_text()?.parse()?)
+///     READINGS.add(message.text()?.parse()?)
 /// }
 ///
 /// fn on_timer(timer: Timer) -> Result<Verdict> {

@@ -75,7 +75,7 @@ pub(super) type EmitUnmatched<L> = fn(Unmatched<'_, L>) -> Result<Option<Output>
 ///     });
 ///
 /// fn handle(message: Message) -> Result<Verdict> {
-///     let value = message.value_text()?.to_owned();
+///     let value = message.text()?.to_owned();
 ///     match message.topic.as_str() {
 ///         "orders" => SHIPPED.left(&message, value),
 ///         _ => SHIPPED.right(&message, value),

@@ -37,7 +37,7 @@ struct Head {
 ///
 /// fn handle(message: Message) -> Result<Verdict> {
 ///     if message.topic == "items" {
-///         CART.push(&message.value_text()?.to_owned())?;
+///         CART.push(&message.text()?.to_owned())?;
 ///         return Ok(Verdict::done([]));
 ///     }
 ///     let items = CART.to_vec()?;

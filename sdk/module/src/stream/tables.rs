@@ -10,7 +10,7 @@
 //!     let Some(rate) = RATES.get(message.key_text().context("the record has no key")?)? else {
 //!         return Ok(Verdict::retry("the currency has no rate yet"));
 //!     };
-//!     let euros = message.value_text()?.parse::<f64>()? * rate;
+//!     let euros = message.text()?.parse::<f64>()? * rate;
 //!     Ok(Verdict::done([Output::new().value(euros.to_string())]))
 //! }
 //! ```

@@ -485,7 +485,7 @@ fn a_map_is_scanned_in_the_order_of_its_keys() {
 #[test]
 fn a_table_has_the_latest_value_of_each_key() {
     let handle =
-        |message: Message| emit(&Table::<u64>::new(message.value_text()?).get("eur")?.unwrap_or(0));
+        |message: Message| emit(&Table::<u64>::new(message.text()?).get("eur")?.unwrap_or(0));
     let mut driver = driver(&["in"], handle, |_| done()).with_table("rates");
     for value in [Some("3"), None, Some("x")] {
         driver.send("rates", Message { value: value.map(Into::into), ..record("eur", 0, "") });
@@ -522,7 +522,7 @@ fn the_driver_fails_attempts_as_the_broker_does() {
         keyed::set(name, "", Some(Due::timer(TimeDomain::Processing, at_ms)));
         done()
     };
-    let handle = move |message: Message| match message.value_text()? {
+    let handle = move |message: Message| match message.text()? {
         "large" => {
             (0..3).for_each(|name| keyed::set(&name.to_string(), vec![0; 1 << 20], None));
             done()
@@ -548,7 +548,7 @@ fn the_driver_fails_attempts_as_the_broker_does() {
 #[test]
 fn the_driver_limits_claims_and_random_bytes() {
     let handle = |message: Message| {
-        match message.value_text()? {
+        match message.text()? {
             "random" => assert!(!random::bytes((1 << 20) + 1).is_empty()),
             key => assert_eq!(idempotency::claim_key(key), Claim::First),
         }
@@ -573,7 +573,7 @@ impl Consumer for Caller {
         if message.topic == "replies" {
             return emit(&state::get("sent").is_some());
         }
-        if idempotency::claim_key(message.value_text()?) != Claim::First {
+        if idempotency::claim_key(message.text()?) != Claim::First {
             return Ok(Verdict::drop("seen"));
         }
         assert_eq!(state::get("sent"), None);

@@ -42,7 +42,7 @@ impl Ttl {
 ///
 /// /// Reports the three highest bids of each auction.
 /// fn handle(message: Message) -> Result<Verdict> {
-///     let price = message.value_text()?.parse()?;
+///     let price = message.text()?.parse()?;
 ///     let top = TOP.update(|top| {
 ///         top.insert(top.partition_point(|other| *other >= price), price);
 ///         top.truncate(3);
@@ -138,7 +138,7 @@ impl<T: Codec> ValueState<T> {
 /// /// Reports the number of distinct users of each page and day.
 /// fn handle(message: Message) -> Result<Verdict> {
 ///     let day = keyed::event_time_ms() / DAY_MS;
-///     let is_new = SEEN.set_if_absent(&(day, message.value_text()?.to_owned()), &())?;
+///     let is_new = SEEN.set_if_absent(&(day, message.text()?.to_owned()), &())?;
 ///     let users = USERS.update(&day, |users| *users += u64::from(is_new))?;
 ///     Ok(Verdict::done([Output::new().value(users.to_string())]))
 /// }

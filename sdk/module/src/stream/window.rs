@@ -161,7 +161,7 @@ pub(super) use common_methods;
 ///     Tumbling::new("minute", Duration::from_secs(60), |a, b| (a.0 + b.0, a.1 + b.1));
 ///
 /// fn handle(message: Message) -> Result<Verdict> {
-///     MINUTES.add((message.value_text()?.parse()?, 1))
+///     MINUTES.add((message.text()?.parse()?, 1))
 /// }
 ///
 /// fn on_timer(timer: Timer) -> Result<Verdict> {

@@ -104,7 +104,7 @@ pub struct Call {
 ///             ORDER.delete();
 ///         } else {
 ///             let timeout = Due::timer(TimeDomain::Processing, keyed::processing_time_ms() + 60_000);
-///             ORDER.set_until(&message.value_text()?.to_owned(), timeout)?;
+///             ORDER.set_until(&message.text()?.to_owned(), timeout)?;
 ///             http::post("https://pay.example.com/charges").reply_to("charged").send();
 ///         }
 ///         Ok(Verdict::done([]))

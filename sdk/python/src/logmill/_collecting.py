@@ -243,7 +243,7 @@ class Collecting(Owner, Generic[T]):
                 return arrival_ms
         for end_ms in range(first_ms, last_ms + 1, slide_ms):
             if _host.current.keyed_get(name := self._prefix + padded(end_ms)) is None:
-                due = Due.timer(end_ms - 1, self._domain)
+                due = Due.timer(self._domain, end_ms - 1)
                 keyed.set(name, _START.encode(max(end_ms - size_ms, 0)), due)
                 if slide_ms < size_ms:
                     keyed.set(self._holds + padded(end_ms), b"")
@@ -251,7 +251,7 @@ class Collecting(Owner, Generic[T]):
 
     def _add_late(self, start_ms: int, end_ms: int, data: bytes) -> None:
         if not self._rejection:
-            due = Due.timer(end_ms - 1, self._domain)
+            due = Due.timer(self._domain, end_ms - 1)
             keyed.set(_free_name(self._late, end_ms), b"%d|%b" % (start_ms, data), due)
 
     def _release(self, end_ms: int, size_ms: int, slide_ms: int) -> _Selection:
@@ -276,7 +276,7 @@ class Collecting(Owner, Generic[T]):
             if size >= _STEP_BYTES_MAX:
                 name = f"{self._sweeps}{padded(timer.at_ms + 1)}/{after.removeprefix(self._values)}"
                 rest = (selection.end_ms, selection.first_ms, selection.last_ms)
-                keyed.set(name, _SWEEP.encode(rest), Due.timer(timer.at_ms, timer.domain))
+                keyed.set(name, _SWEEP.encode(rest), Due.timer(timer.domain, timer.at_ms))
                 return
             after = entry.name
             if data is not None:

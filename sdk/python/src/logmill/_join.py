@@ -201,7 +201,7 @@ class IntervalJoin(Owner, Generic[L, R]):
         scan.is_unpaired = False
         if (verdict := self._step(scan, cursor, None)) == DONE:
             copy = join_fields(b"true" if is_late else b"false", data)
-            due = Due.timer(min(time_ms + own.reach_ms, U64_MAX), _EVENT)
+            due = Due.timer(_EVENT, min(time_ms + own.reach_ms, U64_MAX))
             keyed.set(self._unmatched_prefix + id, copy, due)
         return verdict
 
@@ -248,7 +248,7 @@ class IntervalJoin(Owner, Generic[L, R]):
             if size == 0 and last_ms < keyed.watermark_ms():
                 return REJECTIONS[Late.DEAD_LETTER]
             cursor = self._unpaired_prefix + own.section + scan.id
-            keyed.set(cursor, b"", Due.timer(last_ms if expiry else scan.time_ms, _EVENT))
+            keyed.set(cursor, b"", Due.timer(_EVENT, last_ms if expiry else scan.time_ms))
             keyed.set(name, join_fields(cursor.encode(), scan.data), expiry)
         else:
             _host.current.keyed_set(name, _FINISHED + scan.data, expiry)

@@ -43,7 +43,7 @@ class ListState(_State[T]):
     rest follows in timers, so pass the list's timers to `resume`.
     """
 
-    def append(self, value: T) -> None:
+    def push(self, value: T) -> None:
         """Adds an element at the end."""
         deleted, removed, last, expiry_ms = self._head()
         if self._ttl_ms is None:

@@ -84,12 +84,12 @@ class Due:
         self._is_timer = is_timer
 
     @staticmethod
-    def timer(at: datetime | int, domain: TimeDomain = TimeDomain.PROCESSING) -> "Due":
+    def timer(domain: TimeDomain, at: datetime | int) -> "Due":
         """A timer. One that sets itself again on the same clock must choose a later time."""
         return Due(domain, time_ms("a due time", at), True)
 
     @staticmethod
-    def expiry(at: datetime | int, domain: TimeDomain = TimeDomain.PROCESSING) -> "Due":
+    def expiry(domain: TimeDomain, at: datetime | int) -> "Due":
         """The end of a time to live: the entry is removed without a call."""
         return Due(domain, time_ms("a due time", at), False)
 
@@ -146,16 +146,14 @@ def delete(name: str) -> None:
     _host.current.keyed_delete(to_text("an entry name", name))
 
 
-def scan(
-    prefix: str = "", *, after: str | None = None, limit: int = SCAN_ENTRIES_MAX
-) -> list[Entry]:
+def scan(prefix: str = "", *, after: str | None = None, max: int = SCAN_ENTRIES_MAX) -> list[Entry]:
     """Returns entries whose names begin with `prefix` and are greater than `after`, by name: at
-    most `limit`, `SCAN_ENTRIES_MAX` or about 1 MiB. An empty list is the end.
+    most `max`, `SCAN_ENTRIES_MAX` or about 1 MiB. An empty list is the end.
     """
-    if to_unsigned("limit", limit, 32) == 0:
-        raise ValueError("limit must be at least 1, got 0")
+    if to_unsigned("max", max, 32) == 0:
+        raise ValueError("max must be at least 1, got 0")
     after = None if after is None else to_text("after", after)
-    page = _host.current.keyed_scan(to_text("prefix", prefix), after, limit)
+    page = _host.current.keyed_scan(to_text("prefix", prefix), after, max)
     return [Entry(entry.name, entry.value) for entry in page]
 
 
@@ -196,9 +194,11 @@ def _read_between(prefix: str, after: str, before: str) -> Iterator[_host.Scanne
 def _next_step(timer: Timer | None) -> Due:
     """The timer that continues a task at once, given the task's current timer."""
     if timer:
-        return Due.timer(timer.at_ms + 1)
+        return Due.timer(TimeDomain.PROCESSING, timer.at_ms + 1)
     # Due entries of both clocks fire by time, and the watermark may advance between the steps.
-    return Due.timer(max(min(processing_time_ms(), event_time_ms()) - _STEP_LEAD_MS, 0))
+    return Due.timer(
+        TimeDomain.PROCESSING, max(min(processing_time_ms(), event_time_ms()) - _STEP_LEAD_MS, 0)
+    )
 
 
 def event_time() -> datetime:

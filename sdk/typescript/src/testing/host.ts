@@ -76,8 +76,8 @@ export class Memory implements CallHost, ConsumerHost {
   }
 
   claimKey(key: string): ReturnType<ConsumerHost["claimKey"]> {
-    const by = this.claimed.get(key);
-    if (by) return { isFirst: false, by };
+    const seen = this.claimed.get(key);
+    if (seen) return { isFirst: false, seen };
     if (!this.claims.includes(key)) this.claims.push(key);
     return { isFirst: true };
   }

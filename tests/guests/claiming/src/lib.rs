@@ -10,7 +10,7 @@ impl Consumer for Claiming {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        Ok(match idempotency::claim_key(message.value_text()?) {
+        Ok(match idempotency::claim_key(message.text()?) {
             Claim::First => Verdict::done([]),
             Claim::Seen(_) => Verdict::drop("seen"),
         })

@@ -36,7 +36,7 @@ impl Hostile {
     }
 
     fn obey(&self, message: &Message) -> Result<Vec<Output>> {
-        let mut words = message.value_text()?.split(' ').skip(1);
+        let mut words = message.text()?.split(' ').skip(1);
         let verb = words.next().unwrap_or_default();
         let number = words.next().map(str::parse).transpose()?;
         misbehave(verb, number, message.attempt)

@@ -53,7 +53,7 @@ impl Scripted {
 
     /// Copies the record to an output.
     fn output(&self, message: &Message, to: Option<&str>) -> Result<Output> {
-        let value = format!("{}{}", message.value_text()?, self.tag);
+        let value = format!("{}{}", message.text()?, self.tag);
         let output = self.time.map_or_else(Output::new, |ms| Output::new().create_time(ms));
         let output = Output { topic: to.map(str::to_owned), ..output };
         Ok(Output { key: message.key.clone(), ..output.value(value) })
@@ -62,7 +62,7 @@ impl Scripted {
 
 /// The verb of a record, and its arguments.
 fn instruction(message: &Message) -> Result<(String, Vec<String>)> {
-    let mut words = message.value_text()?.split(' ').map(str::to_owned);
+    let mut words = message.text()?.split(' ').map(str::to_owned);
     let _id = words.next();
     let verb = words.next().context("the record has no verb")?;
     Ok((verb, words.collect()))
@@ -153,7 +153,7 @@ impl Filter for Scripted {
     }
 
     fn matches(&mut self, message: Message) -> Result<bool> {
-        let words: Vec<&str> = message.value_text()?.split(' ').collect();
+        let words: Vec<&str> = message.text()?.split(' ').collect();
         if words.contains(&"fail") {
             return Err(Error::new("scripted"));
         }

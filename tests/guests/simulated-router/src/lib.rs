@@ -16,7 +16,7 @@ impl Router for Tagging {
     }
 
     fn route(&mut self, message: Message) -> Result<Vec<Output>> {
-        let value = format!("{}:{}", self.tag, message.value_text()?);
+        let value = format!("{}:{}", self.tag, message.text()?);
         let output = Output { key: message.key.clone(), ..Output::new() }.value(value);
         Ok(vec![match message.header(KEY) {
             Some(key) => output.header(KEY, key),

@@ -117,11 +117,11 @@ impl StreamModule for Simulated {
     fn handle(&mut self, message: Message) -> Result<Verdict> {
         if self.follows {
             let is_late = keyed::event_time_ms() < keyed::watermark_ms();
-            let output = Output::new().value(message.value_text()?);
+            let output = Output::new().value(message.text()?);
             return Ok(Verdict::done(is_late.then_some(output)));
         }
         let Some(key) = &message.key else { return Ok(Verdict::drop("no key")) };
-        self.call(key, message.value_text()?, message.attempt, Some(&message.topic))
+        self.call(key, message.text()?, message.attempt, Some(&message.topic))
     }
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {

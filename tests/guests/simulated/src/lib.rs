@@ -63,7 +63,7 @@ impl Consumer for Simulated {
             let zero = if self.has("fixed") { "0" } else { "" };
             state::set(key, format!("{zero}{count}"));
         }
-        let mut words = message.value_text()?.split(' ');
+        let mut words = message.text()?.split(' ');
         let id = words.next().unwrap_or_default();
         let verb = words.next().unwrap_or_default();
         let rest: String = words.flat_map(|word| [" ", word]).collect();

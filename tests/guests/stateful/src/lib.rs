@@ -39,7 +39,7 @@ impl Consumer for Stateful {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let words: Vec<&str> = message.value_text()?.split(' ').collect();
+        let words: Vec<&str> = message.text()?.split(' ').collect();
         let word = |at: usize| words.get(at).copied().context("the record has too few words");
         let number = |at: usize| Ok::<_, Error>(word(at)?.parse::<usize>()?);
         match words.get(1).copied().unwrap_or_default() {
@@ -92,7 +92,7 @@ impl Consumer for Stateful {
             }
             "http" => {
                 let request =
-                    http::post(format!("{}{}", word(2)?, self.query)).body(message.value_text()?);
+                    http::post(format!("{}{}", word(2)?, self.query)).body(message.text()?);
                 let request = request.secret_header("authorization", "Bearer ", "token");
                 match words.get(3) {
                     Some(output) => request.reply_to(*output).send(),

@@ -82,7 +82,7 @@ impl StreamModule for Scripted {
             is_fixed: self.is_fixed,
             outputs: Vec::new(),
         };
-        call.run(message.value_text().unwrap_or_default())
+        call.run(message.text().unwrap_or_default())
     }
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {

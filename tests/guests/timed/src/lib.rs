@@ -29,7 +29,7 @@ impl StreamModule for Timed {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let text = message.value_text()?;
+        let text = message.text()?;
         match text.split_once(' ').unwrap_or((text, "")) {
             (name @ ("after" | "every" | "broken"), delay) => set_timer(name, delay)?,
             ("at", ms) => keyed::set("at", ms, Some(Due::timer(TimeDomain::Event, ms.parse()?))),

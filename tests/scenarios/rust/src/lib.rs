@@ -73,7 +73,7 @@ impl StreamModule for Conformance {
     fn handle(&mut self, message: Message) -> Result<Verdict> {
         self.calls += 1;
         if let Some(status) = message.header_text("http-status") {
-            return Ok(report(message.key.clone(), format!("{status} {}", message.value_text()?)));
+            return Ok(report(message.key.clone(), format!("{status} {}", message.text()?)));
         }
         let commands: Vec<Value> = match message.header("commands") {
             Some(header) => serde_json::from_slice(header)?,

@@ -311,7 +311,7 @@ function claim(key: string): string {
   const claim = idempotency.claimKey(key);
   return claim.isFirst
     ? "first"
-    : `seen ${claim.by.topic}/${claim.by.partition}/${claim.by.offset}`;
+    : `seen ${claim.seen.topic}/${claim.seen.partition}/${claim.seen.offset}`;
 }
 
 function after(domain: TimeDomain, ms: number): number {

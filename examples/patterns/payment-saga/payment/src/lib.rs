@@ -19,7 +19,7 @@ impl Consumer for Payment {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let value = message.value_text()?;
+        let value = message.text()?;
         let Order { order } = serde_json::from_str(value)?;
         if let Some(url) = &self.url {
             // Sent once this verdict is committed, and retried until the service responds.

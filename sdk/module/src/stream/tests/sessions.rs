@@ -11,7 +11,7 @@ fn session_driver(gap: u64, late: Late) -> TestDriver<Module> {
     let sessions = move || Sessions::new("s", ms(gap), |a: String, b| a + &b).late(late);
     let handle = move |message: Message| {
         if !message.value_bytes()?.is_empty() {
-            return sessions().add(message.value_text()?.to_owned());
+            return sessions().add(message.text()?.to_owned());
         }
         if let Some(value) = keyed::get("s/last") {
             let (_, end, _) = <(u64, u64, String)>::decode(&value)?;

@@ -14,7 +14,7 @@ impl Filter for Mentions {
 
     fn matches(&mut self, message: Message) -> Result<bool> {
         // Binary data contains no word; an error would close the subscription.
-        Ok(message.value_text().is_ok_and(|text| text.contains(&self.word)))
+        Ok(message.text().is_ok_and(|text| text.contains(&self.word)))
     }
 }
 
