@@ -45,11 +45,14 @@ fn readme() {
     run_page("README.md");
 }
 
+/// Follows the Rust tabs, and then the guide that continues the tutorial.
 #[test]
-#[ignore = "needs python"]
+#[ignore = "needs python3"]
 fn tutorial() {
-    require("openssl");
-    run_page("broker/docs/tutorial.md");
+    require("python3");
+    let paths = ["broker/docs/tutorial.md", "broker/docs/guides/repair.md"];
+    let markdown = paths.map(|path| fs::read_to_string(repository().join(path)).unwrap()).concat();
+    run(&markdown, DEADLINE).unwrap_or_else(|failure| panic!("{paths:?}:{failure}"));
 }
 
 /// Follows the Python tabs.
@@ -105,10 +108,8 @@ fn example_across_protocols() {
 }
 
 #[test]
-#[ignore = "needs python3"]
-fn repairing_results() {
-    require("python3");
-    run_page("broker/docs/guides/repair.md");
+fn personal_data() {
+    run_page("broker/docs/operations/personal-data.md");
 }
 
 #[test]
