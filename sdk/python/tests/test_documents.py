@@ -19,7 +19,7 @@ def write_samples(directory: Path) -> None:
     """
     readme = BLOCK.findall((ROOT / "sdk/python/README.md").read_text(encoding="utf-8"))
     (directory / "test_readme.py").write_text("\n".join(code for _, code in readme), "utf-8")
-    for page in (ROOT / "broker/docs").rglob("*.md"):
+    for page in [ROOT / "README.md", *(ROOT / "broker/docs").rglob("*.md")]:
         text = page.read_text(encoding="utf-8")
         prefix = re.sub(r"\W", "_", f"test_{page.parent.name}_{page.stem}")
         previous = "app"
