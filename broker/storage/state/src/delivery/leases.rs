@@ -168,13 +168,6 @@ impl Delivery {
         self.put_leased(offset, LeasedRecord { lease, record });
     }
 
-    /// When a record's lease expires; `None` if this lease no longer covers it.
-    pub fn lease_end(&self, id: u64, offset: Offset) -> Option<Timestamp> {
-        let lease = &self.leases.record(id, offset)?.lease;
-        let has_ended = lease.session().is_some_and(|session| self.leases.ended.contains(&session));
-        Some(if has_ended { Timestamp::ZERO } else { lease.until })
-    }
-
     /// The lease with which to settle a record that the holder of lease `id` has acked; `None` if
     /// the ack does not count. A parked record is leased for this, and must be settled next.
     ///
