@@ -111,7 +111,8 @@ export interface Position {
 }
 
 /** Whether an idempotency key is new, or else the record that claimed it within the deployment's window. */
-export type Claim = { readonly isFirst: true } | { readonly isFirst: false; readonly seen: Position };
+export type Claim =
+  { readonly isFirst: true } | { readonly isFirst: false; readonly seen: Position };
 
 const CLAIM_KEY_BYTES_MAX = 1 << 10;
 

@@ -182,7 +182,10 @@ function takeValue(result: Address): Bytes | undefined {
 function takeClaim(at: Address): Claim {
   if (!heap[at]) return { isFirst: true };
   const partition = view.getUint32(at + 16, true);
-  return { isFirst: false, seen: { topic: takeTextAt(at + 8), partition, offset: readU64(at + 24) } };
+  return {
+    isFirst: false,
+    seen: { topic: takeTextAt(at + 8), partition, offset: readU64(at + 24) },
+  };
 }
 
 function takeEntries(at: Address): Entry[] {
