@@ -12,6 +12,7 @@ pub mod admission;
 mod audit;
 mod authentication;
 mod batch_validator;
+mod batches;
 mod caller;
 mod forwarding;
 mod handlers;
@@ -30,6 +31,7 @@ pub mod tcp;
 mod time_index;
 
 pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
+pub use batches::{Batches, Published, Stored};
 pub use caller::{Caller, Cost, Handler};
 pub use forwarding::{
     InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Traffic, Tunnel,
@@ -44,7 +46,7 @@ pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
 pub use handles::topology::Topology;
 pub use handles::transaction::Transaction;
-pub use handles::writer::{Batches, Published, Stored, Storing, TopicWriter};
+pub use handles::writer::{Storing, TopicWriter};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
     CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 
 use super::calls::Call;
 use crate::Result;
+use crate::batches::{Batches, Published};
 use crate::caller::Caller;
 use crate::handles::scan::Scan;
-use crate::handles::writer::{Batches, Published};
 use crate::limits::LISTING_WAIT;
 use crate::service::Service;
 
