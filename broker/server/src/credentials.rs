@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tracing::error;
 
 use crate::connection_file::{ConnectionFile, reachable};
+use crate::files::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::identity::{LinkIdentity, TlsIdentity};
-use crate::server::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::token::TokenSet;
 use crate::{Error, Settings};
 

@@ -8,6 +8,7 @@ mod config;
 mod connection_file;
 mod credentials;
 mod error;
+mod files;
 mod http_client;
 mod identity;
 mod limits;

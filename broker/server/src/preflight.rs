@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
+use crate::files::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::identity::TlsIdentity;
-use crate::server::{CONNECTION_FILE, DIRECTORY, IDENTITY_FILE, TOKEN_FILE};
 use crate::token::TokenSet;
 use crate::{Error, Settings, private_file};
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use logmill_engine::SecretsKey;
 use logmill_service::random_token;
 
-use crate::server::DIRECTORY;
+use crate::files::DIRECTORY;
 use crate::{Error, Settings, private_file};
 
 /// The name of the created file.

@@ -23,6 +23,7 @@ use tracing::{error, info, warn};
 
 use crate::connection_file::{ConnectionFile, reachable};
 use crate::credentials::{Credentials, Reloader};
+use crate::files::{CONNECTION_FILE, DIRECTORY};
 use crate::http_client::{Proxy, Requests};
 use crate::identity::LinkIdentity;
 use crate::listeners::{self, BoundListener};
@@ -30,12 +31,6 @@ use crate::secrets_key::SecretsKeyFile;
 use crate::shards::Shards;
 use crate::traces::SpanExporter;
 use crate::{Error, Settings, limits, preflight, private_file};
-
-/// The server's directory in the data directory.
-pub(crate) const DIRECTORY: &str = "server";
-pub(crate) const IDENTITY_FILE: &str = "identity.pem";
-pub(crate) const TOKEN_FILE: &str = "admin.token";
-pub(crate) const CONNECTION_FILE: &str = "connection.json";
 
 /// A startup or shutdown future. Boxed, so that callers do not recompile the whole server.
 pub type ServerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;

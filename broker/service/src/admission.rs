@@ -4,7 +4,9 @@
 //! holds a [`ConnectionPermit`] of its [`Account`]. No connection is rejected for its address, which all
 //! clients share behind a load balancer, or before the broker knows whether it is an administrator's.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +17,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::memory::subtract;
 use crate::{TokenHash, limits};
 
 /// The credential whose quota of connections and memory a client uses.
@@ -258,6 +259,16 @@ impl Handshake {
 impl Drop for Handshake {
     fn drop(&mut self) {
         self.all.lock().retain(|pending| !Arc::ptr_eq(pending, &self.pending));
+    }
+}
+
+/// Lowers the count of a holder, and removes it at zero.
+pub(crate) fn subtract<K: Hash + Eq>(held: &mut HashMap<K, usize>, holder: K, amount: usize) {
+    if let Entry::Occupied(mut entry) = held.entry(holder) {
+        *entry.get_mut() -= amount;
+        if *entry.get() == 0 {
+            entry.remove();
+        }
     }
 }
 

@@ -11,9 +11,8 @@
 //!
 //! **A task that holds a permit may grow that, but must not wait for another**: its own could be the one beyond the budget.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::Account;
+use crate::admission::{Account, subtract};
 use crate::limits::SHARE_WEIGHT;
 
 /// How long others must wait before a frame is evicted, and the minimum age of that frame.
@@ -341,16 +340,6 @@ impl Ledger {
 /// The bytes that a holder can take before it has [`SHARE_WEIGHT`] times the remaining free memory.
 fn available(free: usize, held: usize) -> usize {
     (SHARE_WEIGHT * free).saturating_sub(held) / (SHARE_WEIGHT + 1)
-}
-
-/// Lowers the count of a holder, and removes it at zero.
-pub(crate) fn subtract<K: Hash + Eq>(held: &mut HashMap<K, usize>, holder: K, amount: usize) {
-    if let Entry::Occupied(mut entry) = held.entry(holder) {
-        *entry.get_mut() -= amount;
-        if *entry.get() == 0 {
-            entry.remove();
-        }
-    }
 }
 
 #[cfg(test)]

@@ -40,9 +40,10 @@ use crate::{
     Catalog, DeploymentMeasure, Environment, Error, Facts, Measure, Principal, TopicMeasure,
 };
 
+pub use crate::settings::version;
 pub use command::{Command, Maintenance};
 pub use deletions::processed_losses;
-pub use deployments::{difference, version};
+pub use deployments::difference;
 pub use observed::{Endpoints, Observed};
 pub use shards::{choose_spread, in_cluster};
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use logmill_matching::bindings::Binding;
-use logmill_model::internal::TopicRecord;
+use logmill_model::internal::{TopicRecord, VersionRecord};
 use logmill_model::{
     DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
     DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDescription, ModuleLimits, OnFailure,
@@ -535,6 +535,15 @@ fn first_duplicate<'a>(names: impl Iterator<Item = &'a str>) -> Option<&'a str> 
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
+}
+
+pub fn version<'a>(
+    catalog: &'a Catalog,
+    name: &DeploymentName,
+    number: u32,
+) -> Result<&'a VersionRecord, Error> {
+    let version = catalog.version(name, number).map(|version| &**version);
+    version.ok_or_else(|| rejected(unknown_version(name, number)))
 }
 
 pub fn unknown_version(name: &DeploymentName, number: u32) -> String {

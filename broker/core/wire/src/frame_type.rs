@@ -24,6 +24,9 @@ pub(crate) const PRODUCE_HEAD_BYTES: usize = 16;
 pub(crate) const APPEND_HEAD_BYTES: usize = 16;
 /// Size of the head of each batch in an append frame, in bytes.
 pub(crate) const APPEND_BATCH_HEAD_BYTES: usize = 32;
+/// Maximum body size of an append frame, in bytes.
+const APPEND_BODY_BYTES_MAX: usize =
+    APPEND_HEAD_BYTES + limits::APPEND_BATCHES_MAX * APPEND_BATCH_HEAD_BYTES + BATCH_BYTES_MAX;
 /// Size of an ack's body without duplicates, in bytes.
 pub(crate) const ACK_BYTES: usize = 48;
 /// Size of each duplicate record in an ack, in bytes.
@@ -110,7 +113,7 @@ frame_types! {
     /// A batch is durable: an [`Ack`](crate::Ack).
     Ack = 33, "ack", ACK_BYTES + DUPLICATE_RECORD_BYTES * BATCH_RECORDS_MAX;
     /// Batches to append atomically: an [`Append`](crate::Append).
-    Append = 34, "append", limits::APPEND_BODY_BYTES_MAX;
+    Append = 34, "append", APPEND_BODY_BYTES_MAX;
     /// Credit that a subscriber returns.
     Credit = 48, "credit", CREDIT_BYTES;
     /// A batch of a partition: a [`Data`](crate::Data).

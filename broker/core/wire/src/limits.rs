@@ -3,8 +3,6 @@
 use logmill_model::limits::BATCH_BYTES_MAX;
 use logmill_model::{ENVELOPE_BYTES, limits as model};
 
-use crate::frame_type::{APPEND_BATCH_HEAD_BYTES, APPEND_HEAD_BYTES};
-
 /// Maximum size of a [`Hello`](crate::Hello), in bytes: all that an unauthenticated client can send.
 pub const HELLO_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the opening of a produce or subscribe stream, in bytes.
@@ -44,9 +42,6 @@ pub const CREDIT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum batches in one append frame; their total size is limited like that of one batch.
 pub const APPEND_BATCHES_MAX: usize = 1024;
 
-/// Maximum body size of an append frame, in bytes.
-pub(crate) const APPEND_BODY_BYTES_MAX: usize =
-    APPEND_HEAD_BYTES + APPEND_BATCHES_MAX * APPEND_BATCH_HEAD_BYTES + BATCH_BYTES_MAX;
 /// Maximum body size of a data frame, in bytes.
 pub(crate) const DATA_BODY_BYTES_MAX: usize = ENVELOPE_BYTES + BATCH_BYTES_MAX;
 

@@ -27,5 +27,6 @@ mod session;
 pub use api::Rejected;
 pub use codec::Malformed;
 pub use error::topic_error_code;
-pub use listener::{serve, split_host};
+pub use listener::serve;
+pub use session::split_host;
 pub use session::{Frame, ResponseFuture, Session};

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Rejected;
 use crate::limits::{self, FRAME_DEADLINE, REPLY_DEADLINE};
-use crate::session::{ResponseFuture, Session};
+use crate::session::{ResponseFuture, Session, split_host};
 
 /// How much of a frame is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -297,11 +297,4 @@ async fn write(
     // A clean shutdown shows the client that it has received everything.
     let _ = writer.shutdown().await;
     Ok(())
-}
-
-/// Splits `HOST:PORT`.
-pub fn split_host(text: &str) -> Option<(String, u16)> {
-    let (host, port) = text.rsplit_once(':')?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    (!host.is_empty()).then_some((host.to_owned(), port.parse().ok()?))
 }

@@ -12,7 +12,6 @@ use tokio::sync::{Mutex, watch};
 
 use crate::api::{self, Rejected};
 use crate::backlog::Backlog;
-use crate::listener::split_host;
 use crate::requests::Retries;
 
 /// The broker ID of a standalone broker.
@@ -157,4 +156,11 @@ impl Session {
         let shards = BTreeSet::from([self.home.id()]);
         vec![Node { id: BROKER, host, port, is_self: true, shards }]
     }
+}
+
+/// Splits `HOST:PORT`.
+pub fn split_host(text: &str) -> Option<(String, u16)> {
+    let (host, port) = text.rsplit_once(':')?;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    (!host.is_empty()).then_some((host.to_owned(), port.parse().ok()?))
 }

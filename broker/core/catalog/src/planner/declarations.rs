@@ -14,9 +14,8 @@ use logmill_model::{
 use logmill_wire::DeployRequest;
 
 use crate::cascade::{Deletion, Ending};
-use crate::planner::deployments::version;
 use crate::planner::{Condition, Planner};
-use crate::settings::rejected;
+use crate::settings::{rejected, version};
 use crate::{Catalog, Error, Principal, Role, TopicMeasure};
 
 /// A queue on the topic of the same name, which is created with one partition if it is missing.

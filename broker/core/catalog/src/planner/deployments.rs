@@ -16,9 +16,9 @@ use crate::planner::{Planner, Trial};
 use crate::settings::previous::{by_name, changes};
 use crate::settings::{
     ResolvedSettings, check_limits, check_owner, placement, rejected, require_complete_reset,
-    unknown_version,
+    version,
 };
-use crate::{Catalog, Error, Principal};
+use crate::{Error, Principal};
 
 impl Planner<'_> {
     /// A deployment that the principal manages. Its name may have had another owner when the request was authorized.
@@ -423,15 +423,6 @@ impl Planner<'_> {
         self.restart(name);
         Ok(())
     }
-}
-
-pub fn version<'a>(
-    catalog: &'a Catalog,
-    name: &DeploymentName,
-    number: u32,
-) -> Result<&'a VersionRecord, Error> {
-    let version = catalog.version(name, number).map(|version| &**version);
-    version.ok_or_else(|| rejected(unknown_version(name, number)))
 }
 
 /// The differences between two versions. Limits are not versioned.
