@@ -85,8 +85,8 @@ struct Request {
 }
 
 impl Request {
-    /// The positions of a plan's commands after the first `count`, and of those. It omits the deletions of what an
-    /// earlier command deletes as a dependent, since a later commit would not find that.
+    /// Divides a plan that exceeds one commit after `count` steps. Returns the positions of the later commands, and
+    /// then those of the earlier ones. A deletion that an earlier command implies is in neither: it has its outcome.
     fn split(&mut self, mut plan: Plan, count: usize) -> [Vec<usize>; 2] {
         [plan.steps.split_off(count), plan.steps].map(|mut steps| {
             for step in steps.extract_if(.., |step| step.is_implied) {
@@ -323,37 +323,35 @@ impl Executor {
                 deployed.start = began.remove(&deployed.name).unwrap_or_default();
             }
             for condition in &step.conditions {
-                match condition {
-                    Condition::TopicIsEmpty(name) => {
-                        let is_empty = |partition| Precondition::EndOffset {
-                            partition,
-                            end: self.db.log.start_offset(partition),
-                        };
-                        change
-                            .preconditions
-                            .extend(self.db.topic(name)?.local_partitions().map(is_empty));
-                    }
-                    Condition::QueueIs(name, only) => {
-                        // Read before the count, so that a record is either counted or rejects the commit.
-                        for (lane, _) in self
-                            .db
-                            .views
-                            .lanes_of(catalog.existing(name)?.id)
-                            .into_iter()
-                            .filter(|_| only.empty)
-                        {
-                            change.preconditions.push(Precondition::EndOffset {
-                                partition: lane.source,
-                                end: self.db.log.end_offset(lane.source),
-                            });
-                        }
-                        step.outcome.ready = self.check_ready(name, *only)?;
-                    }
-                    Condition::QueueHasEnded(_) => {}
+                change.preconditions.extend(self.preconditions(catalog, condition)?);
+                // After the preconditions, so that a record is either counted or rejects the commit.
+                if let Condition::QueueIs(name, only) = condition {
+                    step.outcome.ready = self.check_ready(name, *only)?;
                 }
             }
         }
         Ok(change)
+    }
+
+    /// What the sequencer must check, so that a condition still holds at the commit.
+    fn preconditions(
+        &self,
+        catalog: &Catalog,
+        condition: &Condition,
+    ) -> Result<Vec<Precondition>, Error> {
+        let log = &self.db.log;
+        let ends_at = |partition, end| Precondition::EndOffset { partition, end };
+        Ok(match condition {
+            Condition::TopicIsEmpty(name) => {
+                let is_empty = |partition| ends_at(partition, log.start_offset(partition));
+                self.db.topic(name)?.local_partitions().map(is_empty).collect()
+            }
+            Condition::QueueIs(name, only) if only.empty => {
+                let lanes = self.db.views.lanes_of(catalog.existing(name)?.id).into_iter();
+                lanes.map(|(lane, _)| ends_at(lane.source, log.end_offset(lane.source))).collect()
+            }
+            Condition::QueueIs(..) | Condition::QueueHasEnded(_) => Vec::new(),
+        })
     }
 
     /// What follows a commit, without its locks.
