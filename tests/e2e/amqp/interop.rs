@@ -281,7 +281,7 @@ async fn check_alternate_of_a_project(broker: &Broker) {
     let project = tempfile::tempdir().unwrap();
     let text = "project = 'p'
         topic = [{ name = 'early' }]
-        binding = [{ name = 'both', on = ['early', 'late'], to = ['rest'] }]";
+        binding = [{ name = 'both', on = ['early', 'late'], out = ['rest'] }]";
     std::fs::write(project.path().join("logmill.toml"), text).unwrap();
     broker.logmill(&["apply", project.path().to_str().unwrap()]).await.ok();
     client.publish("to-late", "k", "unroutable").await;
