@@ -174,7 +174,7 @@ fn client(args: &mut Arguments) -> Result<Command> {
         "getname" => Command::Connection(ConnectionCommand::GetName),
         "setname" => Command::Connection(ConnectionCommand::SetName(args.name()?)),
         // Only `CLIENT LIST` would show the attribute.
-        "setinfo" => args.name().and(args.name()).map(|_| Command::Constant(Reply::OK))?,
+        "setinfo" => args.name().and_then(|_| args.name()).map(|_| Command::Constant(Reply::OK))?,
         "help" => help(&["ID", "GETNAME", "SETNAME <name>", "SETINFO <option> <value>"]),
         _ => return Err(args.unknown_subcommand()),
     })
