@@ -92,6 +92,10 @@ fn progress(template: &str, line: impl Fn(&ProgressBar) -> String + Send + 'stat
     let weak = bar.downgrade();
     std::thread::spawn(move || {
         loop {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "it prints at an interval, also outside a runtime"
+            )]
             std::thread::sleep(LINE_INTERVAL);
             let Some(bar) = weak.upgrade().filter(|bar| !bar.is_finished()) else { return };
             note(&format!("{} ({}s)", line(&bar).trim_end(), bar.elapsed().as_secs()));
