@@ -11,6 +11,8 @@
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
 
+mod self_test;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
-use crate::self_test;
 
 /// The marker that keeps all shards closed while a backup is restored.
 pub(crate) const RESTORING: &str = "restoring";

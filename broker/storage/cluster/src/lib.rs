@@ -15,7 +15,6 @@ mod metered;
 mod objects;
 mod ownership;
 mod restore;
-mod self_test;
 
 pub use bucket::Bucket;
 pub use error::Error;

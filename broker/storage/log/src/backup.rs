@@ -24,7 +24,8 @@ mod shards;
 mod source;
 mod target;
 
-use std::path::{Path, PathBuf};
+use std::io::IoSlice;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -35,10 +36,13 @@ use crate::format::index_path;
 use crate::read::VisibleLog;
 use crate::{Error, JournalLog};
 
+use crate::error::IoContext as _;
 pub use crate::format::{INCOMPLETE, MANIFEST};
+use crate::storage::{Storage, SyncSite};
+pub use crate::traits::{BackupRequest, Checkpoint};
 use history::BackupHistory;
 use manifest::Manifest;
-pub use shards::{Checkpoint, ClusterBackup};
+pub use shards::ClusterBackup;
 pub use target::Target;
 
 /// Maximum attempts to pin the files while they are changing.
@@ -59,23 +63,6 @@ pub struct Copied {
     pub files: Vec<(String, u64)>,
     /// Bytes that had to be copied.
     pub copied_bytes: u64,
-}
-
-/// Parameters of a backup.
-#[derive(derive_more::Debug)]
-#[debug("BackupRequest({to:?})")]
-pub struct BackupRequest {
-    /// A local directory that is empty or contains an earlier backup.
-    pub to: PathBuf,
-    /// The directory of the objects to include.
-    pub objects: &'static str,
-    /// Selects the objects to include by name.
-    pub has_object: fn(&str) -> bool,
-    /// Whether an object with this name is intact.
-    pub is_intact: fn(&str, &[u8]) -> bool,
-    pub created: Timestamp,
-    /// Progress callback with the copied and total bytes; returns `false` to cancel.
-    pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
 }
 
 impl JournalLog {
@@ -208,4 +195,11 @@ impl PinnedLog {
         }
         Ok(())
     }
+}
+
+/// Writes and syncs a small file, but not its directory entry.
+fn put(storage: &dyn Storage, path: &str, bytes: &[u8]) -> Result<(), Error> {
+    let file = storage.replace(path).context("create", path)?;
+    file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;
+    file.sync_as(path, SyncSite::BACKUP)
 }

@@ -8,10 +8,12 @@ mod layout;
 mod mark;
 mod version;
 
+use logmill_model::ENVELOPE_BYTES;
+
 pub(crate) use coverage::Coverage;
 pub(crate) use entry::{
     ALIGNMENT, BatchError, DecodedHead, ENTRY_HEADER_BYTES, EntryError, EntryHeader, Head, Kind,
-    MAGIC, ROW_BYTES, Row, SealReason, Table,
+    MAGIC, Row, SealReason, Table,
 };
 pub use entry::{entry_bytes, fuzzing};
 pub(crate) use file_header::{
@@ -26,3 +28,6 @@ pub(crate) use layout::{array_at, u32_at, u64_at};
 pub(crate) use mark::{Newest, mark};
 pub(crate) use version::SHARDS_FILE;
 pub use version::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, require_json_format};
+
+/// The size of a row of the table of appends.
+pub(crate) const ROW_BYTES: usize = 16 + ENVELOPE_BYTES;

@@ -3,7 +3,6 @@
 mod active_file;
 pub(crate) mod preallocate;
 mod queue;
-pub(crate) mod spare;
 mod tail;
 mod writer;
 

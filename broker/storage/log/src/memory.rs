@@ -11,9 +11,8 @@ use std::sync::Arc;
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
 use parking_lot::{Condvar, Mutex};
 
-use crate::backup::BackupRequest;
 use crate::read::{ByteLimit, TimeCorrections};
-use crate::traits::ready;
+use crate::traits::{BackupRequest, ready};
 use crate::{
     Completion, Corruption, Durability, EntryId, EnvelopePage, Error, Log, LogFuture, LogWriter,
     Loss, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,

@@ -19,9 +19,8 @@ use std::sync::Arc;
 
 use logmill_model::{BackupReport, Csn, Offset, PartitionId, Timestamp};
 
-use crate::backup::BackupRequest;
 use crate::damage::AcceptedLosses;
-use crate::traits::blocking;
+use crate::traits::{BackupRequest, blocking};
 use crate::{
     Corruption, EntryId, EnvelopePage, Error, Log, LogFuture, Loss, OffsetRange, Stats, StoredBatch,
 };

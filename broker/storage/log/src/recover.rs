@@ -5,7 +5,6 @@
 //! file and those without an index are scanned. It then makes the journal's tail durable, in the
 //! steps described in `successor.rs`. Only then can the log be read.
 
-mod adoption;
 mod continuity;
 mod directory;
 mod evidence;

@@ -16,8 +16,8 @@ use logmill_model::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{BackupRequest, Checkpoint};
-use crate::traits::not_shared;
+use crate::backup::Checkpoint;
+use crate::traits::{BackupRequest, not_shared};
 use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
 pub use journal::JournalStore;

@@ -6,12 +6,13 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
 use logmill_model::{BackupReport, Csn, DiskLevel, Envelope, Offset, PartitionId, Timestamp};
+use serde::{Deserialize, Serialize};
 
-use crate::backup::{BackupRequest, Checkpoint};
 use crate::{
     Completion, Corruption, EntryId, Error, NewEntry, OnDiskLevel, Stats, Stopped, StoredBatch,
 };
@@ -273,6 +274,32 @@ fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
         next = next.max(to);
     }
     outside
+}
+
+/// Parameters of a backup.
+#[derive(derive_more::Debug)]
+#[debug("BackupRequest({to:?})")]
+pub struct BackupRequest {
+    /// A local directory that is empty or contains an earlier backup.
+    pub to: PathBuf,
+    /// The directory of the objects to include.
+    pub objects: &'static str,
+    /// Selects the objects to include by name.
+    pub has_object: fn(&str) -> bool,
+    /// Whether an object with this name is intact.
+    pub is_intact: fn(&str, &[u8]) -> bool,
+    pub created: Timestamp,
+    /// Progress callback with the copied and total bytes; returns `false` to cancel.
+    pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
+}
+
+/// A state of a shared log that any broker can read from the store.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// Its name in the store.
+    pub id: String,
+    /// The log's time corrections.
+    pub corrections: Vec<(Csn, Timestamp)>,
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use logmill_model::Csn;
 
 use super::source::{EntryReader, Step};
-use super::{BackupRequest, Copied, Target};
+use super::{Copied, Target};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{CHUNK_BYTES, LogFile, ReadBuffer};
@@ -14,6 +14,7 @@ use crate::format::{EntryHeader, Kind, Newest, PART_SUFFIX, SealReason, mark};
 use crate::objects::OBJECT_BYTES_MAX;
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageFile, SyncSite};
+use crate::traits::BackupRequest;
 
 /// Copies a sealed file; returns its size.
 pub(super) fn sealed(

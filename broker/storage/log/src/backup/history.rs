@@ -7,8 +7,7 @@
 use logmill_model::Csn;
 use serde::{Deserialize, Serialize};
 
-use super::Target;
-use super::target::put;
+use super::{Target, put};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::format::{Newest, PART_SUFFIX};

@@ -5,23 +5,14 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use logmill_model::{Csn, ShardId, Timestamp};
+use logmill_model::{ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::directory::rejected;
 use crate::Error;
 use crate::format::{FORMAT_VERSION, SHARDS_FILE};
-use crate::journal::spare::is_spare;
+use crate::journal::preallocate::spare::is_spare;
 use crate::storage::is_unused;
-
-/// A state of a shared log that any broker can read from the store.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Checkpoint {
-    /// Its name in the store.
-    pub id: String,
-    /// The log's time corrections.
-    pub corrections: Vec<(Csn, Timestamp)>,
-}
 
 /// The manifest of a cluster's backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -4,13 +4,13 @@
 //! temporary names and replace the old ones only at the end.
 
 use std::collections::HashSet;
-use std::io::IoSlice;
 use std::sync::Arc;
 
 use logmill_model::ClusterId;
 use parking_lot::Mutex;
 
 use super::previous::{Objection, reject};
+use super::put;
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::format::{FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, index_path};
@@ -159,11 +159,4 @@ impl Target {
         let site = SyncSite::BACKUP_FOLDER;
         self.storage.sync_names(dir, site)
     }
-}
-
-/// Writes and syncs a small file, but not its directory entry.
-pub(super) fn put(storage: &dyn Storage, path: &str, bytes: &[u8]) -> Result<(), Error> {
-    let file = storage.replace(path).context("create", path)?;
-    file.write_at(&[IoSlice::new(bytes)], 0).context("write", path)?;
-    file.sync_as(path, SyncSite::BACKUP)
 }

@@ -17,7 +17,7 @@ use crate::format::{
     ROW_BYTES, Row, SEGMENT_FOLDER, Salt, SealReason, SegmentName, StartIdentity, entry_bytes,
     mark,
 };
-use crate::journal::spare;
+use crate::journal::preallocate::spare;
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::{Error, StoredBatch};
 

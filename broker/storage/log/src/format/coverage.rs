@@ -19,7 +19,7 @@
 
 use logmill_model::{Offset, PartitionId, Timestamp, TopicId};
 
-use super::entry::ROW_BYTES;
+use super::ROW_BYTES;
 use super::layout::{u32_at, u64_at};
 
 const FIELDS_BYTES: usize = 48;

@@ -50,10 +50,9 @@
 mod batches;
 pub mod fuzzing;
 
-use logmill_model::{
-    Csn, ENVELOPE_BYTES, Envelope, Epoch, PartitionId, ShardId, Timestamp, TopicId, limits,
-};
+use logmill_model::{Csn, Envelope, Epoch, PartitionId, ShardId, Timestamp, TopicId, limits};
 
+use super::ROW_BYTES;
 use super::coverage::Coverage;
 use super::file_header::Salt;
 use super::layout::{array_at, u16_at, u32_at, u64_at};
@@ -63,8 +62,6 @@ pub(crate) use batches::BatchError;
 
 /// The size of an entry's header. Marks consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
-/// The size of a row of the table of appends.
-pub(crate) const ROW_BYTES: usize = 16 + ENVELOPE_BYTES;
 /// Entries begin at multiples of this.
 pub(crate) const ALIGNMENT: usize = 8;
 pub(crate) const MAGIC: [u8; 4] = *b"LMEN";

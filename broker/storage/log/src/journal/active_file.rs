@@ -9,7 +9,7 @@ use std::sync::Arc;
 use logmill_model::Csn;
 
 use super::preallocate::PreallocatedFile;
-use super::spare::SPARE_BYTES;
+use super::preallocate::spare::SPARE_BYTES;
 use crate::error::IoContext as _;
 use crate::format::{
     ENTRY_HEADER_BYTES, FILE_HEADER_BYTES, FOLDER, FileHeader, FileKind, FileName, Kind, Newest,

@@ -15,6 +15,8 @@
 //!
 //! After a crash, these files may not be zeroed, so startup removes them.
 
+pub(crate) mod spare;
+
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -25,7 +27,6 @@ use std::time::Duration;
 use logmill_model::DiskLevel;
 use parking_lot::{Condvar, Mutex};
 
-use super::spare;
 use crate::error::IoContext as _;
 use crate::format::FOLDER;
 use crate::storage::{Storage, StorageFile};

@@ -9,17 +9,19 @@
 //! **If records of `_segments` may be lost, nothing is removed**, and a complete segment without a
 //! record is adopted if it holds entries that no other file has (`adoption.rs`).
 
+mod adoption;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use logmill_model::internal::{CsnRange, SegmentRecord, SegmentsRecord, StartRecord, TimeRecord};
 use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 
-use super::adoption::adoptable;
 use super::continuity::{MissingEntries, MissingSegment};
 use super::directory::{HeaderlessFile, JournalFile};
 use super::live_files::Live;
 use crate::Error;
 use crate::format::{FileHeader, FileKind, SEGMENT_FOLDER, file_name};
+use adoption::adoptable;
 
 #[derive(Default)]
 pub(super) struct FileSet {

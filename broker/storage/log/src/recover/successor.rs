@@ -25,7 +25,8 @@ use crate::format::{
     ENTRY_HEADER_BYTES, EntryHeader, FOLDER, Kind, Row, SUFFIX, StartIdentity, TORN_SUFFIX,
     array_at, random_bytes,
 };
-use crate::journal::{ActiveFile, Beginning, Current, PreallocatedFile, seal_superseded, spare};
+use crate::journal::preallocate::spare;
+use crate::journal::{ActiveFile, Beginning, Current, PreallocatedFile, seal_superseded};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, SyncSite};
 use crate::{Error, Settings};

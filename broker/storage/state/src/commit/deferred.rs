@@ -9,7 +9,7 @@
 //!
 //! **No commit waits forever.** A new plan reserves no partition that an earlier commit is waiting for.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::handle::{CommitHandle, OutcomeSender};
 use super::proposal::Proposal;
-use super::validator::{CommitValidator, Sequenced};
+use super::validator::{CommitValidator, Sequenced, Waiter};
 use super::{CommitOrder, CommitPermit, permits, reserve};
 use crate::internal::{
     CopyPlan, DeferredBatch, RecordPosition, SegmentsRecord, StartRecord, StoredKey,
@@ -35,24 +35,6 @@ use crate::{Append, Error};
 
 /// How often the disk level is checked while it admits no copies.
 const SPACE_CHECK: Duration = Duration::from_millis(250);
-
-/// The plans that are not finished.
-#[derive(Debug, Default)]
-pub(super) struct Reservations {
-    /// Their offsets in `_copies`.
-    pub(super) plans: BTreeSet<Offset>,
-    /// The partitions whose end is after copies that are not written yet.
-    pub(super) partitions: HashSet<PartitionId>,
-    /// The commits that wait, oldest first.
-    waiters: Vec<Weak<Waiter>>,
-}
-
-/// A commit that waits. Dropping it closes its channel, which wakes the plans behind it.
-#[derive(Debug)]
-pub(super) struct Waiter {
-    partitions: HashSet<PartitionId>,
-    gone: watch::Sender<()>,
-}
 
 impl CommitOrder {
     /// Returns None if a commit may be sequenced now. Otherwise, gives it a place among the waiters, and returns a

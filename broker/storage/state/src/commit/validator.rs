@@ -4,16 +4,16 @@
 //! It gives a commit its CSN, time and offsets, or returns why it is rejected. **It does no I/O**,
 //! so the order of commits can be tested without a disk.
 
-use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Weak};
 
 use logmill_catalog::{Catalog, PartitionChange};
 use logmill_log::NewEntry;
 use logmill_model::{
     Csn, DuplicateRecord, Offset, PartitionId, ShardId, Timestamp, TopicId, limits,
 };
+use tokio::sync::watch;
 
-use super::deferred::Reservations;
 use super::proposal::Proposal;
 use crate::internal::{CatalogRecord, CopyRun, SegmentsRecord};
 use crate::keys::Keys;
@@ -368,6 +368,24 @@ impl CommitValidator {
         }
         self.keys.follow(&self.catalog, record.resource());
     }
+}
+
+/// The plans that are not finished.
+#[derive(Debug, Default)]
+pub(super) struct Reservations {
+    /// Their offsets in `_copies`.
+    pub(super) plans: BTreeSet<Offset>,
+    /// The partitions whose end is after copies that are not written yet.
+    pub(super) partitions: HashSet<PartitionId>,
+    /// The commits that wait, oldest first.
+    pub(super) waiters: Vec<Weak<Waiter>>,
+}
+
+/// A commit that waits. Dropping it closes its channel, which wakes the plans behind it.
+#[derive(Debug)]
+pub(super) struct Waiter {
+    pub(super) partitions: HashSet<PartitionId>,
+    pub(super) gone: watch::Sender<()>,
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use logmill_catalog::{Catalog, Role, TopicSet};
 use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, TopicName};
 
-use super::retention::Pass;
+use super::Pass;
 use crate::Error;
 use crate::database::Database;
 use crate::database::transactions::pending_partition;

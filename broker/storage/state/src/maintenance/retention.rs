@@ -20,6 +20,7 @@ use logmill_model::{
 use logmill_wire::ReplayMode;
 use tokio_util::sync::CancellationToken;
 
+use super::Pass;
 use super::processed::{self, Subscriptions};
 use crate::database::Database;
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
@@ -71,17 +72,6 @@ pub async fn run(
             () = stop.cancelled() => return,
         }
     }
-}
-
-/// How much of its work a pass has done.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pass {
-    /// Every partition starts where its policy requires.
-    Complete,
-    /// A start could move, but is held for now.
-    Held,
-    /// There are more starts to move than fit one commit.
-    Partial,
 }
 
 /// State that is kept between passes. A restart may lose it.

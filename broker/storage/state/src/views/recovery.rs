@@ -7,7 +7,8 @@ use std::ops::Range;
 use logmill_log::{Log, StoredBatch};
 use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 
-use super::view::{AppendPoint, LogChange, TopicLosses, View};
+use super::snapshot::PartitionSnapshot;
+use super::view::{AppendPoint, DurableView, LogChange, TopicLosses, View};
 use crate::limits::RECOVERY_READ_BYTES;
 use crate::{CorruptRange, Error, Revision, RevisionKey};
 
@@ -20,6 +21,25 @@ pub struct Recovered {
     pub(crate) losses: Option<TopicLosses>,
     /// Bytes read from the log.
     pub read_bytes: u64,
+}
+
+impl<V: View + Clone> DurableView<V> {
+    /// Recovers the view from its snapshot, if there is one, and the topic.
+    pub(super) async fn recover(
+        log: &dyn Log,
+        partition: PartitionId,
+        snapshots: &[PartitionSnapshot],
+    ) -> Result<(Self, Recovered), Error>
+    where
+        V: Default,
+    {
+        let snapshot = snapshots.iter().find(|snapshot| snapshot.partition == partition);
+        let next = snapshot.map_or_else(|| log.start_offset(partition), |snapshot| snapshot.next);
+        let batches = snapshot.map_or(&[][..], |snapshot| &snapshot.batches);
+        let mut view = V::default();
+        let recovered = recover(log, (partition, next), batches, &mut view).await?;
+        Ok((Self::new(view, log.end_offset(partition)), recovered))
+    }
 }
 
 /// Folds a partition from an offset on, skipping losses. `snapshot` has the newest records of the

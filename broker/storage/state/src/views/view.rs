@@ -5,12 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
-use logmill_log::Log;
 use logmill_model::{Csn, Error, Offset, PartitionId, Record, RecordBatch, RecordRef, Timestamp};
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::recovery::{Recovered, recover};
-use super::snapshot::PartitionSnapshot;
 use crate::corrupt::ADVICE;
 use crate::{CorruptRange, Revision, RevisionKey};
 
@@ -129,6 +126,11 @@ impl<V> ViewCopy<V> {
 pub struct DurableView<V>(RwLock<Arc<ViewCopy<V>>>);
 
 impl<V: View + Clone> DurableView<V> {
+    /// A view of the records before `end`.
+    pub(super) fn new(view: V, end: Offset) -> Self {
+        Self(RwLock::new(Arc::new(ViewCopy { view, end })))
+    }
+
     /// For a lookup: the log's writer waits while the guard is held.
     pub fn read(&self) -> RwLockReadGuard<'_, Arc<ViewCopy<V>>> {
         self.0.read()
@@ -161,23 +163,5 @@ impl<V: View + Clone> DurableView<V> {
             copy.view.fold(AppendPoint { offset, ..base }, record)
         };
         records.into_iter().filter_map(fold).collect()
-    }
-
-    /// Recovers the view from its snapshot, if there is one, and the topic.
-    pub(super) async fn recover(
-        log: &dyn Log,
-        partition: PartitionId,
-        snapshots: &[PartitionSnapshot],
-    ) -> Result<(Self, Recovered), crate::Error>
-    where
-        V: Default,
-    {
-        let snapshot = snapshots.iter().find(|snapshot| snapshot.partition == partition);
-        let next = snapshot.map_or_else(|| log.start_offset(partition), |snapshot| snapshot.next);
-        let batches = snapshot.map_or(&[][..], |snapshot| &snapshot.batches);
-        let mut view = V::default();
-        let recovered = recover(log, (partition, next), batches, &mut view).await?;
-        let copy = ViewCopy { view, end: log.end_offset(partition) };
-        Ok((Self(RwLock::new(Arc::new(copy))), recovered))
     }
 }

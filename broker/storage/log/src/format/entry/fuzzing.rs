@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{DecodedHead, ENTRY_HEADER_BYTES, Head, ROW_BYTES, Salt, header_crc, u32_at};
+use super::{DecodedHead, ENTRY_HEADER_BYTES, Head, Salt, header_crc, u32_at};
 use crate::StoredBatch;
+use crate::format::ROW_BYTES;
 
 const SALT: Salt = Salt([0; 16]);
 

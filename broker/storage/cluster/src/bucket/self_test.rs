@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
+use super::read;
 use crate::Error;
-use crate::bucket::read;
 
 const DIRECTORY: &str = "self-test";
 /// Number of clients that race to create the same object.

@@ -7,10 +7,10 @@
 use logmill_model::Csn;
 use logmill_model::internal::{CsnRange, SegmentRecord};
 
-use super::directory::JournalFile;
-use super::file_set::FileSet;
+use super::FileSet;
 use crate::Error;
 use crate::format::{Kind, SealReason};
+use crate::recover::directory::JournalFile;
 
 /// A segment without a record that holds entries which no other file has, if records may be lost.
 pub(super) fn adoptable(set: &FileSet) -> Result<Option<(String, SegmentRecord)>, Error> {

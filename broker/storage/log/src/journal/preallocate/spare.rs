@@ -8,7 +8,7 @@
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-use super::preallocate::{AHEAD_PREFIX, PreallocatedFile};
+use super::{AHEAD_PREFIX, PreallocatedFile};
 use crate::error::IoContext as _;
 use crate::format::FOLDER;
 use crate::storage::{Storage, StorageFile, SyncSite};
