@@ -6,10 +6,12 @@
 //!
 //! `_replays` stores the definition, progress and results of a replay, so it resumes after a broker restart.
 
+mod amendments;
 mod claims;
 mod clocks;
 mod compare;
 mod control;
+mod driver;
 mod events;
 mod history;
 mod job;
@@ -25,6 +27,7 @@ mod runner;
 mod spill;
 mod survey;
 mod unsent;
+mod version;
 mod written;
 
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@
 //! atomically, so a crash cannot separate them. It shares its driver with the lanes of queues and
 //! webhooks.
 
+pub mod blocker;
 pub mod breaker;
 pub mod call;
 mod claim_wait;
@@ -25,7 +26,6 @@ pub mod spec;
 pub mod status;
 pub mod store;
 pub mod stream;
-pub mod swap;
 pub(crate) mod traced;
 
 use std::collections::HashMap;
@@ -54,13 +54,14 @@ use crate::modules::instances::InstanceSlot;
 use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
+use blocker::Blocker;
 use call::LaneContext;
 use commits::InFlightCommit;
 use driver::{Event, LaneDriver, Redriven};
 use pipeline::CommitPipeline;
 use poison::PoisonCheck;
 use read::{Batches, ReadAhead};
-use run::{Blocker, QueuedRun, Run, RunBudget, RunOrder, RunResult, StreamRun};
+use run::{QueuedRun, Run, RunBudget, RunOrder, RunResult, StreamRun};
 use store::{ClaimWait, LaneStore, ReadError};
 use stream::links::{Changes, Links};
 use stream::watermarks::Watermarks;

@@ -5,23 +5,10 @@
 //! dead letters and redrives behave alike. **A worker gets a record only once its lease is
 //! durable**, so a restart cannot give it to a second worker.
 
-mod commits;
 pub mod credit;
-mod dispatch;
-mod expired;
-mod key_runs;
 pub(crate) mod lane;
-mod last_failures;
-mod overflow;
-mod priorities;
-mod records;
-pub(crate) mod routed;
-mod selected;
 pub(crate) mod selection;
 pub mod sessions;
-mod settle;
-mod subscriber;
-mod sweep;
 pub mod takeover;
 
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use logmill_platform::thread_cpu_time;
 use wasmtime::ResourceLimiter;
 
 use crate::CancelFlag;
-use crate::instance::Interrupt;
+use crate::cancel::Interrupt;
 
 /// Maximum core instances of one instance: CPython's shared libraries need a few dozen.
 const INSTANCES_MAX: usize = 1000;

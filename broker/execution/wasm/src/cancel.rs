@@ -20,3 +20,14 @@ impl CancelFlag {
         self.0.load(Ordering::Acquire)
     }
 }
+
+/// Why a call was stopped without a fault of the guest.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum Interrupt {
+    #[error("its key is claimed by another record in flight")]
+    Busy,
+    #[error("canceled by the broker")]
+    Canceled,
+    #[error("its state is unavailable")]
+    StateUnavailable,
+}

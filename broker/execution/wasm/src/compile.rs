@@ -1,7 +1,6 @@
 //! Compiles components.
 
 use std::collections::HashSet;
-use std::thread;
 use std::time::Instant;
 
 use logmill_model::{ModuleDescription, ModuleDigest, Timestamp};
@@ -14,18 +13,15 @@ use crate::cache::Cache;
 use crate::check::{Exports, check};
 use crate::compiler_process::compile_in_subprocess;
 use crate::deserialize::Serialized;
+use crate::engine::precompile;
 use crate::guest::Guest;
 use crate::host::Host;
 use crate::imports::Interface;
 use crate::instance::{new_store, run};
 use crate::module::Code;
-use crate::runtime::Shared;
+use crate::shared::Shared;
 use crate::{CallContext, CancelFlag, Error, Limits, Seed, deserialize};
 
-/// The niceness of the compiler's thread.
-pub(crate) const NICENESS: i32 = 10;
-/// The stack of the compiler's thread, which recurses over nested types and blocks.
-const STACK_BYTES: usize = 16 << 20;
 /// The limits of the instance that is created to check the types of the exports.
 const TRIAL_LIMITS: Limits = Limits {
     memory_bytes: 256 << 20,
@@ -126,27 +122,6 @@ impl Compiler {
         deserialize::component(engine, &Serialized::from_compiler(code))
             .map_err(|error| Error::Runtime(format!("failed to load compiled code: {error:#}")))
     }
-}
-
-/// Compiles a component on a low-priority thread with a large stack. A compiler panic is reported
-/// as an invalid component.
-pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error> {
-    let compiled = thread::scope(|scope| {
-        let thread = thread::Builder::new()
-            .name("wasm-compile".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn_scoped(scope, || {
-                if let Err(error) = logmill_platform::current().lower_thread_priority(NICENESS) {
-                    tracing::debug!("failed to lower the compiler's priority: {error}");
-                }
-                engine.precompile_component(bytes)
-            })
-            .map_err(|error| {
-                Error::Runtime(format!("failed to spawn the compiler thread: {error}"))
-            })?;
-        thread.join().map_err(|_| Error::Invalid("the compiler panicked".to_owned()))
-    })?;
-    compiled.map_err(|error| Error::Invalid(format!("{error:#}")))
 }
 
 /// Links the component's imports and checks its exports.

@@ -15,8 +15,7 @@ use logmill_platform::ProcessLimits;
 use rustix::process::Signal;
 
 use crate::Error;
-use crate::compile::{NICENESS, precompile};
-use crate::runtime::{Compiling, engine};
+use crate::engine::{Compiling, NICENESS, engine, precompile};
 
 /// The first argument of the broker's program when it is started as a compiler.
 const ARGUMENT: &str = "__compile-module";

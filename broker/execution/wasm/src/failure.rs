@@ -6,7 +6,6 @@ use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
 
 use crate::budget::Budget;
-use crate::from_guest::reason;
 use crate::host::Host;
 
 /// Maximum number of guest stack frames in the detail.
@@ -136,6 +135,11 @@ fn is_runtime(name: &str) -> bool {
     ];
     let name = name.trim_start_matches('<');
     RUNTIME.iter().any(|prefix| name.starts_with(prefix)) || name.contains('#')
+}
+
+/// Truncates a reason to the size that a dead letter stores.
+pub(crate) fn reason(text: &str) -> String {
+    text[..text.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned()
 }
 
 #[cfg(test)]

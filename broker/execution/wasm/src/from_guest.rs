@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::limits::{BATCH_RECORDS_MAX, DETAIL_BYTES_MAX, OutputBytes};
+use logmill_model::limits::{BATCH_RECORDS_MAX, OutputBytes};
 use logmill_model::{
     BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
     Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
@@ -10,6 +10,7 @@ use logmill_model::{
 };
 
 use crate::bindings::logmill::module::{http, keyed, log, types};
+use crate::failure::reason;
 use crate::{Failure, failure};
 
 pub(crate) fn level(level: log::Level) -> LogLevel {
@@ -28,11 +29,6 @@ pub(crate) fn due(due: keyed::Due) -> Due {
         keyed::Time::Event => TimeDomain::Event,
     };
     Due { domain, at: Timestamp(due.at), is_timer: due.call }
-}
-
-/// Truncates a reason to the size that a dead letter stores.
-pub(crate) fn reason(text: &str) -> String {
-    text[..text.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned()
 }
 
 pub(crate) fn verdict(verdict: &types::Verdict, bytes_max: u64) -> Result<VerdictRef<'_>, Failure> {

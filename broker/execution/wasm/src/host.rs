@@ -1,5 +1,8 @@
 //! Implements the imports of a guest, except WASI and those of the batch call.
 
+pub(crate) mod batch;
+pub(crate) mod wasi;
+
 use std::sync::Arc;
 
 use logmill_model::limits::{
@@ -10,20 +13,20 @@ use logmill_model::{
     FailureReason, Idempotency, Output, RecordView, Timestamp, Verdict, VerdictRef,
 };
 
-use crate::batch::Batch;
 use crate::bindings::logmill::module::{
     clock, http, idempotency, keyed, log, random, source, state, tables, types,
 };
 use crate::budget::Budget;
-use crate::instance::Interrupt;
+use crate::cancel::Interrupt;
 use crate::lines::SharedLines;
 use crate::meter::Meter;
 use crate::random::{Random, Seed};
-use crate::wasi::Wasi;
 use crate::{
     CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, StateError, failure,
     from_guest, to_guest,
 };
+use batch::Batch;
+use wasi::Wasi;
 
 /// Maximum random bytes per request.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;

@@ -8,12 +8,13 @@ use logmill_model::{
 };
 use wasmtime::{Store, UpdateDeadline};
 
-use crate::batch::{self, Batch};
 use crate::bindings::logmill::module::types;
+use crate::cancel::Interrupt;
 use crate::guest::{Guest, Returned};
-use crate::host::Host;
+use crate::host::batch::Batch;
+use crate::host::{Host, batch};
 use crate::module::Code;
-use crate::runtime::Shared;
+use crate::shared::Shared;
 use crate::{
     BatchDriver, CancelFlag, Failure, Limits, Seed, SharedStateBackend, failure, from_guest,
     to_guest,
@@ -68,17 +69,6 @@ pub enum Called {
 pub(crate) enum Stopped {
     Failed(Failure),
     Interrupted(Interrupt),
-}
-
-/// Why a call was stopped without a fault of the guest.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-pub(crate) enum Interrupt {
-    #[error("its key is claimed by another record in flight")]
-    Busy,
-    #[error("canceled by the broker")]
-    Canceled,
-    #[error("its state is unavailable")]
-    StateUnavailable,
 }
 
 impl Stopped {

@@ -7,8 +7,10 @@
 //! synchronous; the caller provides the threads.
 #![deny(unsafe_code)]
 
+mod engine;
 mod error;
 mod limits;
+mod shared;
 
 mod check;
 mod imports;
@@ -22,7 +24,6 @@ mod module;
 mod random;
 mod runtime;
 
-mod batch;
 mod failure;
 mod fatal_signals;
 mod guest;
@@ -35,18 +36,17 @@ mod host;
 mod lines;
 mod meter;
 mod ticker;
-mod wasi;
 
 mod bindings;
 mod from_guest;
 mod to_guest;
 
-pub use batch::{Attempt, BatchDriver};
 pub use cancel::CancelFlag;
 pub use check::list_imports;
 pub use compiler_process::run_if_compiler_process;
 pub use error::Error;
 pub use fatal_signals::record_fatal_signals;
+pub use host::batch::{Attempt, BatchDriver};
 pub use instance::{CallContext, Called, Instance, InstanceOptions};
 pub use limits::Limits;
 pub use logmill_model::Failure;

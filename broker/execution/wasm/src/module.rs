@@ -7,7 +7,7 @@ use wasmtime::component::InstancePre;
 
 use crate::check::Extensions;
 use crate::host::Host;
-use crate::runtime::Shared;
+use crate::shared::Shared;
 use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
 
 /// A component that was checked, compiled and linked. Clones share the code.

@@ -6,18 +6,16 @@ use std::sync::Arc;
 
 use logmill_model::ModuleDigest;
 use wasmtime::component::{HasSelf, Linker};
-use wasmtime::{Config, Engine};
 
 use crate::bindings::Worlds;
 use crate::budget::BeforeGrowth;
 use crate::cache::Cache;
 use crate::compile::Compiler;
-use crate::host::Host;
+use crate::engine::{Compiling, engine};
+use crate::host::{Host, wasi};
+use crate::shared::Shared;
 use crate::ticker::Ticker;
-use crate::{Error, Module, fatal_signals, wasi};
-
-/// Maximum stack of a guest, in bytes. CPython reaches its recursion limit with less.
-const STACK_BYTES_MAX: usize = 512 << 10;
+use crate::{Error, Module, fatal_signals};
 
 /// The settings of the runtime.
 #[derive(Debug, Clone)]
@@ -61,19 +59,6 @@ impl Default for Settings {
 pub struct Runtime {
     shared: Arc<Shared>,
     is_cache_shared: bool,
-}
-
-/// State shared by the runtime, its modules and their instances.
-pub(crate) struct Shared {
-    pub engine: Engine,
-    pub ticker: Ticker,
-    pub compiler: Compiler,
-    /// Linker with only Logmill's imports.
-    pub plain: Linker<Host>,
-    /// Linker with Logmill's imports and WASI.
-    pub with_wasi: Linker<Host>,
-    pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
-    pub before_growth: Option<BeforeGrowth>,
 }
 
 impl Runtime {
@@ -126,27 +111,4 @@ impl Runtime {
             self.shared.compiler.keep_only(kept);
         }
     }
-}
-
-/// How many threads a compiler uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Compiling {
-    /// One, since running guests need the others.
-    OnOneThread,
-    /// All, in a process of low priority.
-    OnAllThreads,
-}
-
-/// Creates the engine. All processes use the same settings, so that they can load each other's
-/// code.
-pub(crate) fn engine(compiling: Compiling) -> wasmtime::Result<Engine> {
-    let mut config = Config::new();
-    config.wasm_component_model(true);
-    config.epoch_interruption(true);
-    config.max_wasm_stack(STACK_BYTES_MAX);
-    // A module must behave the same on every machine.
-    config.cranelift_nan_canonicalization(true);
-    config.relaxed_simd_deterministic(true);
-    config.parallel_compilation(compiling == Compiling::OnAllThreads);
-    Engine::new(&config)
 }

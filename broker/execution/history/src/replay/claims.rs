@@ -22,7 +22,7 @@ use logmill_wire::Decision;
 use parking_lot::Mutex;
 
 use super::Result;
-use super::events::Recorded;
+use super::compare::Recorded;
 use super::history::{History, takes_effect};
 use super::job::Job;
 use super::spill::SpillMap;

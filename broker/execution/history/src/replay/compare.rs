@@ -1,13 +1,16 @@
 //! Compares record outcomes and counts the differences. Pure.
 
-use logmill_model::{RecordSource, serialize_as_array};
-use logmill_state::internal::RecordedAttempt;
+use std::sync::Arc;
+
+use logmill_model::{RecordSource, Timer, serialize_as_array};
+use logmill_runtime::lanes::stream::fingerprint;
+use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
 use logmill_wire::{
     Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
 use serde::{Deserialize, Serialize};
 
-use super::runner::Handled;
+use super::history::RecordedCommit;
 use super::written::OldOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
@@ -43,13 +46,6 @@ impl From<&RecordedAttempt<'_>> for Outcome {
         let outputs =
             outputs.iter().filter(|_| decision == Decision::Done).map(|(_, count)| count).sum();
         Self { decision: Some(decision), outputs, hash }
-    }
-}
-
-impl From<&Handled> for Outcome {
-    fn from(handled: &Handled) -> Self {
-        let (outputs, hash) = handled.digest;
-        Self { decision: Some(handled.decision), outputs, hash }
     }
 }
 
@@ -95,6 +91,23 @@ pub(super) fn count_difference(
     let before = before.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
     let after = after.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
+}
+
+/// What the lane, and any repair since, has made of an attempt.
+pub(super) struct Recorded {
+    pub(super) commit: Arc<RecordedCommit>,
+    pub(super) index: usize,
+    /// That of the lane.
+    pub(super) decision: Decision,
+    pub(super) is_redriven: bool,
+    pub(super) claims: Vec<RecordedClaim>,
+    pub(super) past: Past,
+    pub(super) open_letter: Option<RecordPosition>,
+}
+
+/// Identifies a timer among those that fire in one event.
+pub(super) fn timer_hash(timer: &Timer) -> u64 {
+    fingerprint(timer) ^ u64::from(timer.depth)
 }
 
 #[cfg(test)]

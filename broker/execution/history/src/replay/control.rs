@@ -19,7 +19,8 @@ use logmill_wire::{
 };
 use tokio::sync::MutexGuard;
 
-use super::repair::{bounded, has_state};
+use super::order::has_state;
+use super::repair::bounded;
 use super::{Replays, Result, is_active, order, placement, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error, StateError};

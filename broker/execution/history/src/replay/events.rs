@@ -12,24 +12,23 @@ use logmill_model::{
     TimeDomain, Timer, Timestamp, TopicId,
 };
 use logmill_runtime::lanes::call::{Call, Consumer};
-use logmill_runtime::lanes::stream::key_hash_of;
 use logmill_runtime::lanes::stream::partitioners::Partitioners;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
-    DecisionsRecord, RecordPosition, RecordedAttempt, RecordedClaim, ReplayInput, ReplayPeriod,
-    ReplayPosition, ReplayRecord, StreamDecisions,
+    DecisionsRecord, RecordPosition, RecordedAttempt, ReplayInput, ReplayPeriod, ReplayPosition,
+    ReplayRecord, StreamDecisions,
 };
 use logmill_wasm::Failure;
 use logmill_wire::{DeadLetterStatus, Decision, SkipReason};
 
 use super::Result;
+use super::amendments::attempt_key;
 use super::clocks::LaneClocks;
-use super::compare::Past;
+use super::compare::{Past, Recorded};
 use super::history::{Change, History, RecordedCommit, StoredRecord, gone, takes_effect};
 use super::job::Job;
 use super::remaining::Remaining;
-use super::repair::amendments::attempt_key;
-use super::retried::{HeldKeys, Retried, Retry};
+use super::retried::{HeldKeys, Retried, Retry, key_hash};
 use super::survey::{Failed, LaneSurvey};
 
 /// An event, and its place in the replay.
@@ -87,18 +86,6 @@ pub(super) enum Action {
     /// It is left to a later attempt.
     Defer,
     Skip(SkipReason),
-}
-
-/// What the lane, and any repair since, has made of an attempt.
-pub(super) struct Recorded {
-    pub(super) commit: Arc<RecordedCommit>,
-    pub(super) index: usize,
-    /// That of the lane.
-    pub(super) decision: Decision,
-    pub(super) is_redriven: bool,
-    pub(super) claims: Vec<RecordedClaim>,
-    pub(super) past: Past,
-    pub(super) open_letter: Option<RecordPosition>,
 }
 
 /// Which attempts in its window a replay selects.
@@ -621,9 +608,4 @@ impl Attempt {
 /// The index of a partition among the inputs; `None` if this version does not read it.
 pub(super) fn input_of(consumer: &Consumer, partition: PartitionId) -> Option<usize> {
     consumer.inputs.iter().position(|input| input.source == partition)
-}
-
-/// Identifies a record key among those whose entries are held.
-pub(super) fn key_hash(key: &[u8]) -> u64 {
-    key_hash_of(Order::Key, key)
 }

@@ -12,7 +12,8 @@ use logmill_log::StoredBatch;
 use logmill_model::{
     Csn, DeploymentId, EncodedRecord, Envelope, Offset, PartitionId, RecordView as _, Timestamp,
 };
-use logmill_runtime::lanes::run::{Blocker, OpenBatch};
+use logmill_runtime::lanes::blocker::Blocker;
+use logmill_runtime::lanes::run::OpenBatch;
 use logmill_runtime::lanes::store::{Kept, kept};
 use logmill_state::database::Database;
 use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey, StateRecord};

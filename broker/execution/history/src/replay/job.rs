@@ -4,7 +4,6 @@
 use std::future::Future;
 use std::iter::once;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,37 +11,22 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
-use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp, World};
-use logmill_runtime::lanes::call::Consumer;
+use logmill_model::{LaneId, PartitionId};
 use logmill_runtime::lanes::deployment_store::DeploymentStore;
-use logmill_runtime::lanes::spec::LaneSpec;
 use logmill_runtime::lanes::status::SharedStatus;
-use logmill_runtime::lanes::stream::StreamContext;
 use logmill_runtime::limits::{LANE_RETRY_WAIT, RUN_RECORDS_MAX};
-use logmill_runtime::modules::handler::Guest;
 use logmill_runtime::rules::wait::WaitReason;
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
-use logmill_state::internal::{
-    RecordPosition, ReplayProgressRecord, ReplayRecord, ReplayedVersion,
-};
+use logmill_state::internal::{RecordPosition, ReplayProgressRecord, ReplayRecord};
 use logmill_wasm::CancelFlag;
 use logmill_wire::{ReplayId, ReplayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::claims::{Owners, ReplayClaims};
-use super::events::Selection;
-use super::history::History;
-use super::lane::LaneReplay;
 use super::records::Records;
-use super::runner::Runner;
-use super::survey::Survey;
-use super::unsent::must_wait;
-use super::{Replays, Result, consumer_of, order, rejected, repair};
-use crate::limits::REPLAY_TRIES_MAX;
+use super::{Replays, Result, rejected};
 use crate::{CatalogError, Error, StateError};
 
 /// Maximum sleep between cancellation checks.
@@ -63,7 +47,7 @@ pub(super) struct Job {
     pub(super) stop: CancelFlag,
     pub(super) status: SharedStatus,
     /// Set when a lane has failed, so that the others give up.
-    has_failed: AtomicBool,
+    pub(super) has_failed: AtomicBool,
     /// Whether lanes wait for it, or will. It then has the normal priority, and no rate limit.
     pub(super) is_urgent: AtomicBool,
     /// Number of differences so far, and bytes of outputs in them; only the first are kept.
@@ -73,13 +57,6 @@ pub(super) struct Job {
     pub(super) outcomes_max: AtomicUsize,
     /// When the next record may be handled at the requested rate.
     due: Mutex<Instant>,
-}
-
-/// A replayed version, with what its lanes share.
-pub(super) struct Version {
-    replayed: ReplayedVersion,
-    guest: Guest,
-    pub(super) owners: Arc<Owners>,
 }
 
 impl Job {
@@ -102,76 +79,6 @@ impl Job {
             outcomes_max: AtomicUsize::new(RUN_RECORDS_MAX),
             due: Mutex::new(Instant::now()),
         }
-    }
-
-    /// Runs it to the end on its own thread, whose panic continues here.
-    pub(super) async fn spawn(mut self) -> Result<()> {
-        let (done, result) = oneshot::channel();
-        // Sending fails only during shutdown.
-        thread()
-            .spawn(move || drop(done.send(catch_unwind(AssertUnwindSafe(|| self.run())))))
-            .map_err(no_thread)?;
-        result
-            .await
-            .map_err(|_| StateError::ShuttingDown)?
-            .unwrap_or_else(|panic| resume_unwind(panic))
-    }
-
-    /// Starts over from the durable progress until it ends.
-    fn run(&mut self) -> Result<()> {
-        let mut outdated = 0;
-        loop {
-            let error = match self.attempt(outdated >= REPLAY_TRIES_MAX) {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-            self.has_failed.store(false, Relaxed);
-            self.check()?;
-            match error {
-                Error::Outdated => outdated += 1,
-                error @ Error::State(StateError::ShuttingDown | StateError::Unknown) => {
-                    return Err(error);
-                }
-                Error::State(error) if must_wait(&error) => self.wait_to_retry(error.into())?,
-                error if self.db.views.replays().repair(self.id).is_some() => {
-                    self.wait_to_retry(error.log_and_redact().into())?
-                }
-                Error::HistoryGone { why, earliest } => {
-                    let id = self.record.deployment;
-                    return Err(self.wait(order::history_gone(&self.db, id, why, earliest)));
-                }
-                error => return Err(error),
-            }
-            self.report(None);
-        }
-    }
-
-    fn attempt(&mut self, is_exclusive: bool) -> Result<()> {
-        let ReplayRecord { name, deployment, order, version, .. } = &*self.record;
-        if order.lanes.is_empty() && !self.is_repair() {
-            return Ok(());
-        }
-        match self.supervisor.get(name) {
-            Some(running) => self.store = running.deployment_store(*deployment),
-            None if self.is_repair() && !order.lanes.is_empty() => {
-                return Err(StateError::StateNotReady(name.clone()).into());
-            }
-            None => {}
-        }
-        if self.is_repair() {
-            let _hold = self.wait(self.db.hold_starts(version.version.settings.on.clone()));
-            return repair::run(self, is_exclusive);
-        }
-        self.count_differences();
-        let last = self.db.log.durable_csn();
-        let later =
-            History::new(self, order.decisions_end, Offset::ZERO).next_commit(None, |_| true)?;
-        let end = later.map_or(last, |commit| Csn(commit.csn.0 - 1));
-        let (mut survey, versions) = Survey::new(self)?;
-        self.in_parallel(&mut [&mut survey], |survey| survey.advance(self, end))?;
-        self.in_parallel(&mut Vec::from_iter(survey.lanes.values()), |lane| {
-            LaneReplay::new(self, lane, &versions, Selection::FirstPass)?.run(lane, end)
-        })
     }
 
     /// Works on all items, with one thread per core. Where history is gone, returns the latest of the possible starts.
@@ -316,61 +223,10 @@ impl Job {
     }
 }
 
-fn thread() -> std::thread::Builder {
+pub(super) fn thread() -> std::thread::Builder {
     std::thread::Builder::new().name("replay".to_owned())
 }
 
-fn no_thread(error: impl std::fmt::Display) -> Error {
+pub(super) fn no_thread(error: impl std::fmt::Display) -> Error {
     rejected(format!("failed to spawn a replay thread: {error}"))
-}
-
-impl Version {
-    /// Compiles it, for a replay whose attempts were made `since` a time.
-    pub(super) fn new(job: &Job, replayed: &ReplayedVersion, since: Timestamp) -> Result<Self> {
-        let version = &replayed.version;
-        let (digest, settings) = consumer_of(version)?;
-        let guest = Guest {
-            module: job.wait(job.supervisor.modules.get(digest))?,
-            seed_key: job.db.views.catalog().existing(&job.record.name)?.as_ref().into(),
-            world: World::Consumer,
-            limits: replayed.limits,
-            config: version.settings.config.clone().into(),
-            log: Arc::default(),
-            cancel: job.stop.clone(),
-        };
-        let owners = Owners::new(
-            job,
-            settings,
-            Consumer::new(Vec::new(), None, version, settings, &guest),
-            since,
-        )?;
-        Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners) })
-    }
-
-    /// Its runner in the lane with this first input.
-    pub(super) fn runner(&self, job: &Job, home: PartitionId) -> Result<Runner> {
-        let ReplayedVersion { number, version, .. } = &self.replayed;
-        let catalog = job.db.views.catalog();
-        let inputs = order::inputs_of(&catalog, &version.settings, home)
-            .ok_or_else(|| rejected("its source topic was deleted"))?;
-        let inputs = inputs.into_iter().map(|(topic, partition)| {
-            let topic_id = catalog.topic(topic).map(|record| record.identity());
-            LaneSpec::new(
-                &job.record.name,
-                *number,
-                version,
-                topic,
-                topic_id,
-                partition,
-                &self.guest.log,
-            )
-            .expect("a consumer has lanes")
-        });
-        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
-        let consumer =
-            Consumer::new(inputs.collect(), stream, version, consumer_of(version)?.1, &self.guest);
-        let claims =
-            ReplayClaims::new(Arc::clone(&self.owners), move |topic| catalog.display_topic(topic));
-        Ok(Runner::new(consumer, claims, Some(job)))
-    }
 }

@@ -13,7 +13,6 @@ use logmill_wire::{ReplayId, ReplayRequest};
 
 use super::Result;
 use super::history::gone;
-use super::repair::has_state;
 use crate::limits::REPLAY_START_MARGIN_MS;
 use crate::{CatalogError, Error};
 
@@ -226,4 +225,15 @@ pub(super) async fn history_gone(
         }
     }
     gone(why, time)
+}
+
+/// Whether a deployment is a stream module, or has ever set state.
+pub(super) fn has_state(
+    db: &Database,
+    deployment: DeploymentId,
+    settings: &DeploymentSpec,
+) -> bool {
+    settings.stream().is_some()
+        || PartitionId::state_of(deployment)
+            .is_some_and(|partition| db.log.end_offset(partition) > Offset::ZERO)
 }

@@ -3,22 +3,21 @@
 //! 1. **Preview.** It replays the history while the lanes run, and awaits confirmation.
 //! 2. **Catch up.** It replays what they have committed since, in rounds, and logs its [`amendments`].
 //! 3. **Commit.** It stops the lanes for a last round, logs the changes of [`state`], claims and dead letters, and
-//!    commits everything with one record. The lanes continue after the [swap](logmill_runtime::lanes::swap).
+//!    commits everything with one record. The lanes continue after the
+//!    [swap](logmill_runtime::lanes::deployment_store::swap).
 //! 4. **Publish.** It writes the corrections.
 //!
 //! Until the commit, nothing has an effect. After a restart, or if a lane or an operator does something that the result
 //! depends on, it computes the result again.
 
-pub(super) mod amendments;
 mod publish;
 mod state;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use logmill_model::{Csn, DeploymentId, DeploymentSpec, Offset, PartitionId, Timer};
+use logmill_model::{Csn, Offset, PartitionId, Timer};
 use logmill_runtime::rules::OnFailure;
-use logmill_state::database::Database;
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
     RecordPosition, RepairPhase, RepairRecord, ReplayPeriod, ReplayRange, ReplayRecord,
@@ -27,16 +26,18 @@ use logmill_state::internal::{
 use logmill_state::store::scratch_state;
 use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState};
 
+use super::amendments::{Findings, Pages, RepairEntry};
 use super::events::Selection;
 use super::history::gone;
-use super::job::{Job, SLEEP, Version};
+use super::job::{Job, SLEEP};
 use super::lane::LaneReplay;
+use super::order::has_state;
 use super::survey::{LaneSurvey, Survey};
 use super::unsent::Unsent;
+use super::version::Version;
 use super::{Result, rejected};
 use crate::limits::{REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX};
 use crate::{Error, StateError};
-use amendments::{Findings, Pages, RepairEntry};
 use state::{Comparison, RealState};
 
 /// The result so far.
@@ -151,17 +152,6 @@ fn require_active(job: &Job) -> Result<()> {
         true => Ok(()),
         false => Err(rejected("the active version was changed during the repair; start it again")),
     }
-}
-
-/// Whether a deployment is a stream module, or has ever set state.
-pub(super) fn has_state(
-    db: &Database,
-    deployment: DeploymentId,
-    settings: &DeploymentSpec,
-) -> bool {
-    settings.stream().is_some()
-        || PartitionId::state_of(deployment)
-            .is_some_and(|partition| db.log.end_offset(partition) > Offset::ZERO)
 }
 
 /// The error of a repair that has both an end and state.

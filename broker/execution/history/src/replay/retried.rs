@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use logmill_model::{ChunkMap, Offset, PartitionId, Timestamp};
+use logmill_model::{ChunkMap, Offset, Order, PartitionId, Timestamp};
+use logmill_runtime::lanes::stream::key_hash_of;
 use logmill_state::internal::RecordPosition;
 
 /// How many of the records have each key hash. A clone takes constant time.
@@ -68,4 +69,9 @@ impl Retried {
             self.set(position, None);
         }
     }
+}
+
+/// Identifies a record key among those whose entries are held.
+pub(super) fn key_hash(key: &[u8]) -> u64 {
+    key_hash_of(Order::Key, key)
 }

@@ -13,32 +13,35 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Clocks, LaneId, LogLevel, Offset, Record, Timer, Timestamp, TopicName, VerdictRef,
+    BatchBuilder, Clocks, LaneId, LogLevel, Offset, PartitionId, Record, Timer, Timestamp,
+    TopicName, VerdictRef,
 };
+use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer, borrow};
-use logmill_runtime::lanes::run::Blocker;
+use logmill_runtime::lanes::spec::LaneSpec;
 use logmill_runtime::lanes::store::{Buffered, DueEntry, ReadError, StateBuffer};
-use logmill_runtime::lanes::stream::fingerprint;
+use logmill_runtime::lanes::stream::StreamContext;
 use logmill_runtime::modules::handler::Handler;
 use logmill_runtime::modules::outputs::Writes;
 use logmill_state::database::Database;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 use logmill_state::internal::{
-    FailedAttempts, ParkedRecord, ReplayRecord, ReplaysRecord, StateKey,
+    FailedAttempts, ParkedRecord, ReplayRecord, ReplayedVersion, ReplaysRecord, StateKey,
 };
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
 use logmill_wire::{Decision, ReplayMode};
 use serde::{Deserialize, Serialize};
 
-use super::Result;
 use super::claims::ReplayClaims;
-use super::compare::Outcome;
-use super::events::{Action, Attempt, Event, Recorded, Step, key_hash};
+use super::compare::{Outcome, Recorded, timer_hash};
+use super::events::{Action, Attempt, Event, Step};
 use super::history::is_dead;
 use super::job::Job;
-use super::retried::HeldKeys;
+use super::retried::{HeldKeys, key_hash};
 use super::spill::{SpillMap, key_of};
+use super::version::Version;
+use super::{Result, consumer_of, order, rejected};
 use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::{Error, StateError};
 
@@ -658,15 +661,46 @@ pub(super) fn identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
     (timer.at, &timer.key[..], timer.entry.name.as_str())
 }
 
-/// Identifies a timer among those that fire in one event.
-pub(super) fn timer_hash(timer: &Timer) -> u64 {
-    fingerprint(timer) ^ u64::from(timer.depth)
-}
-
 /// The error of a replay that cannot make its next call.
 pub(super) fn stopped(blocker: impl Into<Blocker>) -> Error {
     match blocker.into() {
         Blocker::Canceled => Error::State(StateError::ShuttingDown),
         blocker => Error::ReplayRejected(blocker.to_string()),
+    }
+}
+
+impl Version {
+    /// Its runner in the lane with this first input.
+    pub(super) fn runner(&self, job: &Job, home: PartitionId) -> Result<Runner> {
+        let ReplayedVersion { number, version, .. } = &self.replayed;
+        let catalog = job.db.views.catalog();
+        let inputs = order::inputs_of(&catalog, &version.settings, home)
+            .ok_or_else(|| rejected("its source topic was deleted"))?;
+        let inputs = inputs.into_iter().map(|(topic, partition)| {
+            let topic_id = catalog.topic(topic).map(|record| record.identity());
+            LaneSpec::new(
+                &job.record.name,
+                *number,
+                version,
+                topic,
+                topic_id,
+                partition,
+                &self.guest.log,
+            )
+            .expect("a consumer has lanes")
+        });
+        let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
+        let consumer =
+            Consumer::new(inputs.collect(), stream, version, consumer_of(version)?.1, &self.guest);
+        let claims =
+            ReplayClaims::new(Arc::clone(&self.owners), move |topic| catalog.display_topic(topic));
+        Ok(Runner::new(consumer, claims, Some(job)))
+    }
+}
+
+impl From<&Handled> for Outcome {
+    fn from(handled: &Handled) -> Self {
+        let (outputs, hash) = handled.digest;
+        Self { decision: Some(handled.decision), outputs, hash }
     }
 }

@@ -13,10 +13,11 @@ use logmill_wire::{DeadLetterStatus, Decision, SkipReason};
 use serde::{Deserialize, Serialize};
 
 use super::Result;
+use super::amendments::{Amendment, AmendmentKey, RepairEntry, attempt_key, read_entries};
 use super::history::{History, RecordedCommit, is_dead};
-use super::job::{Job, Version};
-use super::repair::amendments::{Amendment, AmendmentKey, RepairEntry, attempt_key, read_entries};
+use super::job::Job;
 use super::spill::{SpillMap, key_of};
+use super::version::Version;
 
 /// An attempt: its commit, and its index there.
 pub(super) type Point = (Csn, usize);

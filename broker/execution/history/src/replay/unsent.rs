@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use logmill_model::{BatchBuilder, CommitClass, PartitionId, RecordBatch};
-use logmill_runtime::lanes::run::Blocker;
+use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::limits::{RUN_BYTES_MAX, RUN_RECORDS_MAX};
 use logmill_runtime::modules::outputs::BatchAccumulator;
 use logmill_runtime::rules::wait::is_permanent;

@@ -17,8 +17,8 @@ use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
 use logmill_wasm::{Attempt, CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 
+use super::blocker::Blocker;
 use super::breaker::CircuitBreaker;
-use super::run::Blocker;
 use super::spec::LaneSpec;
 use super::store::{Buffered, CallClaims, ClaimCheck};
 use super::stream::transit::Transit;

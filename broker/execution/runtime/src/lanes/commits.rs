@@ -19,7 +19,8 @@ use logmill_state::{Append, Commit, Committed, Precondition, Rejection};
 use logmill_wasm::Failure;
 use metrics::{counter, histogram};
 
-use super::run::{Blocker, RunResult};
+use super::blocker::Blocker;
+use super::run::RunResult;
 use super::store::WriteSet;
 use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;

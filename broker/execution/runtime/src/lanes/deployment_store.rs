@@ -1,6 +1,8 @@
 //! The state and the claims of a deployment's lanes. The state is recovered from the deployment's partition
 //! of `_state` before its first lane starts, and stays loaded while lanes are restarted.
 
+pub mod swap;
+
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
 use crate::lanes::claims::Claims;
-use crate::lanes::swap::Swaps;
+use swap::Swaps;
 
 /// The module state and the claims of a deployment.
 #[derive(Debug)]

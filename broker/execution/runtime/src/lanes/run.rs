@@ -31,6 +31,7 @@ use logmill_wire::Decision;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::blocker::Blocker;
 use super::breaker::FailureStreak;
 use super::call::{Call, CallOutcome, LaneContext, borrow};
 use super::read::Batches;
@@ -41,7 +42,6 @@ use crate::modules::handler::Handler;
 use crate::modules::instances::InstanceSlot;
 use crate::modules::outputs::{BatchAccumulator, Writes};
 
-pub use blocker::Blocker;
 pub(super) use budget::RunBudget;
 pub(super) use order::RunOrder;
 pub use records::OpenBatch;

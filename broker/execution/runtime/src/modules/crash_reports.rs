@@ -4,19 +4,14 @@
 //! therefore uploads the file's notes next to the log. The next broker to open the log isolates
 //! these records as after its own crash, so one record cannot crash every broker in turn.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
 use logmill_log::{Error, Objects};
-use logmill_model::LaneId;
 
-use super::in_flight::{self, InFlightRanges};
+use super::in_flight::{self, InFlight};
 
 const DIRECTORY: &str = "crashes";
-
-/// In-flight ranges by lane.
-pub(crate) type InFlight = BTreeMap<LaneId, Vec<InFlightRanges>>;
 
 /// Reports the crash of an earlier process with this data directory, if there was one. Call it before the
 /// directory is used again.
@@ -56,9 +51,10 @@ pub async fn take(objects: &dyn Objects) -> InFlight {
 #[cfg(test)]
 mod tests {
     use logmill_log::MemoryObjects;
-    use logmill_model::{DeploymentId, Offset, PartitionId, TopicId};
+    use logmill_model::{DeploymentId, LaneId, Offset, PartitionId, TopicId};
 
     use super::*;
+    use crate::modules::in_flight::InFlightRanges;
     use crate::modules::in_flight::tests::crashed_with;
 
     #[tokio::test]

@@ -32,7 +32,8 @@ use logmill_state::clock::{BootId, boot_id};
 use logmill_wasm::record_fatal_signals;
 use parking_lot::Mutex;
 
-use crate::modules::crash_reports::InFlight;
+/// In-flight ranges by lane.
+pub(crate) type InFlight = BTreeMap<LaneId, Vec<InFlightRanges>>;
 
 /// The slots that a run may use: one for records and one for timers.
 pub const RUN_SLOTS: usize = 2;

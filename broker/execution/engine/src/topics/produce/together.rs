@@ -6,8 +6,10 @@ use std::ops::Range;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{BatchBuilder, Compression, DuplicateRecord, Offset, ProducerStamp, TopicName};
 
+use super::acks::Ack;
+use super::acks::Producing;
 use super::traced::TracedProduce;
-use super::{Ack, Produce, Producing, Topics};
+use super::{Produce, Topics};
 
 /// Where a batch is among the joined ones.
 pub(super) struct Part {

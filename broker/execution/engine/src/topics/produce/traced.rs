@@ -7,7 +7,8 @@ use std::time::Instant;
 use logmill_model::{PlainBatch, Timestamp, TopicName};
 use logmill_runtime::spans::{HEADER, Span, TraceParent, Tracer, Work};
 
-use super::{Ack, Produce, with_records};
+use super::acks::Ack;
+use super::{Produce, with_records};
 use crate::Error;
 use crate::topics::Topics;
 

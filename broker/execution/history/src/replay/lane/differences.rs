@@ -16,9 +16,9 @@ use logmill_wire::{
 use super::LaneReplay;
 use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
 use crate::replay::Result;
+use crate::replay::amendments::{Amendment, AmendmentKey, difference};
 use crate::replay::compare::{Outcome, Past, compare, count, count_difference};
 use crate::replay::events::{Attempt, input_of};
-use crate::replay::repair::amendments::{Amendment, AmendmentKey, difference};
 use crate::replay::runner::Handled;
 use crate::replay::written::OldOutput;
 

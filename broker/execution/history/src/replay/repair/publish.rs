@@ -9,7 +9,7 @@ use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord};
 
-use super::amendments::{Amendment, RepairEntry, read_entries, veto_key};
+use crate::replay::amendments::{Amendment, RepairEntry, read_entries, veto_key};
 use crate::replay::history::is_dead;
 use crate::replay::job::Job;
 use crate::replay::spill::SpillMap;

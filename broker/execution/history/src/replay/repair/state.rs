@@ -16,9 +16,9 @@ use logmill_state::store::{
 use logmill_wire::{RepairSummary, StateDifference, StateLane, StateValue};
 use parking_lot::Mutex;
 
-use super::amendments::Pages;
 use crate::limits::{REPAIR_EXAMPLE_BYTES, REPAIR_PAGE_BYTES};
 use crate::replay::Result;
+use crate::replay::amendments::Pages;
 use crate::replay::history::History;
 use crate::replay::job::Job;
 use crate::replay::lane::LaneReplay;

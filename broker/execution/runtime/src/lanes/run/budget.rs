@@ -6,8 +6,8 @@ use logmill_log::StoredBatch;
 use logmill_model::Compression;
 
 use super::RunResult;
-use super::blocker::Blocker;
 use super::records::OpenBatch;
+use crate::lanes::blocker::Blocker;
 use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX};
 use crate::modules::pool::Pool;
 use crate::rules::FanOut;

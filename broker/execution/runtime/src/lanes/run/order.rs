@@ -16,7 +16,8 @@ use logmill_state::delivery::{
 use logmill_state::fingerprints;
 
 use super::records::OpenBatch;
-use super::{Blocker, Run, record_info};
+use super::{Run, record_info};
+use crate::lanes::blocker::Blocker;
 use crate::lanes::call::Call;
 use crate::lanes::read::{Batches, DueRecord, NewBatch, NewBatches};
 use crate::lanes::store::DueEntry;

@@ -3,7 +3,7 @@
 use logmill_log::StoredBatch;
 use logmill_model::{EncodedRecord, Envelope, Offset, PlainBatch, RecordBatch, RecordRef};
 
-use super::Blocker;
+use crate::lanes::blocker::Blocker;
 
 /// A decompressed batch, and a position in it.
 pub struct OpenBatch {

@@ -14,7 +14,8 @@ use logmill_state::internal::{
     Arrival, Delay, ParkedRecord, StateKey, StreamDecisions, StreamProgress,
 };
 
-use super::{Blocker, Run};
+use super::Run;
+use crate::lanes::blocker::Blocker;
 use crate::lanes::call::Call;
 use crate::lanes::read::{NewBatches, TableBatches};
 use crate::lanes::store::DueEntry;

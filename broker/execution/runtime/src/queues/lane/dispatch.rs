@@ -9,9 +9,9 @@ use std::ops::ControlFlow::Continue;
 use logmill_state::internal::Lessee;
 use tokio::time::Instant;
 
-use super::lane::QueueLane;
-use super::{Leased, Receive};
+use super::QueueLane;
 use crate::limits::QUEUE_DISPATCH_WAIT;
+use crate::queues::{Leased, Receive};
 
 /// The open sessions that have waited at a lane. There may be thousands, so no record or request scans them.
 #[derive(Default)]
@@ -235,8 +235,8 @@ mod tests {
 
     use tokio::sync::oneshot;
 
-    use super::super::ReceiveMode;
     use super::*;
+    use crate::queues::ReceiveMode;
 
     fn request() -> (Receive, oneshot::Receiver<Leased>) {
         let (reply, replied) = oneshot::channel();

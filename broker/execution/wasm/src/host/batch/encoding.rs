@@ -6,7 +6,8 @@ use logmill_model::{
 };
 
 use super::Attempt;
-use crate::from_guest::{Outputs, reason};
+use crate::failure::reason;
+use crate::from_guest::Outputs;
 use crate::{Failure, failure};
 
 /// The length of absent bytes.

@@ -9,7 +9,7 @@ use logmill_model::{CommitClass, LogLevel, Offset, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::lane::QueueLane;
+use super::QueueLane;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{QUEUE_STEP_MAX, QUEUE_SWEEP_MS};
 

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow::{self, Continue};
 
-use super::lane::QueueLane;
+use super::QueueLane;
 
 impl QueueLane {
     /// Parks the new records, in as many commits as that takes. Breaks at shutdown.

@@ -22,23 +22,22 @@ use logmill_wire::{Decision, RepairSummary, ReplayTimer, SkipReason, SkippedReco
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::Result;
+use super::claims::Owner;
+use super::compare::{Outcome, Past, Recorded, timer_hash};
+use super::history::{RecordedCommit, is_dead};
+use super::job::Job;
+use super::retried::key_hash;
+use super::spill::SpillMap;
+use super::written::OldOutput;
 use crate::limits::REPAIR_PAGE_BYTES;
-use crate::replay::Result;
-use crate::replay::claims::Owner;
-use crate::replay::compare::{Outcome, Past};
-use crate::replay::events::{Recorded, key_hash};
-use crate::replay::history::{RecordedCommit, is_dead};
-use crate::replay::job::Job;
-use crate::replay::runner::timer_hash;
-use crate::replay::spill::SpillMap;
-use crate::replay::written::OldOutput;
 
 /// Identifies an outcome within a lane's history, in the order of time.
-pub(in crate::replay) type AmendmentKey = [u64; 5];
+pub(super) type AmendmentKey = [u64; 5];
 
 /// An item of a page of amendments. Its first field is the lane.
 #[derive(Serialize, Deserialize)]
-pub(in crate::replay) enum RepairEntry {
+pub(super) enum RepairEntry {
     Outcome(PartitionId, Box<Amendment>),
     /// A failed attempt that the repair has not repeated, since the lane was yet to retry it.
     Deferred(PartitionId, AmendmentKey),
@@ -47,7 +46,7 @@ pub(in crate::replay) enum RepairEntry {
 }
 
 /// The new outcome of a record or timer.
-pub(in crate::replay) struct Amendment {
+pub(super) struct Amendment {
     pub key: AmendmentKey,
     pub cause: CorrectionCause,
     pub partition: PartitionId,
@@ -72,27 +71,23 @@ serialize_as_array!(Amendment [
 ]);
 
 /// The key of a commit's attempt.
-pub(in crate::replay) fn attempt_key(commit: &RecordedCommit, index: usize) -> AmendmentKey {
+pub(super) fn attempt_key(commit: &RecordedCommit, index: usize) -> AmendmentKey {
     [commit.decisions.time.0, commit.hash, 0, index as u64, 0]
 }
 
 /// The key of a timer that the lane has not fired, and that fires before the attempt with this index.
-pub(in crate::replay) fn timer_key(
-    commit: &RecordedCommit,
-    index: usize,
-    timer: &Timer,
-) -> AmendmentKey {
+pub(super) fn timer_key(commit: &RecordedCommit, index: usize, timer: &Timer) -> AmendmentKey {
     let [time, hash, kind] = timers_of(commit);
     [time, hash, kind, index as u64, timer_hash(timer)]
 }
 
 /// The common prefix of the keys of such timers.
-pub(in crate::replay) fn timers_of(commit: &RecordedCommit) -> [u64; 3] {
+pub(super) fn timers_of(commit: &RecordedCommit) -> [u64; 3] {
     [commit.decisions.time.0, commit.hash, 1]
 }
 
 /// Compares outputs as multisets. Returns the old ones that are kept and retracted, and the new ones that are added.
-pub(in crate::replay) fn difference(
+pub(super) fn difference(
     old: Vec<OldOutput>,
     new: &[RecordWrite],
 ) -> ([Vec<OldOutput>; 2], Vec<RecordWrite>) {
@@ -184,16 +179,13 @@ impl Pages {
 }
 
 /// Reads the page at `next`, and moves that past it.
-pub(in crate::replay) fn read_entries<T: DeserializeOwned>(
-    job: &Job,
-    next: &mut Offset,
-) -> Result<Vec<T>> {
+pub(super) fn read_entries<T: DeserializeOwned>(job: &Job, next: &mut Offset) -> Result<Vec<T>> {
     job.check()?;
     Ok(job.wait(job.db.read_page(job.record.deployment, next))?)
 }
 
 /// What a repair has found in the outcomes of a lane.
-pub(in crate::replay) struct Findings {
+pub(super) struct Findings {
     lane: PartitionId,
     /// Without the state and the unsent outputs.
     summary: RepairSummary,
@@ -211,7 +203,7 @@ pub(in crate::replay) struct Findings {
 }
 
 impl Findings {
-    pub(in crate::replay) fn new(db: &Database, lane: PartitionId) -> Self {
+    pub(super) fn new(db: &Database, lane: PartitionId) -> Self {
         let (summary, skipped, omitted, unsent) = Default::default();
         let (entries, swap) = (Pages::new(db), Pages::new(db));
         Self {
@@ -228,7 +220,7 @@ impl Findings {
     }
 
     /// Adds an outcome that differs, with its open dead letter and its last failure in the replay.
-    pub(in crate::replay) fn add(
+    pub(super) fn add(
         &mut self,
         amendment: Amendment,
         open_letter: Option<RecordPosition>,
@@ -281,13 +273,13 @@ impl Findings {
     }
 
     /// Notes that the key of a record or timer has a retraction, of this repair or of an earlier one.
-    pub(in crate::replay) fn add_retraction(&self, key: Option<&[u8]>) -> Result<()> {
+    pub(super) fn add_retraction(&self, key: Option<&[u8]>) -> Result<()> {
         let key = [retraction(key, None)];
         self.retractions.get(&key)?.map_or_else(|| self.retractions.insert(&key, &()), Ok)
     }
 
     /// Adds an attempt that was not repeated.
-    pub(in crate::replay) fn skip(
+    pub(super) fn skip(
         &mut self,
         position: RecordPosition,
         recorded: &Recorded,

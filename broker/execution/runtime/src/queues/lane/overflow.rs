@@ -8,11 +8,11 @@ use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::Lease;
 use tokio::time::Instant;
 
-use super::QueuedRecord;
-use super::lane::QueueLane;
+use super::QueueLane;
 use super::records::StoredRecord;
 use super::routed::Routing;
 use crate::limits::LANE_RETRY_WAIT;
+use crate::queues::QueuedRecord;
 
 impl QueueLane {
     /// By how many records the queue exceeds its maximum length, if it drops them.

@@ -2,7 +2,7 @@
 
 use logmill_model::{LogLevel, Offset, Record};
 
-use super::lane::QueueLane;
+use super::QueueLane;
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::rules::report_undelivered;

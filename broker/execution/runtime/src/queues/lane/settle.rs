@@ -10,13 +10,13 @@ use logmill_wasm::Failure;
 use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
 use tokio::time::Instant;
 
-use super::lane::QueueLane;
+use super::QueueLane;
 use super::records::StoredRecord;
 use super::routed::Routing;
-use super::{RetryPosition, SettleOutcome, SettledRecord, Settling};
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_WRITES_BYTES};
+use crate::queues::{RetryPosition, SettleOutcome, SettledRecord, Settling};
 use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;

@@ -4,10 +4,10 @@ use logmill_log::StoredBatch;
 use logmill_model::{DeadLetter, Envelope, Offset, PartitionId, Record, Timestamp};
 use logmill_state::internal::RecordPosition;
 
-use super::QueuedRecord;
-use super::lane::QueueLane;
+use super::QueueLane;
 use crate::Error;
 use crate::lanes::source::{covers, decode};
+use crate::queues::QueuedRecord;
 
 /// A batch that was read, with the offset of each record.
 pub(super) struct DecodedBatch {

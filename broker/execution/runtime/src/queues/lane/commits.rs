@@ -8,10 +8,10 @@ use logmill_state::delivery::AttemptResult;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::lane::QueueLane;
-use super::{Leased, LesseeKind, SettleOutcome};
+use super::QueueLane;
 use crate::lanes::pipeline::{Completion, LaneCommit};
 use crate::limits::LANE_RETRY_WAIT;
+use crate::queues::{Leased, LesseeKind, SettleOutcome};
 use crate::rules::wait::WaitReason;
 
 /// The replies that wait for a commit.

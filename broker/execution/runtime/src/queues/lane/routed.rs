@@ -12,7 +12,7 @@ use logmill_model::{
 use logmill_state::Append;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
 
-use super::lane::QueueLane;
+use super::QueueLane;
 use super::records::StoredRecord;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::QUEUE_UNROUTABLE_MS;

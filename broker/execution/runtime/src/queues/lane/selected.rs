@@ -12,14 +12,14 @@ use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::DecisionsRecord;
 use logmill_wire::Decision;
 
-use super::lane::QueueLane;
-use super::selection::{Selection, Skipped, WINDOW_RECORDS, postponed};
-use super::{Leased, QueuedRecord, SettleOutcome};
+use super::QueueLane;
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::lanes::run::record_info;
 use crate::lanes::traced::TracedAttempt;
 use crate::limits::QUEUE_SCAN_MAX;
+use crate::queues::selection::{Selection, Skipped, WINDOW_RECORDS, postponed};
+use crate::queues::{Leased, QueuedRecord, SettleOutcome};
 
 /// The time after which a step evaluates no more new records, so that acks are not delayed.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);

@@ -4,11 +4,11 @@ use logmill_model::{BatchBuilder, ChunkSet, Failure, FailureReason, Offset, Time
 use logmill_state::delivery::{AttemptResult, Delivery, ExpiryPolicy};
 use logmill_state::internal::Lease;
 
-use super::lane::QueueLane;
-use super::{Leased, QueuedRecord, SettleOutcome};
+use super::QueueLane;
 use crate::limits::{
     LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_STEP_MAX, QUEUE_SWEEP_BYTES, QUEUE_SWEEP_MS,
 };
+use crate::queues::{Leased, QueuedRecord, SettleOutcome};
 
 /// When the records without an outcome expire: the parked and leased ones, and the next
 /// [`QUEUE_SCAN_MAX`] new ones. It is built from the source, a bounded part in each sweep.

@@ -20,7 +20,7 @@ use wasmtime_wasi::p2::bindings::{
 };
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 
-use crate::host::Host;
+use super::Host;
 use clocks::GuestTime;
 
 /// Maximum streams and pollables of one instance.

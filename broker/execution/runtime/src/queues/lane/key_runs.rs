@@ -5,9 +5,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use logmill_model::{Offset, Timestamp};
 use logmill_state::delivery::NextOfKey;
 
-use super::lane::QueueLane;
-use super::{Leased, QueuedRecord, Receive};
+use super::QueueLane;
 use crate::limits::{QUEUE_PASSED_OVER_MAX, QUEUE_SCAN_MAX};
+use crate::queues::{Leased, QueuedRecord, Receive};
 
 /// The progress of one receive.
 struct Filling {

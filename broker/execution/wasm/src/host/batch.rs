@@ -14,9 +14,9 @@ use logmill_model::{
 };
 use wasmtime::Store;
 
+use super::Host;
 use crate::bindings::logmill::module::{batch_source, settlement};
 use crate::guest::Guest;
-use crate::host::Host;
 use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest};
 
 /// An attempt at a record or timer. Most fields are those of a [`Message`].

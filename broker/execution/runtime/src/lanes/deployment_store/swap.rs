@@ -18,7 +18,7 @@ use logmill_state::{Append, Commit};
 use logmill_wire::DeadLetterStatus;
 use tokio::sync::Mutex;
 
-use super::deployment_store::DeploymentStore;
+use super::DeploymentStore;
 use crate::{Error, StateError};
 
 /// The swaps of one deployment.
