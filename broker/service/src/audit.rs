@@ -5,24 +5,17 @@
 //! goes to the broker's own log and the change proceeds: an operator must be able to free a full disk.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use logmill_engine::{AuditRecord, Removal};
-use logmill_model::{CommitClass, DeploymentName, Timestamp, TopicName};
-use logmill_wire::{AuditEntry, ErrorCode, Protocol};
-use lru::LruCache;
-use parking_lot::Mutex;
+use logmill_model::{CommitClass, DeploymentName, TopicName};
+use logmill_wire::{AuditEntry, ErrorCode};
 
 use crate::Result;
-use crate::authentication::Peer;
+use crate::peer::Peer;
 use crate::service::Service;
 use crate::shard::Shard;
 
-/// The denials that are logged per principal, protocol, operation and window.
-const DENIALS_MAX: u64 = 5;
-const DENIAL_WINDOW_MS: u64 = 60_000;
-const DENIAL_KEYS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 const DETAIL_BYTES_MAX: usize = 1024;
 /// Leaves room in the detail for two lists of names, and for the parameters.
 const NAMES_BYTES_MAX: usize = 400;
@@ -127,41 +120,6 @@ fn list_names<'a>(key: &str, names: impl ExactSizeIterator<Item = &'a str>) -> O
     }
 }
 
-/// A fixed-window rate limit, so that a misconfigured client cannot flood the audit log or the broker's log.
-pub(crate) struct DenialLimiter(Mutex<LruCache<(String, Protocol, String), Window>>);
-
-#[derive(Default)]
-struct Window {
-    end: Timestamp,
-    denials: u64,
-}
-
-impl Default for DenialLimiter {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::new(DENIAL_KEYS_MAX)))
-    }
-}
-
-impl DenialLimiter {
-    /// Returns the number of denials omitted since the last logged one; None omits this one too.
-    fn admit(&self, entry: &AuditEntry) -> Option<u64> {
-        let key = (entry.principal.clone(), entry.protocol, entry.operation.clone());
-        self.admit_at(key, entry.ts)
-    }
-
-    /// Like [`admit`](Self::admit), for a principal, protocol and operation.
-    pub(crate) fn admit_at(&self, key: (String, Protocol, String), now: Timestamp) -> Option<u64> {
-        let mut windows = self.0.lock();
-        let window = windows.get_or_insert_mut(key, Window::default);
-        if now >= window.end {
-            let next = Window { end: now.plus_ms(DENIAL_WINDOW_MS), denials: 1 };
-            return Some(std::mem::replace(window, next).denials.saturating_sub(DENIALS_MAX));
-        }
-        window.denials += 1;
-        (window.denials <= DENIALS_MAX).then_some(0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,18 +142,5 @@ mod tests {
         );
         assert!(detail.ends_with("] more_deployments=960"), "{detail}");
         assert!(detail.len() + 100 < DETAIL_BYTES_MAX, "{detail}");
-    }
-
-    #[test]
-    fn omitted_denials_are_counted_in_the_next_window() {
-        let limiter = DenialLimiter::default();
-        let admit = |principal: &str, ts: u64| {
-            let entry = serde_json::json!({"ts": ts, "principal": principal, "protocol": "quic",
-                "address": "", "operation": "fetch", "resource": "", "result": ""});
-            limiter.admit(&serde_json::from_value(entry).unwrap())
-        };
-        assert_eq!((0..8).filter_map(|ts| admit("a", ts)).count(), 5);
-        assert_eq!(admit("b", 9), Some(0));
-        assert_eq!(admit("a", DENIAL_WINDOW_MS), Some(3));
     }
 }

@@ -1,83 +1,23 @@
-//! Exchanges credentials for a [`Caller`], and detects their revocation.
+//! Exchanges credentials for a [`Caller`].
 
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use logmill_engine::{CatalogError, Error, Principal, Token};
+use logmill_engine::{CatalogError, Error, Token};
 use logmill_model::{Right, Rights, Secret, TokenName, TopicName, WebhookScheme};
-use logmill_wire::{ErrorCode, Fault, Protocol};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
-use subtle::{Choice, ConstantTimeEq as _};
+use logmill_wire::{ErrorCode, Fault};
 use tokio::time::{Instant, sleep};
 
-use crate::admission::Account;
 use crate::audit::Audit;
 use crate::caller::Caller;
-use crate::memory::MemoryBudget;
-use crate::service::Service;
+use crate::credential::Credential;
+use crate::peer::Peer;
 use crate::shard::Shard;
+use crate::token::{TokenHash, hash_token};
 use crate::{Result, limits, metrics};
 
 /// The principal of an audit entry for a request without valid credentials.
 pub(crate) const UNAUTHENTICATED: &str = "-";
-
-/// The SHA-256 of a token. The broker does not store tokens themselves.
-pub type TokenHash = [u8; 32];
-
-/// Hashes a token.
-pub fn hash_token(token: &str) -> TokenHash {
-    Sha256::digest(token).into()
-}
-
-/// Generates a token of 64 hexadecimal digits.
-///
-/// # Errors
-/// Internal, if the operating system provides no random numbers.
-pub fn random_token() -> Result<String> {
-    let mut random = [0; limits::TOKEN_BYTES];
-    getrandom::fill(&mut random)
-        .map_err(|error| Fault::new(ErrorCode::Internal, error.to_string()))?;
-    Ok(hex::encode(random))
-}
-
-/// A connection, which may not have authenticated yet.
-#[derive(Clone)]
-pub struct Peer {
-    /// The service that it is connected to.
-    pub service: Arc<Service>,
-    /// The client's protocol.
-    pub protocol: Protocol,
-    /// The remote address.
-    pub address: SocketAddr,
-    /// The memory budget for requests, before it is [charged to an account](Caller::requests).
-    pub(crate) requests: MemoryBudget,
-    /// The memory budget for unsent responses.
-    pub responses: MemoryBudget,
-    /// The memory budget for module uploads.
-    pub uploads: MemoryBudget,
-    /// The memory for a body whose signature is not verified yet.
-    pub unverified: MemoryBudget,
-}
-
-/// The proof of a caller's identity.
-#[derive(Clone)]
-pub(crate) enum Credential {
-    Operator(TokenHash),
-    Token(Token),
-    /// Valid for one request to this topic.
-    Signature(Token, TopicName),
-}
-
-/// A [`Credential`] as one broker presents it to another.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) enum Proof {
-    /// The hash with which the receiver finds the token; None for anonymous access.
-    Token(Option<TokenHash>),
-    /// The sender has verified a webhook signature for this topic.
-    Signature(TopicName),
-}
 
 /// An AWS access key that a request names. It proves nothing until the signature is verified.
 pub struct AccessKey {
@@ -231,78 +171,5 @@ impl Peer {
         metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
         let resource = resource.unwrap_or_else(|| "the broker".to_owned());
         Audit::new(self, shard, principal, OPERATION, resource).deny(ErrorCode::Unauthenticated);
-    }
-}
-
-impl Service {
-    /// Whether this is an operator token of any broker of the cluster. Compares in constant time.
-    fn accepts(&self, hash: &TokenHash) -> bool {
-        let found = self
-            .operator_tokens
-            .borrow()
-            .iter()
-            .fold(Choice::from(0), |found, known| found | known.ct_eq(hash));
-        found.into() || self.cluster.as_ref().is_some_and(|cluster| cluster.accepts(hash))
-    }
-}
-
-impl Credential {
-    pub(crate) fn principal(&self) -> Principal {
-        match self {
-            Self::Operator(_) => Principal::Operator,
-            Self::Token(token) | Self::Signature(token, _) => Principal::Token(token.clone()),
-        }
-    }
-
-    pub(crate) fn account(&self) -> Account {
-        match self {
-            Self::Operator(hash) => Account::Operator(*hash),
-            Self::Token(token) if token.rights().is_administrator() => {
-                Account::Administrator(token.name().clone())
-            }
-            Self::Token(token) => Account::Token(token.name().clone()),
-            Self::Signature(_, topic) => Account::Webhook(topic.clone()),
-        }
-    }
-
-    pub(crate) fn proof(&self) -> Proof {
-        match self {
-            Self::Operator(hash) => Proof::Token(Some(*hash)),
-            Self::Token(token) => Proof::Token(token.hash()),
-            Self::Signature(_, topic) => Proof::Signature(topic.clone()),
-        }
-    }
-
-    /// Fails if the token was revoked or altered, or has expired.
-    pub(crate) fn verify(&self, home: &Shard) -> Result<()> {
-        match self {
-            // A stopping shard's copy of the tokens is no longer updated.
-            Self::Token(_) if home.is_stopping() => Err(Fault::shutting_down()),
-            Self::Token(token) if !home.engine.tokens().is_valid(token) => {
-                Err(self.invalidated(home))
-            }
-            // A connection outlives the broker that issued its operator token.
-            Self::Operator(_) | Self::Token(_) | Self::Signature(..) => Ok(()),
-        }
-    }
-
-    pub(crate) async fn revoked(&self, service: &Service, home: &Shard) -> Fault {
-        match self {
-            Self::Operator(hash) => {
-                let mut reloads = service.operator_tokens.subscribe();
-                while service.accepts(hash) && reloads.changed().await.is_ok() {}
-            }
-            Self::Token(token) => home.engine.tokens().token_invalidated(token).await,
-            Self::Signature(..) => std::future::pending().await,
-        }
-        self.invalidated(home)
-    }
-
-    /// Clients retry if their token was only altered, and then have its new rights.
-    fn invalidated(&self, home: &Shard) -> Fault {
-        if matches!(self, Self::Token(token) if home.engine.tokens().accepts_secret(token)) {
-            return Fault::new(ErrorCode::RightsChanged, "this token was altered");
-        }
-        Fault::new(ErrorCode::Unauthenticated, "this token was revoked or has expired")
     }
 }

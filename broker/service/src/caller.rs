@@ -1,6 +1,6 @@
-//! The path of every operation: route, authorize, run, audit, confirm ownership and count.
+//! An authenticated client, and its checks on one shard.
 
-pub(crate) mod erased;
+pub(crate) mod attempts;
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,81 +8,23 @@ use futures_util::future::BoxFuture;
 use logmill_engine::{Engine, Error, MissingGrants, Principal, Removal, StateError};
 use logmill_model::internal::ResourceName;
 use logmill_model::{Right, ShardId, TopicName};
-use logmill_wire::{Effect, ErrorCode, Fault, Operation, Request, Response, with_operation};
+use logmill_wire::{Effect, ErrorCode, Fault};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
 
 use crate::admission::Account;
 use crate::audit::{Audit, removal_detail};
-use crate::authentication::{Credential, Peer, Proof};
-use crate::forwarding::calls::{Call, mismatch};
-use crate::handles::attempts::Attempt;
+use crate::credential::{Credential, Proof};
 use crate::memory::MemoryBudget;
+use crate::peer::Peer;
 use crate::permission::Permission;
 use crate::quota::Throttle;
 use crate::service::Service;
 use crate::shard::Shard;
-use crate::{Result, limits, metrics};
-use erased::{AnyResponse, Properties, downcast};
+use crate::{Result, metrics};
+use attempts::Attempt;
 
 /// An operation in progress.
 pub(crate) type Work<T> = BoxFuture<'static, Result<T>>;
-
-/// The broker's side of an operation.
-pub trait Handler: Operation {
-    /// The shard that runs it.
-    const SCOPE: Scope = Scope::Owner;
-    /// The resources that it takes.
-    const COST: Cost = Cost::Small;
-    /// Whether its response has records or is derived from a scan of them, so that it waits for the
-    /// token's quota like other reads.
-    const RETURNS_RECORDS: bool = false;
-
-    /// The resource that it uses, and the right that it needs there.
-    fn permission(&self) -> Permission<'_>;
-
-    /// Its parameters for the audit log. They must contain no secrets, URLs, configuration or payloads.
-    fn detail(&self) -> String {
-        String::new()
-    }
-
-    /// Parameters that are known only from its response, such as a version. They precede the others.
-    fn resolved_detail(_response: &Self::Response) -> Option<String> {
-        None
-    }
-
-    /// The bytes of records that it stores without producing them. They count toward the token's quota.
-    fn stored_bytes(&self) -> Option<usize> {
-        None
-    }
-
-    /// Runs it once it is authorized. Returns when its changes are durable.
-    fn run(self, cx: &Context) -> impl Future<Output = Result<Self::Response, Error>> + Send;
-}
-
-/// The shard that runs an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// One that has partitions of its topic, or lanes of its deployment.
-    Owner,
-    /// The one that commits definitions, and stores groups and tokens. A change returns once the shards that it
-    /// affects have applied it.
-    Controller,
-    /// Any: the response does not come from the log.
-    Broker,
-}
-
-/// The resources that an operation takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cost {
-    /// Little memory and time.
-    Small,
-    /// Its response may take megabytes.
-    Large,
-    /// It reads much from the disk, and runs on a low-priority thread.
-    Slow,
-}
 
 /// An authenticated client. Clones are cheap.
 #[derive(Clone)]
@@ -204,67 +146,6 @@ impl Caller {
         fault
     }
 
-    /// Runs an operation on the shard that has its resource. A control operation is forwarded to that
-    /// shard's owner, unless the caller is [pinned](Self::pinned).
-    ///
-    /// # Errors
-    /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
-    pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
-        self.call_any(Box::new(operation)).await.map(downcast)
-    }
-
-    fn call_any(
-        &self,
-        operation: Box<dyn erased::Operation>,
-    ) -> BoxFuture<'_, Result<AnyResponse>> {
-        Box::pin(async move {
-            let Properties { name, returns_records, from_response, .. } = operation.properties();
-            if let Some(spread) = self.spread(&*operation) {
-                return from_response(spread.await?).ok_or_else(mismatch);
-            }
-            // This waits before an audited operation starts, since a disconnect does not cancel that.
-            if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
-                let ready = self.route(|_| true).ready_to_write().await;
-                ready.or_else(|fault| self.count(name, Err(fault)))?;
-                throttle.produce.charge(bytes);
-            }
-            // This waits before a slow operation takes one of the permits that all clients share.
-            if returns_records && self.throttle().is_some() {
-                let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
-                ready.or_else(|fault| self.count(name, Err(fault)))?;
-            }
-            let mut redirects = Vec::new();
-            for cx in self.contexts() {
-                match cx.start(operation.clone_box()).await {
-                    Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
-                    result => return self.count(name, result),
-                }
-            }
-            match operation.to_request().filter(|_| !self.is_pinned()) {
-                // The owner counts it.
-                Some(request) => {
-                    from_response(self.forward(request, redirects).await?).ok_or_else(mismatch)
-                }
-                None => self.count(name, Err(redirects.pop().unwrap_or_else(Fault::shutting_down))),
-            }
-        })
-    }
-
-    fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
-        let caller = self.clone();
-        Box::pin(async move { caller.follow(&Call::control(request), redirects).await })
-    }
-
-    /// Runs a decoded control request.
-    ///
-    /// # Errors
-    /// As [`call`](Self::call).
-    pub fn dispatch(&self, request: Request) -> Work<Response> {
-        let caller = self.clone();
-        let (operation, to_response) = erased::from_request(request);
-        Box::pin(async move { caller.call_any(operation).await.map(to_response) })
-    }
-
     /// Restricts it to one shard, for clients that route their own requests.
     #[must_use]
     pub fn pinned(self, shard: Arc<Shard>) -> Self {
@@ -315,22 +196,13 @@ impl Caller {
     }
 }
 
-impl From<&Request> for Cost {
-    fn from(request: &Request) -> Self {
-        fn cost<O: Handler>(_: &O) -> Cost {
-            O::COST
-        }
-        with_operation!(request, |operation| cost(operation))
-    }
-}
-
 /// A caller on one shard.
 #[derive(Clone)]
 pub struct Context {
     pub(crate) caller: Caller,
     pub(crate) shard: Arc<Shard>,
     /// What an audited operation has deleted besides its resource, as a part of the entry's detail.
-    removed: Option<Arc<OnceLock<String>>>,
+    pub(crate) removed: Option<Arc<OnceLock<String>>>,
 }
 
 impl Context {
@@ -479,116 +351,4 @@ impl Context {
     pub(crate) fn audit(&self, operation: &str, resource: String) -> Audit {
         Audit::new(self.caller.peer(), &self.shard, self.principal().name(), operation, resource)
     }
-
-    fn start(mut self, operation: Box<dyn erased::Operation>) -> Work<AnyResponse> {
-        let Properties { name, scope, cost, returns_records, resolved_detail, .. } =
-            operation.properties();
-        let permission = operation.permission();
-        if let Err(fault) = self.authorize(name, operation.effect(), &permission) {
-            return Box::pin(std::future::ready(Err(fault)));
-        }
-        let resource = permission.to_string();
-        let subject = permission.subject().filter(|_| self.service().is_clustered());
-        let is_audited = operation.effect() == Effect::Admin;
-        let has_resource = !matches!(permission, Permission::Authenticated);
-        let is_throttled =
-            !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
-        let audit = is_audited.then(|| (self.audit(name, resource.clone()), operation.detail()));
-        self.removed = is_audited.then(Arc::default);
-        let removed = self.removed.clone();
-        let slow_requests = Arc::clone(&self.service().slow_requests);
-        let work: Work<AnyResponse> = Box::pin(async move {
-            match (scope, &subject) {
-                // Its coordinator has chosen the shard.
-                _ if self.caller.is_part => {}
-                (Scope::Controller, _) => self.engine().require_controller()?,
-                (Scope::Owner, Some(subject)) => self.engine().shards().require_part(subject)?,
-                (Scope::Owner | Scope::Broker, _) => {}
-            }
-            if is_throttled {
-                self.ready_to_write().await?;
-            }
-            let effect = operation.effect();
-            let subject = subject.filter(|_| effect == Effect::Admin && scope == Scope::Controller);
-            let before = self.affected_shards(subject.as_ref());
-            let mut result = operation.run(&self).await;
-            if result.is_ok() && subject.is_some() {
-                let affected = &before | &self.affected_shards(subject.as_ref());
-                result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
-            }
-            let result = match effect {
-                _ if scope == Scope::Broker => Ok(result?),
-                Effect::Read | Effect::Idempotent => self.confirmed(result).await,
-                Effect::Write | Effect::Admin => self.confirmed_write(result).await,
-            };
-            // The token may have been revoked while the records were read.
-            let result = if returns_records { self.verify().and(result) } else { result };
-            // The engine denies the settings that a request resolves to.
-            if !is_audited
-                && has_resource
-                && let Err(fault) = &result
-            {
-                self.audit_denial(name, &resource, fault);
-            }
-            result
-        });
-        match audit {
-            Some((audit, detail)) => {
-                Box::pin(run_audited(work, audit, detail, removed, resolved_detail))
-            }
-            None if cost == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
-            None => work,
-        }
-    }
 }
-
-/// Runs on its own task, so that a disconnect cannot separate a change from its audit entry.
-async fn run_audited(
-    work: Work<AnyResponse>,
-    mut audit: Audit,
-    detail: String,
-    removed: Option<Arc<OnceLock<String>>>,
-    resolved_detail: fn(&AnyResponse) -> Option<String>,
-) -> Result<AnyResponse> {
-    let task = tokio::spawn(async move {
-        audit.prepend_detail(&detail);
-        audit.begin().await?;
-        let result = work.await;
-        if let Some(removed) = removed.as_deref().and_then(OnceLock::get) {
-            audit.prepend_detail(removed);
-        }
-        if let Some(resolved) = result.as_ref().ok().and_then(resolved_detail) {
-            audit.prepend_detail(&resolved);
-        }
-        audit.finish(result.as_ref().err().map(|fault| fault.code)).await;
-        result
-    });
-    task.await.map_err(|_| StateError::Panicked("an operation panicked"))?
-}
-
-/// Runs on its own thread, for as long as the client waits.
-async fn run_at_low_priority(
-    work: Work<AnyResponse>,
-    permits: Arc<Semaphore>,
-) -> Result<AnyResponse> {
-    let permit = permits.acquire_owned().await;
-    let runtime = Handle::current();
-    let (mut sender, receiver) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("request".to_owned()).spawn(move || {
-        let _permit = permit;
-        // If this fails, the request only competes with others.
-        let _ = logmill_platform::current().lower_thread_priority(limits::SLOW_REQUEST_NICENESS);
-        runtime.block_on(async {
-            tokio::select! {
-                result = work => drop(sender.send(result)),
-                () = sender.closed() => {}
-            }
-        });
-    });
-    thread
-        .map_err(|source| StateError::Io { what: "failed to spawn a thread".to_owned(), source })?;
-    receiver.await.map_err(|_| StateError::Panicked("an operation panicked"))?
-}
-
-#[cfg(test)]
-mod tests;

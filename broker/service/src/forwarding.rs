@@ -30,9 +30,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::authentication::hash_token;
 use crate::service::Service;
 use crate::shard::Shard;
+use crate::token::hash_token;
 use crate::{Result, limits, metrics};
 use messages::{Header, Purpose, Receipt};
 pub use placement::Resource;

@@ -1,6 +1,5 @@
 //! Handles for the data path. Each is authorized and routed once, when it is opened.
 
-pub(crate) mod attempts;
 pub(crate) mod group;
 pub(crate) mod metadata;
 pub(crate) mod queue;

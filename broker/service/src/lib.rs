@@ -14,12 +14,17 @@ mod authentication;
 mod batch_validator;
 mod batches;
 mod caller;
+mod credential;
+mod denials;
+mod dispatch;
 mod forwarding;
 mod handlers;
 mod handles;
 pub mod limits;
 mod memory;
 pub mod metrics;
+mod operation;
+mod peer;
 mod permission;
 mod quota;
 mod redaction;
@@ -29,17 +34,19 @@ mod shard;
 mod spread;
 pub mod tcp;
 mod time_index;
+mod token;
 
-pub use authentication::{AccessKey, Peer, TokenHash, hash_token, random_token};
+pub use authentication::AccessKey;
 pub use batches::{Batches, Published, Stored};
-pub use caller::{Caller, Cost, Handler};
+pub use caller::Caller;
 pub use forwarding::{
     InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Traffic, Tunnel,
     unknown_outcome,
 };
+pub use handlers::queues::QueueStats;
 pub use handles::group::{Group, GroupError};
 pub use handles::metadata::TopicPlacement;
-pub use handles::queue::{Queue, QueueStats};
+pub use handles::queue::Queue;
 pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
 pub use handles::session::QueueSession;
@@ -63,10 +70,13 @@ pub use logmill_engine::{
 };
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
+pub use operation::{Cost, Handler};
+pub use peer::Peer;
 pub use permission::Permission;
 pub use scram::{ScramExchange, ScramHash};
 pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};
+pub use token::{TokenHash, hash_token, random_token};
 
 /// The control operations, and those that only uploads and other protocols offer.
 pub mod ops {

@@ -3,6 +3,7 @@
 //! registry. [`catalog`] lists them all.
 
 pub mod catalog;
+mod groups;
 mod series;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,13 +11,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use logmill_engine::{Budgets, Engine, Lag, Transactions};
-use logmill_model::{BudgetKind, DeploymentName, ResourceKind, Right, ShardId, TopicName};
+use logmill_model::{BudgetKind, DeploymentName, TopicName};
 use logmill_wire::{BudgetUsage, ErrorCode, Protocol, StreamKind};
 use metrics::{Counter, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::caller::Caller;
 use crate::service::Service;
 use catalog::{
     ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES,
@@ -24,13 +24,15 @@ use catalog::{
     CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS,
     DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES,
     DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS,
-    FORWARDING_FAILURES, FORWARDING_LAG, GROUP_LAG, JOURNAL_BYTES, LAG_RECORDS, LAG_SECONDS,
-    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, Metric, OPEN_DEAD_LETTERS, PARKED,
-    PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS,
-    SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE,
-    TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
+    FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES, LAG_RECORDS, LAG_SECONDS,
+    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
+    RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
+    SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES,
+    TRANSACTIONS, UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
 };
 use series::Series;
+
+pub use groups::render_group_lags;
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -338,29 +340,4 @@ pub fn without_names(text: &str) -> String {
     public.extend(text.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
     let header = format!("# TYPE {LAG_SECONDS} gauge\n");
     public.replace(&header, &format!("{header}{LAG_SECONDS} {lag_max}\n"))
-}
-
-/// Renders the lag of a caller's consumer groups in Prometheus's text format. It bypasses the registry,
-/// which would keep the series of deleted groups forever.
-pub async fn render_group_lags(caller: &Caller) -> String {
-    let Metric { name: metric, kind, help, .. } =
-        catalog::find(GROUP_LAG).expect("the catalog defines the name");
-    let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
-    let Some(coordinator) = caller.peer().service.shard(ShardId::CONTROLLER) else { return text };
-    for name in coordinator.engine.groups().names() {
-        if !caller.principal().allows_name(Right::Consume, ResourceKind::Group, name.as_str()) {
-            continue;
-        }
-        // Fails if the group was deleted concurrently.
-        let Ok(group) = coordinator.engine.groups().describe(&name).await else { continue };
-        let mut lags = BTreeMap::<_, u64>::new();
-        for partition in group.partitions {
-            *lags.entry(partition.topic).or_default() += partition.lag;
-        }
-        let group = series::escape(name.as_str());
-        text.extend(lags.iter().map(|(topic, lag)| {
-            format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
-        }));
-    }
-    text
 }

@@ -15,9 +15,10 @@ use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 use tokio::time::{Instant, sleep};
 
-use crate::authentication::{Peer, random_token};
 use crate::caller::Caller;
+use crate::peer::Peer;
 use crate::shard::Shard;
+use crate::token::random_token;
 use crate::{Result, limits};
 
 /// The minimum that clients accept. Stored verifiers depend on it.

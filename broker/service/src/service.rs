@@ -1,27 +1,26 @@
 //! The state that all clients share, and the shards that this broker serves.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use logmill_engine::{BrokerView, Cluster, Engine, Error, StateError, Unavailable};
 use logmill_model::{DiskLevel, ShardId, TopicName, as_ms};
 use logmill_wire::{
-    BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault, Protocol,
+    BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::admission::{self, Admission};
-use crate::audit::DenialLimiter;
-use crate::authentication::{Peer, TokenHash};
+use crate::admission::Admission;
 use crate::batch_validator::BatchValidator;
+use crate::denials::DenialLimiter;
 use crate::forwarding::Forwarding;
 use crate::memory::Memory;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
+use crate::token::TokenHash;
 use crate::{Result, limits};
 
 /// Why the broker is not ready.
@@ -59,10 +58,10 @@ pub struct Service {
     pub(crate) throttles: Throttles,
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
     pub(crate) forwarding: Forwarding,
-    request_memory: Memory,
-    upload_memory: Memory,
-    response_memory: Memory,
-    unverified_memory: Memory,
+    pub(crate) request_memory: Memory,
+    pub(crate) upload_memory: Memory,
+    pub(crate) response_memory: Memory,
+    pub(crate) unverified_memory: Memory,
     phase: watch::Receiver<Phase>,
     /// Whether a shutdown has begun. The phase advances only after the shards are handed off.
     is_leaving: AtomicBool,
@@ -103,20 +102,6 @@ impl Service {
             is_leaving: AtomicBool::new(false),
             shards: watch::Sender::default(),
             failures: Mutex::default(),
-        }
-    }
-
-    /// Creates the budgets of a new connection.
-    pub fn peer(self: &Arc<Self>, protocol: Protocol, address: SocketAddr) -> Peer {
-        let host = admission::host(address.ip());
-        Peer {
-            service: Arc::clone(self),
-            protocol,
-            address,
-            requests: self.request_memory.new_budget(host),
-            responses: self.response_memory.new_budget(host),
-            uploads: self.upload_memory.new_budget(host),
-            unverified: self.unverified_memory.new_budget(host),
         }
     }
 

@@ -19,8 +19,10 @@ use logmill_model::{DeploymentName, ShardId};
 use logmill_wire::{Control, Effect, Fault, Request, Response, ops};
 
 use crate::Result;
-use crate::caller::{Caller, Context, Scope, Work, erased};
+use crate::caller::{Caller, Context, Work};
+use crate::dispatch::erased;
 use crate::forwarding::calls::{Call, mismatch};
+use crate::operation::Scope;
 use crate::permission::Permission;
 
 /// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,16 +23,15 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use super::messages::{self, Purpose, SentFault, embedded};
+use super::messages::{self, Client, Purpose, SentFault, embedded};
 use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
-use crate::authentication::Proof;
 use crate::batches::{Published, SentBatches};
 use crate::caller::Caller;
+use crate::credential::Proof;
 use crate::handlers::dead_letters::DlqEdit;
 use crate::handlers::lanes::{CheckReset, LogPart, PollPart, Watch};
-use crate::handlers::queues::{QueueNotePurge, QueuePurge, QueueRedrive};
+use crate::handlers::queues::{QueueNotePurge, QueuePurge, QueueRedrive, QueueStats};
 use crate::handlers::topics::TopicAutoCreate;
-use crate::handles::queue::QueueStats;
 use crate::memory::MemoryPermit;
 use crate::service::Service;
 use crate::shard::Shard;
@@ -42,16 +40,6 @@ use crate::{Result, limits};
 /// Smaller replies need no memory from the budget for responses, so that the result of a change is
 /// always delivered.
 const UNCHARGED_BYTES_MAX: usize = 64 * 1024;
-
-/// The client that a call runs for.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Client {
-    address: SocketAddr,
-    proof: Proof,
-    is_read_only: bool,
-    /// Whether the call is for this shard's part of a spread resource.
-    is_part: bool,
-}
 
 impl Client {
     pub(super) async fn authenticate(

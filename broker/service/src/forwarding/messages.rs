@@ -3,14 +3,15 @@
 //! The format is private to one release, since all brokers of a cluster are upgraded at once.
 
 use std::io;
+use std::net::SocketAddr;
 
 use logmill_model::ShardId;
 use logmill_wire::{ErrorCode, Fault, Message, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::calls::Client;
 use super::{Origin, Traffic};
+use crate::credential::Proof;
 
 /// The first message of a stream.
 #[derive(Serialize, Deserialize)]
@@ -134,4 +135,14 @@ pub(super) mod embedded {
     ) -> Result<M, D::Error> {
         M::from_bytes(&Bytes::deserialize(deserializer)?).map_err(de::Error::custom)
     }
+}
+
+/// The client that a call runs for.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Client {
+    pub(super) address: SocketAddr,
+    pub(super) proof: Proof,
+    pub(super) is_read_only: bool,
+    /// Whether the call is for this shard's part of a spread resource.
+    pub(super) is_part: bool,
 }

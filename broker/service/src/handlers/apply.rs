@@ -14,12 +14,13 @@ use logmill_wire::{
 use serde_json::json;
 
 use crate::audit::removal_detail;
-use crate::caller::{Context, Cost, Handler, Scope, Work};
+use crate::caller::{Context, Work};
 use crate::handlers::broker::new_token;
 use crate::handlers::deployments::{condition_parameters, webhook_detail};
 use crate::handlers::parameters;
 use crate::handlers::schedules::cron_detail;
 use crate::handlers::topics::label_names;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 use crate::spread::{after_change, run_to_end};
 

@@ -7,10 +7,12 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
 use super::{Result, list, parameters};
-use crate::authentication::{UNAUTHENTICATED, hash_token, random_token};
-use crate::caller::{Context, Cost, Handler, Scope};
+use crate::authentication::UNAUTHENTICATED;
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 use crate::scram::scram_verifiers;
+use crate::token::{hash_token, random_token};
 
 /// The lengths of AWS's access key IDs and secrets, which some programs check.
 const ACCESS_KEY_CHARS: usize = 20;

@@ -6,7 +6,8 @@ use logmill_wire::{DeadLetterEdit, Mode, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
 
 impl Handler for ops::DlqLs {

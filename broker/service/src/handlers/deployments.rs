@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::{Context, Cost, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Compiles and stores a module. It has no effect until it is deployed.

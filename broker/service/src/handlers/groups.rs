@@ -8,7 +8,8 @@ use logmill_wire::{Mode, TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
-use crate::caller::{Context, Cost, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::GroupPoll {

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::Result;
 use super::queues::{poll, wait_for_response_memory};
-use crate::caller::{Context, Handler};
+use crate::caller::Context;
+use crate::operation::Handler;
 use crate::permission::Permission;
 
 #[derive(Debug, Clone)]

@@ -3,7 +3,7 @@
 use logmill_engine::{Error, Polled, QueuedRecord, WaitReason};
 use logmill_model::{
     BatchBuilder, DeploymentName, OnFailure, QueueSpec, RecordSelection, Right, ShardId,
-    StartPosition, TopicName, World,
+    StartPosition, Timestamp, TopicName, World,
 };
 use logmill_wire::{
     DeadLettersMarked, DeploymentDescription, LeaseDescription, LeasedRecords, Mode, QueuePoll,
@@ -12,7 +12,8 @@ use logmill_wire::{
 use serde_json::json;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::{Caller, Context, Cost, Handler, Scope};
+use crate::caller::{Caller, Context};
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Settles leases and leases new records, within the caller's quota.
@@ -274,4 +275,17 @@ impl Handler for QueueRedrive {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         self.0.run(cx).await
     }
+}
+
+/// The size of a queue.
+#[derive(Debug, Clone, Copy, Default, serde::Serialize, serde::Deserialize)]
+pub struct QueueStats {
+    /// Records that are waiting for a worker.
+    pub available: u64,
+    /// Records that workers have leased.
+    pub leased: u64,
+    /// Delayed records of its topics.
+    pub delayed: u64,
+    /// When its newest version was deployed.
+    pub modified_ts: Timestamp,
 }

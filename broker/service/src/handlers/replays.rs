@@ -6,7 +6,8 @@ use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayMode, TracedVerdict,
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
-use crate::caller::{Context, Cost, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::Trace {

@@ -4,7 +4,8 @@ use logmill_model::{BatchBuilder, DeploymentName, Right};
 use logmill_wire::{CronEntry, Mode, ScheduleDescription, ScheduleRequest, ops};
 
 use super::Result;
-use crate::caller::{Context, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Handler, Scope};
 use crate::permission::Permission;
 
 impl Handler for ops::ScheduleCreate {

@@ -5,7 +5,8 @@ use logmill_model::DeploymentName;
 use logmill_wire::ops;
 
 use super::Result;
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
 
 impl Handler for ops::StateRead {

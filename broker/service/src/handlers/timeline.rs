@@ -5,8 +5,9 @@ use logmill_model::Right;
 use logmill_wire::{TimelineKind, TimelinePage, ops};
 
 use super::Result;
-use crate::caller::{Context, Cost, Handler};
+use crate::caller::Context;
 use crate::metrics;
+use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
 
 impl Handler for ops::Timeline {

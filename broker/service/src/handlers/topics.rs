@@ -5,7 +5,8 @@ use logmill_wire::{Mode, ops};
 use serde_json::json;
 
 use super::{Result, list, parameters};
-use crate::caller::{Context, Cost, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Labels are logged without their values, which may be long.

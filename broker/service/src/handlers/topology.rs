@@ -6,7 +6,8 @@ use logmill_engine::OwnerConnection;
 use logmill_model::{DeploymentName, Right};
 
 use super::Result;
-use crate::caller::{Context, Handler};
+use crate::caller::Context;
+use crate::operation::Handler;
 use crate::permission::Permission;
 
 /// The owner of a client's exclusive queues, once it has declared one.

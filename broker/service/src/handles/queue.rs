@@ -12,7 +12,9 @@ use logmill_wire::{
 
 use crate::caller::{Caller, Context};
 use crate::forwarding::calls::Call;
-use crate::handlers::queues::{QueuePurge, QueueRedrive, poll, wait_for_response_memory};
+use crate::handlers::queues::{
+    QueuePurge, QueueRedrive, QueueStats, poll, wait_for_response_memory,
+};
 use crate::handlers::schedules::QueueSchedule;
 use crate::permission::Permission;
 use crate::spread::{Parts, run_to_end};
@@ -30,19 +32,6 @@ pub struct Queue {
     pub worker: Option<String>,
     /// Whether it leases and settles [key runs](QueuePoll::key_runs).
     pub key_runs: bool,
-}
-
-/// The size of a queue.
-#[derive(Debug, Clone, Copy, Default, serde::Serialize, serde::Deserialize)]
-pub struct QueueStats {
-    /// Records that are waiting for a worker.
-    pub available: u64,
-    /// Records that workers have leased.
-    pub leased: u64,
-    /// Delayed records of its topics.
-    pub delayed: u64,
-    /// When its newest version was deployed.
-    pub modified_ts: Timestamp,
 }
 
 impl Caller {

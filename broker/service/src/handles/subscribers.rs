@@ -7,8 +7,9 @@ use logmill_model::{DeploymentName, Grant, Record, Right, Rights, Secret, Secret
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::Result;
-use crate::authentication::{Credential, Peer};
 use crate::caller::Caller;
+use crate::credential::Credential;
+use crate::peer::Peer;
 use crate::shard::Shard;
 
 impl Caller {

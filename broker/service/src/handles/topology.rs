@@ -16,10 +16,10 @@ use logmill_wire::{ErrorCode, Fault, Mode};
 
 use super::queue::any_right;
 use super::session::QueueSession;
-use crate::authentication::random_token;
 use crate::caller::{Caller, Context};
 use crate::handlers::topology::{LazyConnection, QueueSkipReady};
 use crate::permission::Permission;
+use crate::token::random_token;
 use crate::{Result, unless_missing};
 
 const DECLARE_TRIES_MAX: usize = 16;

@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Parts;
 use crate::Result;
 use crate::forwarding::calls::Call;
-use crate::handlers::queues::{skip_leasing_over_quota, to_reply, wait_for_response_memory};
-use crate::handles::queue::QueueStats;
+use crate::handlers::queues::{
+    QueueStats, skip_leasing_over_quota, to_reply, wait_for_response_memory,
+};
 use crate::permission::Permission;
 
 /// How long a poll waits for a shard's owner while other shards may have records, and before it tries a

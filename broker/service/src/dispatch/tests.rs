@@ -18,7 +18,8 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Caller, Context, Handler};
+use crate::caller::{Caller, Context};
+use crate::operation::Handler;
 use crate::{Permission, Phase, Service, Shard, hash_token};
 
 struct Fixture {

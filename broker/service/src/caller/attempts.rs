@@ -11,8 +11,8 @@ use logmill_model::{DeploymentName, ShardId};
 use logmill_wire::{Change, ErrorCode, Fault, Mode};
 use parking_lot::Mutex;
 
+use super::{Caller, Context};
 use crate::Result;
-use crate::caller::{Caller, Context};
 use crate::forwarding::calls::Call;
 
 /// Each conflict means that another change has committed, so this many concurrent requests for one resource all succeed.
@@ -74,19 +74,19 @@ impl Caller {
     }
 
     /// Notes the result of a lookup, if this is the caller of an attempt.
-    pub(super) fn observe(&self, found: impl FnOnce() -> Observed) {
+    pub(crate) fn observe(&self, found: impl FnOnce() -> Observed) {
         if let Some(attempt) = self.attempt() {
             let found = found();
             attempt.lock().observed.push(found);
         }
     }
 
-    pub(super) fn observed(&self) -> Vec<Observed> {
+    pub(crate) fn observed(&self) -> Vec<Observed> {
         self.attempt().map(|attempt| attempt.lock().observed.clone()).unwrap_or_default()
     }
 
     /// Notes whether a fault is that of the precondition, which follows this many commands.
-    pub(super) fn note_conflict(&self, fault: &Fault, commands: usize) {
+    pub(crate) fn note_conflict(&self, fault: &Fault, commands: usize) {
         if let Some(attempt) = self.attempt() {
             attempt.lock().has_conflict = fault.code == ErrorCode::Overloaded
                 && fault.index.is_some_and(|index| index as usize == commands);
@@ -96,7 +96,7 @@ impl Caller {
 
 impl Context {
     /// Call it before the lookup, so that a change in between is a conflict.
-    pub(super) fn observe_deployment(&self, name: &DeploymentName) {
+    pub(crate) fn observe_deployment(&self, name: &DeploymentName) {
         self.caller.observe(|| {
             self.engine().shards().with_definitions(|catalog| Observed::deployment(catalog, name))
         });

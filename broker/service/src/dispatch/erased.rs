@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use logmill_engine::Error;
 use logmill_wire::{Effect, Request, Response, with_operation};
 
-use super::{Context, Cost, Handler, Scope};
+use crate::caller::Context;
+use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Has the response type of the operation that returned it.
