@@ -111,8 +111,8 @@ fn every_route_is_documented() {
     assert_eq!(routing, allowed, "add routes with `Routes`; see broker/protocols/http/src/lib.rs");
 
     // Each module with `Routes` must also be a part of the document.
-    let assembly = std::fs::read_to_string(source.join("openapi.rs")).unwrap();
-    for file in files(&source).iter().filter(|file| !file.ends_with("openapi.rs")) {
+    let assembly = std::fs::read_to_string(source.join("openapi/document.rs")).unwrap();
+    for file in files(&source).iter().filter(|file| !file.ends_with("openapi/document.rs")) {
         if std::fs::read_to_string(file).unwrap().contains("Routes::new()") {
             let call = format!("{}::routes()", file.file_stem().unwrap().to_str().unwrap());
             assert!(assembly.contains(&call), "`openapi()` does not merge {call}");

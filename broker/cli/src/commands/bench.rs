@@ -17,7 +17,7 @@ mod target;
 use clap::Subcommand;
 
 use crate::{Result, Session, broker, terminal};
-use run::Work;
+use report::Work;
 
 pub(crate) use pace::Pace;
 

@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::arguments;
-use crate::error::{Code, Result};
-use crate::frame::{check_name, short};
+use crate::error::{Code, Result, short};
+use crate::frame::check_name;
 use crate::properties::text;
 use crate::topology::{Route, Target, namespace};
 

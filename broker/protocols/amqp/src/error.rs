@@ -6,8 +6,6 @@ use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amq_protocol::types::ShortString;
 use logmill_service::{Fault, metrics};
 
-use crate::frame::short;
-
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A reply code.
@@ -166,4 +164,9 @@ impl From<Fault> for Error {
         metrics::fault(fault.code);
         Code::from_fault(&fault).error(fault.text)
     }
+}
+
+/// The closest short string that can be sent: at most 255 bytes, without NUL.
+pub(crate) fn short(text: &str) -> ShortString {
+    ShortString::truncated(text.replace('\0', " "))
 }

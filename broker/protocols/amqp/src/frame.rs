@@ -7,7 +7,6 @@ use amq_protocol::protocol::constants::{
     FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD,
 };
 use amq_protocol::protocol::{AMQPClass, parse_class};
-use amq_protocol::types::ShortString;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use logmill_service::admission::Account;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -136,11 +135,6 @@ fn decode_method(payload: &[u8]) -> Result<AMQPClass> {
         return Err(Error::unsupported("a prefetch_size other than 0").fatal());
     }
     Ok(method)
-}
-
-/// The closest short string that can be sent: at most 255 bytes, without NUL.
-pub(crate) fn short(text: &str) -> ShortString {
-    ShortString::truncated(text.replace('\0', " "))
 }
 
 /// Rejects a name that [`short`] would alter when it is sent back to a client.

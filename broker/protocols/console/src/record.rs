@@ -1,7 +1,5 @@
 //! The page for one record: its lineage, and each consumer's attempts and outcome.
 
-use std::fmt::Display;
-
 use askama::Template;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -21,11 +19,6 @@ const LOG_LINES_MAX: usize = 50;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/{partition}/{offset}", get(show))
-}
-
-/// Whether the records of a topic have pages. Those of internal topics, such as `_requests`, do not.
-pub(crate) fn has_pages(topic: impl Display) -> bool {
-    topic.to_string().parse::<TopicName>().is_ok()
 }
 
 /// The attempts of one consumer, and what the last one wrote.

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use logmill_model::{Timestamp, shell_word};
+use logmill_model::{Timestamp, TopicName, shell_word};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// `1,204`.
@@ -87,6 +87,11 @@ pub(crate) fn query(pairs: &[(&str, String)]) -> String {
 pub(crate) fn flag(name: &str, value: &str) -> String {
     let separator = if value.starts_with('-') { '=' } else { ' ' };
     format!(" --{name}{separator}{}", shell_word(value))
+}
+
+/// Whether the records of a topic have pages. Those of internal topics, such as `_requests`, do not.
+pub(crate) fn has_pages(topic: impl Display) -> bool {
+    topic.to_string().parse::<TopicName>().is_ok()
 }
 
 #[cfg(test)]

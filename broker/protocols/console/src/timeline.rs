@@ -180,7 +180,7 @@ fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
 fn links(kind: &TimelineKind) -> Vec<Link> {
     let mut links = Vec::new();
     if let Some(RecordSource { topic, partition, offset }) = kind.record()
-        && crate::record::has_pages(topic)
+        && text::has_pages(topic)
     {
         let path = match kind {
             TimelineKind::DeadLetter { deployment, .. } => {

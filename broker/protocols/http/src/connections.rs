@@ -5,6 +5,8 @@
 //! client: it takes a connection slot, from the pool shared with QUIC clients, and stays open until
 //! the account of that request no longer uses it.
 
+pub(super) mod tunnel;
+
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -35,7 +37,7 @@ use tracing::debug;
 
 use super::write_timeout::Sending;
 use super::{Endpoint, Failure};
-use crate::{forwarding, limits};
+use crate::limits;
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -108,7 +110,7 @@ pub(super) async fn accept(
             }
             Some(tunnel) = tunnels.recv() => {
                 let address = tunnel.origin.address;
-                (address, None, forwarding::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
+                (address, None, tunnel::serve(tunnel, Arc::clone(&slot), routes.clone(), stop.clone()).boxed())
             }
         };
         let handshake =

@@ -8,7 +8,7 @@
 
 mod broker;
 mod live;
-mod session;
+pub(super) mod session;
 
 use std::sync::Arc;
 
@@ -26,8 +26,6 @@ use logmill_model::named_enum;
 use super::{Endpoint, no_such_path};
 use crate::client::Visitor;
 use crate::{forwarding, limits};
-
-pub(super) use session::session_broker;
 
 /// The request header that restricts the console to reading. It can only take access away, so it need not
 /// come from a broker.

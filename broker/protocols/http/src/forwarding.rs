@@ -8,30 +8,24 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use axum::Extension;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
 use axum::http::header::EXPECT;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Router};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use logmill_service::admission::Account;
 use logmill_service::{Fault, InFlight, Resource, Route, Tunnel, unknown_outcome};
 use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Visitor;
-use crate::connections::{Connection, Slot, serve_requests};
-use crate::{Endpoint, Failure, body, console, limits};
-
-/// The header of the interim response by which the owner reports that it has authenticated the client. The
-/// client's connection then gets a slot of that [`Account`], so that it is not evicted during a long poll.
-const ACCOUNT: &str = "logmill-account";
+use crate::connections::tunnel::ACCOUNT;
+use crate::console::session::session_broker;
+use crate::{Endpoint, Failure, body, limits};
 
 /// Middleware that forwards a request unless this broker serves the resource in its path.
 pub(super) async fn route(
@@ -42,7 +36,7 @@ pub(super) async fn route(
 ) -> Response {
     let resource = resource(request.uri().path())
         .map(|resource| with_partition(resource, request.uri().query()))
-        .or_else(|| console::session_broker(endpoint.started(), request.headers()))
+        .or_else(|| session_broker(endpoint.started(), request.headers()))
         .unwrap_or(Resource::Any);
     let response = match visitor.locate(&resource).await {
         Ok(Route::Local(_)) => return next.run(request).await,
@@ -136,38 +130,6 @@ impl HttpBody for ForwardedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// Serves the request in a tunnel from another broker.
-pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: CancellationToken) {
-    let Tunnel { stream, origin, in_flight: _in_flight } = tunnel;
-    let (mut requests, mut responses) = tokio::io::split(stream);
-    let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
-    let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
-    let serving = async {
-        serve_requests(tokio::io::join(&mut requests, written), connection, routes, stop).await;
-        // Closing the stream while the rest of a rejected body arrives would fail the response.
-        let mut sink = tokio::io::sink();
-        timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await??;
-        Ok(())
-    };
-    let sending = async {
-        let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
-        tokio::select! {
-            _ = slot.wait() => {}
-            first = unsent.fill_buf() => drop(first?),
-        }
-        if let Some(permit) = slot.get() {
-            let account = permit.account().encode();
-            let admitted = format!("HTTP/1.1 102 Processing\r\n{ACCOUNT}: {account}\r\n\r\n");
-            responses.write_all(admitted.as_bytes()).await?;
-        }
-        tokio::io::copy_buf(&mut unsent, &mut responses).await?;
-        responses.shutdown().await
-    };
-    if let Err(error) = tokio::try_join!(serving, sending) {
-        tracing::debug!(address = %origin.address, %error, "HTTP tunnel closed");
     }
 }
 

@@ -73,7 +73,7 @@ use failure::Failure;
 pub use console::ConsoleMode;
 pub use failure::status_for;
 pub use guard::Exposure;
-pub use openapi::openapi;
+pub use openapi::document::openapi;
 #[doc(hidden)]
 pub use records::fuzzing;
 pub use warnings::add_warning;
@@ -196,7 +196,7 @@ impl HttpServer {
 /// Returns the routes that need neither TLS nor a token.
 fn public(endpoint: &Arc<Endpoint>) -> Router {
     let monitoring: Router = monitor::routes().into_router().with_state(Arc::clone(endpoint));
-    monitoring.merge(openapi::routes().into_router())
+    monitoring.merge(openapi::document::routes().into_router())
 }
 
 /// Returns all non-public routes.

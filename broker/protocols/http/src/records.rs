@@ -17,11 +17,14 @@ mod read;
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use logmill_model::TopicName;
+use logmill_model::{Idempotency, TopicName};
 use percent_encoding::percent_decode_str;
 
 use super::Failure;
 use crate::openapi::Routes;
+
+/// The idempotency key header, in both requests and records.
+const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
 /// The tag of these operations in the `OpenAPI` document.
 pub(crate) const TAG: &str = "Records";

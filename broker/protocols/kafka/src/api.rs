@@ -131,10 +131,7 @@ const PRODUCE_FLEXIBLE: i16 = 9;
 /// The maximum size of requests without records or the assignments of a group.
 const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 
-pub(crate) async fn handle(
-    session: &mut Session,
-    request: Bytes,
-) -> Result<ResponseFuture, Rejected> {
+async fn handle(session: &mut Session, request: Bytes) -> Result<ResponseFuture, Rejected> {
     let size = request.len();
     if std::mem::take(&mut session.expects_raw_credentials) && !is_request(&request) {
         // After SaslHandshake v0, clients send credentials without a request header.
@@ -250,4 +247,15 @@ fn encode_response(header: &RequestHeader, response: &impl Field) -> Bytes {
 
 fn ready(frame: Frame) -> ResponseFuture {
     Box::pin(std::future::ready(Some(frame)))
+}
+
+impl Session {
+    /// Handles a request without its length prefix. When this returns, the records are sequenced,
+    /// but the response may complete later. Responses must be sent in request order.
+    ///
+    /// # Errors
+    /// [`Rejected`] if the request has no response. The connection must then be closed.
+    pub async fn handle(&mut self, request: Bytes) -> Result<ResponseFuture, Rejected> {
+        handle(self, request).await
+    }
 }

@@ -16,6 +16,11 @@ mod topics;
 mod transactions;
 mod translation;
 
+use std::str::FromStr as _;
+
+use logmill_model::TopicName;
+use logmill_wire::Mode;
+
 pub(crate) use acls::{create_acls, delete_acls, describe_acls};
 pub(crate) use cluster::{describe_cluster, find_coordinator, metadata};
 pub(crate) use configs::{alter_configs, describe_configs, incremental_alter_configs};
@@ -34,7 +39,8 @@ pub(crate) use transactions::{
     add_offsets_to_txn, add_partitions_to_txn, end_txn, init_producer_id,
 };
 
-use crate::error::NONE;
+use crate::error;
+use crate::error::{ApiError, NONE};
 use crate::messages::TopicResult;
 use crate::records::signed;
 
@@ -55,4 +61,13 @@ fn complete(topics: &mut [TopicResult], result: Result<(), i16>) {
         all.filter(|partition| partition.error == NONE)
             .for_each(|partition| partition.error = error);
     }
+}
+
+/// The protocol has no way to confirm an impact.
+fn mode(is_dry_run: bool) -> Mode {
+    if is_dry_run { Mode::DryRun } else { Mode::Force }
+}
+
+fn parse_topic(name: &str) -> Result<TopicName, ApiError> {
+    TopicName::from_str(name).map_err(|error| (error::INVALID_TOPIC, Some(error.to_string())))
 }

@@ -10,7 +10,6 @@ use logmill_model::ShardId;
 use logmill_service::{BrokerView, Caller, MemoryPermit, Peer, ScramExchange, ScramHash, Shard};
 use tokio::sync::{Mutex, watch};
 
-use crate::api::{self, Rejected};
 use crate::backlog::Backlog;
 use crate::requests::Retries;
 
@@ -106,15 +105,6 @@ impl Session {
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
         self.caller.borrow().is_some()
-    }
-
-    /// Handles a request without its length prefix. When this returns, the records are sequenced,
-    /// but the response may complete later. Responses must be sent in request order.
-    ///
-    /// # Errors
-    /// [`Rejected`] if the request has no response. The connection must then be closed.
-    pub async fn handle(&mut self, request: Bytes) -> Result<ResponseFuture, Rejected> {
-        api::handle(self, request).await
     }
 
     /// Waits for the memory of the current request and a response of this size. Handshakes are small

@@ -29,6 +29,7 @@ mod push;
 mod settings;
 mod settle;
 mod subscriptions;
+mod topic;
 mod topics;
 
 use googleapis_tonic_google_pubsub_v1::google::pubsub::v1 as api;

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::limits::{ATTRIBUTES_MAX, COMMIT_BYTES, MESSAGES_MAX};
 use crate::message::{message_id, to_record};
 use crate::names::Name;
-use crate::topics::Topic;
+use crate::topic::Topic;
 use crate::{api, grpc};
 
 /// The number of `PublishRequest.messages`.

@@ -15,7 +15,7 @@ use crate::{message, settings};
 
 /// The format of the webhooks of push subscriptions. A broker needs it even while its Pub/Sub listener is off.
 pub const PUSH_FORMAT: NamedWebhookFormat = NamedWebhookFormat {
-    name: "pubsub",
+    name: settings::PUSH_FORMAT_NAME,
     new: |spec| {
         let subscription = settings::from_spec(spec).ok_or("it is no Pub/Sub subscription")?;
         let wrapper = subscription.push_config.and_then(|config| config.wrapper);

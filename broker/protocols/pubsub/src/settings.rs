@@ -16,10 +16,11 @@ use crate::api::{self, Subscription};
 use crate::error::{ALLOW_PRIVATE, Error, Result};
 use crate::message::{to_duration, to_ms};
 use crate::names::Name;
-use crate::push::PUSH_FORMAT;
 use crate::{filter, limits};
 
 const ANNOTATION: &str = "pubsub-subscription";
+/// The webhook format of push subscriptions.
+pub(crate) const PUSH_FORMAT_NAME: &str = "pubsub";
 
 /// The subscription that a deployment implements, if any.
 pub(crate) fn from_spec(spec: &DeploymentSpec) -> Option<Subscription> {
@@ -150,7 +151,7 @@ fn to_backoff(policy: api::RetryPolicy) -> Result<Backoff> {
 fn to_target(config: &api::PushConfig) -> Result<WebhookSettings> {
     let mut target = WebhookSettings {
         url: config.push_endpoint.clone(),
-        format: Some(PUSH_FORMAT.name.to_owned()),
+        format: Some(PUSH_FORMAT_NAME.to_owned()),
         ..WebhookSettings::default()
     };
     for (name, value) in &config.attributes {

@@ -8,7 +8,7 @@ use crate::api::seek_request::Target;
 use crate::error::{Error, Result};
 use crate::message::to_ms;
 use crate::names::{Name, page, parse_project};
-use crate::topics::Topic;
+use crate::topic::Topic;
 use crate::{api, settings};
 
 /// A subscription on which the caller has a right. It cannot tell the others from missing ones.

@@ -20,6 +20,7 @@ mod connection;
 mod consumers;
 mod entry;
 mod error;
+mod group;
 mod groups;
 mod keys;
 mod limits;

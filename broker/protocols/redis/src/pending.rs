@@ -9,7 +9,7 @@ use logmill_wire::QueuePoll;
 use crate::command::{Ack, Claim, ClaimTargets, PendingRange};
 use crate::entry::EntryId;
 use crate::error::Result;
-use crate::groups::Group;
+use crate::group::Group;
 use crate::resp::Reply;
 use crate::session::Context;
 use crate::view::View;

@@ -149,6 +149,11 @@ impl Page {
     }
 }
 
+/// The command that stores a change of a subscription's endpoint.
+fn rebind(subscription: &Subscription) -> Command {
+    Command::Rebind(subscription.to_binding().into(), Box::default(), None)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

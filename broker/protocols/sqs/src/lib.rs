@@ -18,6 +18,7 @@ mod api;
 mod attempts;
 mod attributes;
 mod checksum;
+mod client;
 mod error;
 mod messages;
 mod notifications;
@@ -25,12 +26,13 @@ mod requests;
 mod settings;
 mod signature;
 
-pub use api::{Api, Client};
+pub use api::Api;
 pub use error::{Error, Kind};
 pub use signature::Signature;
 
 // What the SNS API has in common with this one.
 pub use attributes::{AttributeJson, TRACE, parse_attribute};
+pub use client::Client;
 pub use messages::{check_message_id, is_xml_character};
 pub use requests::batch::check as check_batch;
 pub use requests::queues::{apply, without_prompt};

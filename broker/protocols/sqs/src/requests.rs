@@ -11,7 +11,9 @@ pub(crate) mod tags;
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Kind};
 
 /// The fields by which requests name their queue.
 #[derive(Default, Deserialize)]
@@ -33,4 +35,8 @@ pub(crate) struct QueueRequest {
     attribute_names: Vec<String>,
     tags: BTreeMap<String, String>,
     tag_keys: Vec<String>,
+}
+
+pub(crate) fn json(response: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(response).map_err(|error| Error::new(Kind::Internal, error.to_string()))
 }

@@ -1,6 +1,7 @@
 //! Produces records at full speed or at a fixed rate, and measures the latency of each.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -15,7 +16,6 @@ use super::latency::Latencies;
 use super::pace::{Pace, beat};
 use super::payload::Payload;
 use super::plan::Plan;
-use super::readers::SendTimes;
 use crate::Result;
 use crate::codec::Codec;
 
@@ -177,4 +177,29 @@ async fn receive(mut batches: mpsc::Receiver<Sent>, progress: ProgressBar) -> Re
         progress.inc(sent.records.into());
     }
     Ok(latencies)
+}
+
+/// The actual or scheduled send time of each batch.
+#[derive(Debug)]
+pub(super) struct SendTimes {
+    started: Instant,
+    /// Nanoseconds since the start.
+    times: Vec<AtomicU64>,
+}
+
+impl SendTimes {
+    pub(super) fn new(plan: Plan) -> Self {
+        let times = (0..plan.batches()).map(|_| AtomicU64::new(0)).collect();
+        Self { started: Instant::now(), times }
+    }
+
+    pub(super) fn set(&self, batch: u64, time: Instant) {
+        let ns = u64::try_from(time.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX);
+        self.times[batch as usize].store(ns, Ordering::Release);
+    }
+
+    pub(super) fn elapsed(&self, batch: u64) -> Duration {
+        let sent = Duration::from_nanos(self.times[batch as usize].load(Ordering::Acquire));
+        self.started.elapsed().saturating_sub(sent)
+    }
 }

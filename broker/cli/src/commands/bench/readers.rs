@@ -1,8 +1,7 @@
 //! Subscribers: one for each connection and its partition.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
@@ -11,34 +10,9 @@ use logmill_model::{StartPosition, TopicName};
 use tokio::task::JoinSet;
 
 use super::latency::Latencies;
-use super::load::{LoadResult, close};
+use super::load::{LoadResult, SendTimes, close};
 use super::plan::Plan;
 use crate::Result;
-
-/// The actual or scheduled send time of each batch.
-#[derive(Debug)]
-pub(super) struct SendTimes {
-    started: Instant,
-    /// Nanoseconds since the start.
-    times: Vec<AtomicU64>,
-}
-
-impl SendTimes {
-    pub(super) fn new(plan: Plan) -> Self {
-        let times = (0..plan.batches()).map(|_| AtomicU64::new(0)).collect();
-        Self { started: Instant::now(), times }
-    }
-
-    pub(super) fn set(&self, batch: u64, time: Instant) {
-        let ns = u64::try_from(time.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX);
-        self.times[batch as usize].store(ns, Ordering::Release);
-    }
-
-    fn elapsed(&self, batch: u64) -> Duration {
-        let sent = Duration::from_nanos(self.times[batch as usize].load(Ordering::Acquire));
-        self.started.elapsed().saturating_sub(sent)
-    }
-}
 
 /// Subscribers that are about to read the records of a run.
 pub(super) struct Readers {

@@ -9,11 +9,41 @@ use super::machine::Machine;
 use super::plan::Plan;
 use super::raw_disk::RawDisk;
 use super::raw_quic::RawQuic;
-use super::run::Work;
 use super::target::Target;
 use crate::output::row;
 use crate::quantity::{counted, format_bytes};
 use crate::{Output, Result};
+
+/// The kind of workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Work {
+    Produce,
+    /// Subscribers read existing records.
+    CatchUp,
+    /// Subscribers read new records.
+    Follow,
+    Roundtrip,
+}
+
+impl Work {
+    /// Returns the subcommand name.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Produce => "produce",
+            Self::CatchUp | Self::Follow => "consume",
+            Self::Roundtrip => "roundtrip",
+        }
+    }
+
+    /// Returns the subscribers' start position, or `None` if there are no subscribers.
+    pub(super) fn from(self) -> Option<StartPosition> {
+        match self {
+            Self::Produce => None,
+            Self::CatchUp => Some(StartPosition::Earliest),
+            Self::Follow | Self::Roundtrip => Some(StartPosition::Latest),
+        }
+    }
+}
 
 /// Utilization at which a resource counts as the bottleneck.
 const SATURATED: f64 = 0.8;

@@ -9,14 +9,14 @@ use indicatif::ProgressBar;
 use logmill_model::{StartPosition, TopicName};
 use logmill_server::{Config, Settings};
 
-use super::load::{Load, LoadResult};
+use super::load::{Load, LoadResult, SendTimes};
 use super::machine::{Machine, is_memory};
 use super::payload::Payload;
 use super::plan::Plan;
 use super::raw_disk::RawDisk;
 use super::raw_quic;
-use super::readers::{Readers, SendTimes};
-use super::report::{Measured, Report, Synced};
+use super::readers::Readers;
+use super::report::{Measured, Report, Synced, Work};
 use super::target::Target;
 use crate::broker::Stop;
 use crate::{Result, Session, terminal};
@@ -28,37 +28,6 @@ pub(crate) struct Args {
     /// Start an in-process broker on this data directory
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
-}
-
-/// The kind of workload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Work {
-    Produce,
-    /// Subscribers read existing records.
-    CatchUp,
-    /// Subscribers read new records.
-    Follow,
-    Roundtrip,
-}
-
-impl Work {
-    /// Returns the subcommand name.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Produce => "produce",
-            Self::CatchUp | Self::Follow => "consume",
-            Self::Roundtrip => "roundtrip",
-        }
-    }
-
-    /// Returns the subscribers' start position, or `None` if there are no subscribers.
-    pub(super) fn from(self) -> Option<StartPosition> {
-        match self {
-            Self::Produce => None,
-            Self::CatchUp => Some(StartPosition::Earliest),
-            Self::Follow | Self::Roundtrip => Some(StartPosition::Latest),
-        }
-    }
 }
 
 impl Args {

@@ -6,8 +6,7 @@ use logmill_service::RemoveIf;
 
 use super::settling::nack_disposition;
 use super::{Channel, Connection, open_channel};
-use crate::error::{Code, Error, Result};
-use crate::frame::short;
+use crate::error::{Code, Error, Result, short};
 use crate::topology::{Route, Target, saturate};
 
 fn unexpected() -> Error {

@@ -23,8 +23,8 @@ use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
 use tokio::time::{Instant, sleep};
 
 use super::{Connection, open_channel};
-use crate::error::{Code, Error, Result};
-use crate::frame::{self, short};
+use crate::error::{Code, Error, Result, short};
+use crate::frame;
 use crate::limits;
 use crate::message::{self, Message, Publisher};
 use crate::topology::Destination;

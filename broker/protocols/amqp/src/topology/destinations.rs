@@ -113,7 +113,8 @@ mod tests {
 
     use super::*;
     use crate::connection::Connection;
-    use crate::frame::{self, Frames, Payload, short};
+    use crate::error::short;
+    use crate::frame::{self, Frames, Payload};
     use crate::handshake::Negotiated;
     use crate::send_buffer::SendBuffer;
 

@@ -14,7 +14,7 @@ use logmill_model::{Header, Record};
 use percent_encoding::percent_decode;
 use serde_json::value::RawValue;
 
-use super::posted::IDEMPOTENCY_KEY;
+use super::IDEMPOTENCY_KEY;
 use crate::Failure;
 
 /// The header that marks a binary-mode event.

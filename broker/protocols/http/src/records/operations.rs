@@ -8,10 +8,10 @@ use utoipa::openapi::path::{OperationBuilder, ParameterBuilder};
 use utoipa::openapi::request_body::{RequestBody, RequestBodyBuilder};
 use utoipa::openapi::{OneOfBuilder, ResponseBuilder, Type};
 
-use super::posted::{IDEMPOTENCY_KEY, TRACE, TRACE_STATE};
+use super::posted::{TRACE, TRACE_STATE};
 use super::produce::{Produced, ProducedRecord, WARNING};
 use super::read::{END, NEXT};
-use super::{TAG, cloud_events};
+use super::{IDEMPOTENCY_KEY, TAG, cloud_events};
 use crate::limits::{HTTP_RECORDS_BYTES_MAX, HTTP_RESPONSE_RECORDS, HTTP_WAIT_MAX};
 use crate::openapi::describe::{
     Cause, JSON, NDJSON, TEXT, content, guarded, header, operation, path, query, requires,

@@ -9,17 +9,12 @@
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap};
 use bytes::Bytes;
 use logmill_model::limits::COMMIT_BYTES;
-use logmill_model::{
-    DeliverAt, Header, Idempotency, Pointer, Record, TTL_HEADER, Timestamp, strip_bom,
-};
+use logmill_model::{DeliverAt, Header, Pointer, Record, TTL_HEADER, Timestamp, strip_bom};
 use logmill_wire::record_from_json;
 
-use super::{cloud_events, number, parameters};
+use super::{IDEMPOTENCY_KEY, cloud_events, number, parameters};
 use crate::Failure;
 use crate::limits::{HTTP_LINES_MAX, HTTP_RECORDS_BYTES_MAX};
-
-/// The idempotency key header, in both requests and records.
-pub(super) const IDEMPOTENCY_KEY: &str = Idempotency::HEADER;
 
 /// The trace context header, which is propagated to the records.
 pub(super) const TRACE: &str = "traceparent";

@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
 use super::posted::{self, Form};
-use super::{cloud_events, parse_topic};
+use super::{IDEMPOTENCY_KEY, cloud_events, parse_topic};
 use crate::Failure;
 use crate::body::{receive, receive_signed};
 use crate::client::Visitor;
@@ -194,7 +194,7 @@ impl Decoded {
             provider.read(&head.headers, body).map_err(|error| Failure::bad(error.to_string()))?;
         reject_unsigned_input(provider, &head, delivery.id.as_ref())?;
         if let Some(id) = delivery.id {
-            head.headers.insert(posted::IDEMPOTENCY_KEY, id);
+            head.headers.insert(IDEMPOTENCY_KEY, id);
         }
         // Also for a handshake, so that an invalid URL fails when it is configured.
         let (decoded, warning) =
@@ -255,7 +255,7 @@ fn reject_unsigned_input(
     }
     for header in &options.headers {
         let name = header.name.as_str();
-        if name == posted::IDEMPOTENCY_KEY {
+        if name == IDEMPOTENCY_KEY {
             // GitLab repeats the ID as `Idempotency-Key`.
             if provider.signs_id() && id.is_none_or(|id| header.value != id.as_bytes()) {
                 return Err(Failure::bad(format!(

@@ -14,8 +14,7 @@ use logmill_model::{
 };
 use logmill_service::{Caller, GROUP_IDLE_MS, Permission, ops};
 
-use super::signed;
-use super::topics::{mode, parse_topic};
+use super::{mode, parse_topic, signed};
 use crate::error::{ApiError, INVALID_CONFIG, INVALID_REQUEST, NONE, reject};
 use crate::limits::KAFKA_IDLE_TIMEOUT;
 use crate::messages::{

@@ -1,7 +1,6 @@
 //! Creates, extends, trims and deletes topics.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::str::FromStr as _;
 use std::time::Duration;
 
 use logmill_model::limits::PARTITIONS_MAX;
@@ -12,7 +11,7 @@ use tokio::time::Instant;
 
 use super::cluster::{topic_id, topics_by_id};
 use super::configs::{SET, allows_deletion, apply_configs, invalid_config, to_configs};
-use super::{index, signed};
+use super::{index, mode, parse_topic, signed};
 use crate::error::{self, ApiError, INVALID_PARTITIONS, INVALID_REQUEST, NONE, reject};
 use crate::limits::KAFKA_CONFIGS_BYTES;
 use crate::messages::{
@@ -27,15 +26,6 @@ use crate::session::Session;
 const VISIBILITY_WAIT: Duration = Duration::from_millis(1500);
 /// The offset that deletes all records of a partition.
 const HIGH_WATERMARK: i64 = -1;
-
-pub(super) fn parse_topic(name: &str) -> Result<TopicName, ApiError> {
-    TopicName::from_str(name).map_err(|error| (error::INVALID_TOPIC, Some(error.to_string())))
-}
-
-/// The protocol has no way to confirm an impact.
-pub(super) fn mode(is_dry_run: bool) -> Mode {
-    if is_dry_run { Mode::DryRun } else { Mode::Force }
-}
 
 fn result(done: Result<(), ApiError>) -> ApiError {
     done.err().unwrap_or((NONE, None))

@@ -7,8 +7,7 @@ use logmill_model::{Header, Record, SnsMessageType, SubscriptionState, sns_heade
 use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token, unless_missing};
 use logmill_sqs::Client;
 
-use super::subscriptions::rebind;
-use super::{Context, new_id};
+use super::{Context, new_id, rebind};
 use crate::arn::{SubscriptionArn, TopicArn};
 use crate::form::Form;
 use crate::message::identity_headers;

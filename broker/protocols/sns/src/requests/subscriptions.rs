@@ -11,7 +11,7 @@ use logmill_service::{Binding, BindingEnds, Command, Endpoints, Permission, rand
 use logmill_sqs::{ACCOUNT, is_fifo, without_prompt};
 
 use super::queues::{dead_letter_topic, declared_topics, queue_topic};
-use super::{Context, Page, confirmations, new_id};
+use super::{Context, Page, confirmations, new_id, rebind};
 use crate::arn::{SubscriptionArn, parse_queue};
 use crate::endpoint::{
     authorization, has_unescaped_password, is_loopback, masked, without_credentials,
@@ -300,11 +300,6 @@ async fn create(
 
 fn ends(subscription: &Subscription) -> Result<Box<BindingEnds>, Error> {
     Ok(Box::new(BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() }))
-}
-
-/// The command that stores a change of a subscription's endpoint.
-pub(super) fn rebind(subscription: &Subscription) -> Command {
-    Command::Rebind(subscription.to_binding().into(), Box::default(), None)
 }
 
 /// The permission on its topic that is required to create or change a subscription.

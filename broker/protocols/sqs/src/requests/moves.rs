@@ -24,7 +24,7 @@ use serde_with::skip_serializing_none;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::api::Client;
+use crate::client::Client;
 use crate::notifications::render;
 use crate::settings::{Queue, is_fifo, parse_queue_name};
 use crate::{Error, Kind};

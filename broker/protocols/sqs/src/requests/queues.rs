@@ -12,7 +12,7 @@ use logmill_wire::{DeployRequest, ImpactKind, Mode};
 use serde::{Deserialize, Serialize};
 
 use super::QueueRequest;
-use crate::api::Client;
+use crate::client::Client;
 use crate::settings::{
     Attributes, Queue, REDRIVE, RETENTION, arn, canonical, delivery_order, is_fifo,
     parse_queue_name,

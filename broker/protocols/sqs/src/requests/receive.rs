@@ -5,9 +5,10 @@ use logmill_wire::{Disposition, SettleOutcome};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::json;
 use crate::Error;
-use crate::api::{Client, json};
 use crate::attempts::{Attempt, Attempts};
+use crate::client::Client;
 use crate::messages::{AttributeFilter, Message, Received};
 use crate::notifications::render;
 

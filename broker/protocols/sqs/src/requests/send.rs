@@ -4,7 +4,7 @@ use logmill_model::{Record, Right};
 use logmill_service::{Batches, Queue as Handle};
 
 use super::batch::{self, Batch, Results};
-use crate::api::Client;
+use crate::client::Client;
 use crate::messages::{NewMessage, Sent, message_id, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};

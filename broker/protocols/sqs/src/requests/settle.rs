@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::batch::{self, Batch, Results};
 use super::receive::number;
-use crate::api::Client;
+use crate::client::Client;
 use crate::settings::Queue;
 use crate::{Error, Kind};
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{QueueRequest, queues};
 use crate::Error;
-use crate::api::Client;
+use crate::client::Client;
 use crate::settings::tag_patch;
 
 #[derive(Debug, Serialize)]

@@ -1,0 +1,48 @@
+//! Serves the requests that another broker [forwards](crate::forwarding).
+
+use std::sync::Arc;
+
+use axum::Router;
+use logmill_service::Tunnel;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{Connection, Slot, serve_requests};
+use crate::limits;
+
+/// The header of the interim response by which the owner reports that it has authenticated the client. The
+/// client's connection then gets a slot of that [`Account`], so that it is not evicted during a long poll.
+pub(crate) const ACCOUNT: &str = "logmill-account";
+
+/// Serves the request in a tunnel from another broker.
+pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: CancellationToken) {
+    let Tunnel { stream, origin, in_flight: _in_flight } = tunnel;
+    let (mut requests, mut responses) = tokio::io::split(stream);
+    let (written, unsent) = tokio::io::duplex(limits::HTTP_BUFFER_BYTES);
+    let connection = Arc::new(Connection::new(origin, Arc::clone(&slot)));
+    let serving = async {
+        serve_requests(tokio::io::join(&mut requests, written), connection, routes, stop).await;
+        // Closing the stream while the rest of a rejected body arrives would fail the response.
+        let mut sink = tokio::io::sink();
+        timeout(limits::HELLO_DEADLINE, tokio::io::copy(&mut requests, &mut sink)).await??;
+        Ok(())
+    };
+    let sending = async {
+        let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
+        tokio::select! {
+            _ = slot.wait() => {}
+            first = unsent.fill_buf() => drop(first?),
+        }
+        if let Some(permit) = slot.get() {
+            let account = permit.account().encode();
+            let admitted = format!("HTTP/1.1 102 Processing\r\n{ACCOUNT}: {account}\r\n\r\n");
+            responses.write_all(admitted.as_bytes()).await?;
+        }
+        tokio::io::copy_buf(&mut unsent, &mut responses).await?;
+        responses.shutdown().await
+    };
+    if let Err(error) = tokio::try_join!(serving, sending) {
+        tracing::debug!(address = %origin.address, %error, "HTTP tunnel closed");
+    }
+}
