@@ -32,6 +32,21 @@ struct Placed {
     deferred: Vec<DeferredBatch>,
 }
 
+/// Where and when an append enters the log.
+#[derive(Clone, Copy)]
+struct Position {
+    base_offset: Offset,
+    csn: Csn,
+    append_ts: Timestamp,
+}
+
+/// The records that an append loses.
+struct Deduplicated {
+    /// The ascending indices of its duplicates, and of the records that derive from those of earlier appends.
+    dropped: Vec<u32>,
+    duplicates: Vec<DuplicateRecord>,
+}
+
 impl CommitValidator {
     /// Sequences appends that have passed all checks.
     pub(super) fn sequence(
@@ -101,106 +116,122 @@ impl CommitValidator {
         Sequenced { entry, internal: placed_internal, bases, duplicates, omitted, overflowed }
     }
 
-    fn place(&mut self, append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
+    /// Gives an append its offsets, and adds what remains of it to the entry.
+    fn place(&mut self, mut append: Append, csn: Csn, append_ts: Timestamp, placed: &mut Placed) {
         // An omitted append keeps its index, and passes on which of its sources are duplicates.
         let is_omitted = self.omits(&append);
         let end = match is_omitted {
             true => Offset::ZERO,
             false => *self.end(append.partition).expect("check_appends found it"),
         };
-        let base_offset = append.copied_from.unwrap_or(end);
+        let at = Position { base_offset: append.copied_from.unwrap_or(end), csn, append_ts };
+        let Deduplicated { dropped, duplicates } = self.deduplicate(&append, at, placed);
+        let rewritten = !duplicates.is_empty();
+        placed.omitted.extend(is_omitted.then_some(placed.bases.len()));
+        placed.bases.push(at.base_offset);
+        self.note_sequence(&append, at, duplicates, placed);
+        if is_omitted {
+            return;
+        }
+        if let Some(runs) = append.deferred.take() {
+            let runs = if dropped.is_empty() { runs } else { CopyRun::without(&runs, &dropped) };
+            return self.defer(&append, at, runs, placed);
+        }
+        if let Some(stored) = to_stored(append, at, &dropped, rewritten, placed) {
+            self.set_end(stored.partition, stored.envelope.end_offset());
+            placed.appends.push(stored);
+        }
+    }
+
+    /// Finds the records to drop from the next append, and adds the keys of the others to their window.
+    fn deduplicate(&mut self, append: &Append, at: Position, placed: &mut Placed) -> Deduplicated {
         let orphans = append.sources.as_ref().map(|sources| sources.orphans(&placed.dropped));
         let mut dropped = orphans.unwrap_or_default();
         let Classified { duplicates, new } =
-            self.classify(&append, &dropped, base_offset, append_ts);
+            self.classify(append, &dropped, at.base_offset, at.append_ts);
         dropped.extend(duplicates.iter().map(|duplicate| duplicate.index));
         dropped.sort_unstable();
-        let Append {
-            partition,
-            batch,
-            producer,
-            hops,
-            keys,
-            sources,
-            ends_with_queue,
-            awaits_routing,
-            watermark,
-            origin,
-            transaction,
-            deferred,
-            ..
-        } = append;
-        let count = batch.last_delta().saturating_add(1);
-        let rewritten = !duplicates.is_empty();
-        let records = keys.map(|keys| keys.records);
-        let batch = match records.or_else(|| sources.map(|sources| sources.records)) {
-            Some(records) if !dropped.is_empty() => records.without(dropped.iter().copied()),
-            _ if partition.topic == TopicId::DECISIONS && !placed.duplicates.is_empty() => {
-                add_to_decisions(&batch, &placed.proposed, &placed.duplicates).or(Some(batch))
-            }
-            _ => Some(batch),
-        };
         if !new.is_empty()
-            && let Some(window) = self.window_of(partition)
+            && let Some(window) = self.window_of(append.partition)
         {
             window.insert(new.into_iter());
         }
         let number = placed.bases.len();
-        placed.bases.push(base_offset);
-        placed.omitted.extend(is_omitted.then_some(number));
-        placed
-            .dropped
-            .extend(dropped.iter().map(|index| RecordIndex { append: number, index: *index }));
+        placed.dropped.extend(dropped.iter().map(|&index| RecordIndex { append: number, index }));
         placed.duplicates.extend(duplicates.iter().map(|duplicate| (number, *duplicate)));
-        if let Some(stamp) = producer {
-            let first = stamp.first_sequence;
-            let duplicates = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
-            let batch = SequencedBatch { first, count, base_offset, append_ts, csn, duplicates };
-            self.producers.append(partition, stamp, batch);
-            if rewritten && !placed.producers.contains(&(stamp.id, partition)) {
-                placed.producers.push((stamp.id, partition));
-            }
+        Deduplicated { dropped, duplicates }
+    }
+
+    /// Advances the sequence of a registered producer, so that a repeated batch gets the same ack.
+    fn note_sequence(
+        &mut self,
+        append: &Append,
+        Position { base_offset, csn, append_ts }: Position,
+        duplicates: Vec<DuplicateRecord>,
+        placed: &mut Placed,
+    ) {
+        let Some(stamp) = append.producer else { return };
+        if !duplicates.is_empty() && !placed.producers.contains(&(stamp.id, append.partition)) {
+            placed.producers.push((stamp.id, append.partition));
         }
-        if let Some(runs) = deferred {
-            let runs = if dropped.is_empty() { runs } else { CopyRun::without(&runs, &dropped) };
-            if !is_omitted && !runs.is_empty() {
-                let batch = DeferredBatch {
-                    partition,
-                    base_offset,
-                    hops,
-                    awaits_routing,
-                    ends_with_queue,
-                    runs,
-                };
-                self.set_end(partition, batch.end_offset());
-                self.reserved.partitions.insert(partition);
-                placed.deferred.push(batch);
-            }
+        let (first, count) = (stamp.first_sequence, append.batch.last_delta().saturating_add(1));
+        let duplicates = duplicates.into_iter().take(KEPT_DUPLICATES_MAX + 1).collect();
+        let batch = SequencedBatch { first, count, base_offset, append_ts, csn, duplicates };
+        self.producers.append(append.partition, stamp, batch);
+    }
+
+    /// Reserves the offsets of copies that later entries will have.
+    fn defer(&mut self, append: &Append, at: Position, runs: Vec<CopyRun>, placed: &mut Placed) {
+        if runs.is_empty() {
             return;
         }
-        let Some(batch) = batch.filter(|_| !is_omitted) else { return };
-        let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {
-            id,
-            epoch,
-            first_sequence: 0,
-        });
-        let envelope = Envelope {
-            base_offset,
-            append_ts,
-            csn,
-            producer: producer.or(unsequenced).or_else(|| origin.map(Into::into)),
-            last_delta: batch.last_delta(),
-            records: batch.record_count(),
-            bytes: u32::try_from(batch.bytes().len()).expect("bounded by BATCH_BYTES_MAX"),
-            crc: batch.crc(),
-            rewritten,
-            awaits_routing,
-            watermark,
-            compression: batch.compression(),
-            hops,
-            transaction: transaction.map(|(_, role)| role),
-        };
-        self.set_end(partition, envelope.end_offset());
-        placed.appends.push(StoredBatch { partition, envelope, batch });
+        let Append { partition, hops, awaits_routing, ends_with_queue, .. } = *append;
+        let base_offset = at.base_offset;
+        let batch =
+            DeferredBatch { partition, base_offset, hops, awaits_routing, ends_with_queue, runs };
+        self.set_end(partition, batch.end_offset());
+        self.reserved.partitions.insert(partition);
+        placed.deferred.push(batch);
     }
+}
+
+/// The batch of an append without its `dropped` records, and its envelope. `None` if no record remains.
+fn to_stored(
+    append: Append,
+    Position { base_offset, csn, append_ts }: Position,
+    dropped: &[u32],
+    rewritten: bool,
+    placed: &Placed,
+) -> Option<StoredBatch> {
+    let Append { partition, batch, keys, sources, transaction, .. } = append;
+    let records = keys.map(|keys| keys.records).or_else(|| sources.map(|sources| sources.records));
+    let batch = match records {
+        Some(records) if !dropped.is_empty() => records.without(dropped.iter().copied())?,
+        _ if partition.topic == TopicId::DECISIONS && !placed.duplicates.is_empty() => {
+            add_to_decisions(&batch, &placed.proposed, &placed.duplicates).unwrap_or(batch)
+        }
+        _ => batch,
+    };
+    let unsequenced = transaction.map(|(ProducerIdentity { id, epoch }, _)| ProducerStamp {
+        id,
+        epoch,
+        first_sequence: 0,
+    });
+    let envelope = Envelope {
+        base_offset,
+        append_ts,
+        csn,
+        producer: append.producer.or(unsequenced).or_else(|| append.origin.map(Into::into)),
+        last_delta: batch.last_delta(),
+        records: batch.record_count(),
+        bytes: u32::try_from(batch.bytes().len()).expect("bounded by BATCH_BYTES_MAX"),
+        crc: batch.crc(),
+        rewritten,
+        awaits_routing: append.awaits_routing,
+        watermark: append.watermark,
+        compression: batch.compression(),
+        hops: append.hops,
+        transaction: transaction.map(|(_, role)| role),
+    };
+    Some(StoredBatch { partition, envelope, batch })
 }
