@@ -6,7 +6,7 @@ use wasmtime::{Trap, WasmBacktrace};
 use wasmtime_wasi::I32Exit;
 
 use crate::budget::Budget;
-use crate::host::Host;
+use crate::lines::SharedLines;
 
 /// Maximum number of guest stack frames in the detail.
 const FRAMES_SHOWN: usize = 3;
@@ -27,12 +27,12 @@ pub(crate) fn returned(text: &str, budget: &Budget) -> Failure {
 }
 
 /// The call was stopped, by a trap or by a limit. A host function stops it with a failure.
-pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
+pub(crate) fn stopped(error: &wasmtime::Error, budget: &Budget, lines: &SharedLines) -> Failure {
     let frames = frames(error);
     if let Some(failure) = error.downcast_ref::<Failure>() {
         return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
-    if let Some(denial) = host.budget.denial() {
+    if let Some(denial) = budget.denial() {
         return lost(FailureReason::Memory, format!("{denial}{frames}"));
     }
     // wasmtime has no type for this error; a test checks its text.
@@ -42,7 +42,7 @@ pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
         return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
     if matches!(error.downcast_ref::<Trap>(), Some(Trap::UnreachableCodeReached))
-        && let Some(panic) = host.lines.lock().last_panic()
+        && let Some(panic) = lines.lock().last_panic()
     {
         return lost(FailureReason::Trap, format!("{panic}{frames}"));
     }
@@ -51,7 +51,7 @@ pub(crate) fn stopped(error: &wasmtime::Error, host: &Host) -> Failure {
         (_, Some(I32Exit(status))) => format!("called exit with status {status}"),
         _ => cause,
     };
-    let warnings = match host.lines.lock().last_warnings() {
+    let warnings = match lines.lock().last_warnings() {
         text if text.is_empty() => text,
         text => format!("; it last logged: {text}"),
     };

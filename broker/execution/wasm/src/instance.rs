@@ -354,7 +354,7 @@ pub(crate) fn run<R>(
         Ok(Err(text)) => Err(Stopped::Failed(failure::returned(&text, &host.budget))),
         Err(error) => Err(match error.downcast_ref() {
             Some(why) => Stopped::Interrupted(*why),
-            None => Stopped::Failed(failure::stopped(&error, host)),
+            None => Stopped::Failed(failure::stopped(&error, &host.budget, &host.lines)),
         }),
     };
     host.lines.forward(call.log);

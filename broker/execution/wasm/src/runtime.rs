@@ -55,9 +55,10 @@ impl Default for Settings {
 
 /// Compiles modules and runs their instances. Clones share everything.
 #[derive(Clone, derive_more::Debug)]
-#[debug("Runtime({:?})", shared.compiler)]
+#[debug("Runtime({:?})", compiler)]
 pub struct Runtime {
     shared: Arc<Shared>,
+    compiler: Arc<Compiler>,
     is_cache_shared: bool,
 }
 
@@ -81,11 +82,10 @@ impl Runtime {
             Some(dir) => Some(Cache::open(dir, settings.cache_bytes_max, &engine)?),
             None => None,
         };
-        let compiler = Compiler::new(cache, settings.compile_in_subprocess);
+        let compiler = Arc::new(Compiler::new(cache, settings.compile_in_subprocess));
         let Settings { between_ticks, before_growth, .. } = settings;
-        let shared =
-            Shared { engine, ticker, compiler, plain, with_wasi, between_ticks, before_growth };
-        Ok(Self { shared: Arc::new(shared), is_cache_shared: settings.is_cache_shared })
+        let shared = Shared { engine, ticker, plain, with_wasi, between_ticks, before_growth };
+        Ok(Self { shared: Arc::new(shared), compiler, is_cache_shared: settings.is_cache_shared })
     }
 
     /// Checks and compiles a component, or loads its code from the cache. Takes seconds for a large
@@ -95,20 +95,20 @@ impl Runtime {
     /// # Errors
     /// See [`Error`] for the reasons.
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
-        let code = self.shared.compiler.compile(&self.shared, bytes)?;
+        let code = self.compiler.compile(&self.shared, bytes)?;
         Ok(Module::new(code, Arc::clone(&self.shared)))
     }
 
     /// Whether the cache has a module's code. If so, that becomes the last to be evicted.
     #[must_use]
     pub fn is_cached(&self, digest: ModuleDigest) -> bool {
-        self.shared.compiler.is_cached(digest)
+        self.compiler.is_cached(digest)
     }
 
     /// Removes all other modules from the cache, unless it is shared.
     pub fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
         if !self.is_cache_shared {
-            self.shared.compiler.keep_only(kept);
+            self.compiler.keep_only(kept);
         }
     }
 }

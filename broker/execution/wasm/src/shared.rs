@@ -4,7 +4,6 @@ use wasmtime::Engine;
 use wasmtime::component::Linker;
 
 use crate::budget::BeforeGrowth;
-use crate::compile::Compiler;
 use crate::host::Host;
 use crate::ticker::Ticker;
 
@@ -12,7 +11,6 @@ use crate::ticker::Ticker;
 pub(crate) struct Shared {
     pub engine: Engine,
     pub ticker: Ticker,
-    pub compiler: Compiler,
     /// Linker with only Logmill's imports.
     pub plain: Linker<Host>,
     /// Linker with Logmill's imports and WASI.
