@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use logmill_engine::StateError;
 use logmill_model::Right;
+use logmill_model::internal::ResourceName;
 use logmill_wire::{Effect, ErrorCode, Fault, Request, Response};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
@@ -101,29 +102,11 @@ impl Context {
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
         let work: Work<AnyResponse> = Box::pin(async move {
-            match (scope, &subject) {
-                // Its coordinator has chosen the shard.
-                _ if self.caller.is_part() => {}
-                (Scope::Controller, _) => self.engine().require_controller()?,
-                (Scope::Owner, Some(subject)) => self.engine().shards().require_part(subject)?,
-                (Scope::Owner | Scope::Broker, _) => {}
-            }
+            self.check_scope(scope, subject.as_ref())?;
             if is_throttled {
                 self.ready_to_write().await?;
             }
-            let effect = operation.effect();
-            let subject = subject.filter(|_| effect == Effect::Admin && scope == Scope::Controller);
-            let before = self.affected_shards(subject.as_ref());
-            let mut result = operation.run(&self).await;
-            if result.is_ok() && subject.is_some() {
-                let affected = &before | &self.affected_shards(subject.as_ref());
-                result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
-            }
-            let result = match effect {
-                _ if scope == Scope::Broker => Ok(result?),
-                Effect::Read | Effect::Idempotent => self.confirmed(result).await,
-                Effect::Write | Effect::Admin => self.confirmed_write(result).await,
-            };
+            let result = self.run_confirmed(operation, subject).await;
             // The token may have been revoked while the records were read.
             let result = if returns_records { self.verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.
@@ -141,6 +124,38 @@ impl Context {
             }
             None if cost == Cost::Slow => Box::pin(run_at_low_priority(work, slow_requests)),
             None => work,
+        }
+    }
+
+    /// Fails, with the right shard, unless this one runs the operation.
+    fn check_scope(&self, scope: Scope, subject: Option<&ResourceName>) -> Result<()> {
+        match (scope, subject) {
+            // Its coordinator has chosen the shard.
+            _ if self.caller.is_part() => Ok(()),
+            (Scope::Controller, _) => Ok(self.engine().require_controller()?),
+            (Scope::Owner, Some(subject)) => Ok(self.engine().shards().require_part(subject)?),
+            (Scope::Owner | Scope::Broker, _) => Ok(()),
+        }
+    }
+
+    /// Runs an operation. Returns once the shards that it affects have followed, and this broker still owns its own.
+    async fn run_confirmed(
+        &self,
+        operation: Box<dyn erased::Operation>,
+        subject: Option<ResourceName>,
+    ) -> Result<AnyResponse> {
+        let (effect, scope) = (operation.effect(), operation.properties().scope);
+        let subject = subject.filter(|_| effect == Effect::Admin && scope == Scope::Controller);
+        let before = self.affected_shards(subject.as_ref());
+        let mut result = operation.run(self).await;
+        if result.is_ok() && subject.is_some() {
+            let affected = &before | &self.affected_shards(subject.as_ref());
+            result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
+        }
+        match effect {
+            _ if scope == Scope::Broker => Ok(result?),
+            Effect::Read | Effect::Idempotent => self.confirmed(result).await,
+            Effect::Write | Effect::Admin => self.confirmed_write(result).await,
         }
     }
 }

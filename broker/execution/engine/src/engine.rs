@@ -188,17 +188,23 @@ impl Engine {
         }));
         engine.spawn_background(maintenance, pauses, read_bytes);
 
-        // A log that was restored into a cluster counts its starts anew.
-        if engine.recovered().is_restored || engine.epoch() == Epoch(1) {
-            Box::pin(engine.groups().remove_restored_members()).await;
-        }
-        if engine.recovered().is_restored {
-            Box::pin(engine.transactions().abort_restored()).await?;
-        }
-        engine.0.supervisor.start_all();
-        engine.replays().resume_all();
-        engine.log_unreadable_secrets();
+        engine.resume().await?;
         Ok(engine)
+    }
+
+    /// Ends what a restored log cannot continue, and starts the lanes and replays.
+    async fn resume(&self) -> Result<(), Error> {
+        // A log that was restored into a cluster counts its starts anew.
+        if self.recovered().is_restored || self.epoch() == Epoch(1) {
+            Box::pin(self.groups().remove_restored_members()).await;
+        }
+        if self.recovered().is_restored {
+            Box::pin(self.transactions().abort_restored()).await?;
+        }
+        self.0.supervisor.start_all();
+        self.replays().resume_all();
+        self.log_unreadable_secrets();
+        Ok(())
     }
 
     fn log_unreadable_secrets(&self) {

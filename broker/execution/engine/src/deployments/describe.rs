@@ -1,14 +1,20 @@
 //! Describes deployments and their lanes, and reads their logs.
 
+use std::sync::Arc;
+
 use logmill_catalog::Catalog;
 use logmill_catalog::cascade::own_topics;
-use logmill_model::{Counts, DeploymentId, DeploymentName, Offset, Order, Timestamp, TopicName};
+use logmill_model::{
+    Counts, DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, Order, Timestamp,
+    TopicName, World,
+};
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::deployment::{Deployment, ModuleStatus};
-use logmill_state::internal::{DeploymentRecord, FailedAttempts};
+use logmill_state::internal::{DeploymentRecord, FailedAttempts, TopicRecord};
+use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{
     DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, RequestsDescription, SkippedLane,
+    ModuleLogLine, RequestsDescription, SkippedLane, StreamLaneDescription,
 };
 
 #[cfg(doc)]
@@ -19,6 +25,20 @@ use crate::deployments::stream_lanes::partition_status;
 use crate::limits::QUEUE_REMOVAL_REPORTED_MS;
 
 const NO_WORKER: &str = LaneDescription::NO_WORKER;
+
+/// What the descriptions of a deployment's lanes have in common.
+struct Described<'a> {
+    name: &'a DeploymentName,
+    world: World,
+    settings: &'a DeploymentSpec,
+    running: Option<&'a Deployment>,
+    timers: Option<&'a Arc<TopicRecord>>,
+    stream_lanes: &'a [StreamLaneDescription],
+    /// Whether it is a queue that no worker has polled for long.
+    is_abandoned: bool,
+    now: Timestamp,
+    format: FormatReason<'a>,
+}
 
 impl Reports {
     /// Like [`list`](Self::list), for a response: it first updates the counts of dead letters. It reports
@@ -94,71 +114,25 @@ impl Reports {
         let now = self.db.now();
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
-        let order = version.settings.delivery().map(|delivery| delivery.order);
-        let filter = version.settings.selection().filter;
         let timers = version.settings.timers().and_then(|topic| catalog.topic(topic));
         let stream_lanes = self.stream_lanes(catalog, name, format);
+        let described = Described {
+            name,
+            world: record.world,
+            settings: &version.settings,
+            running: running.as_deref(),
+            timers,
+            stream_lanes: &stream_lanes,
+            is_abandoned,
+            now,
+            format,
+        };
         let mut counts = Counts::default();
         let mut lanes = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
             counts.add(&cursor.record.counts);
             let Some(topic) = catalog.topic_name(lane.source.topic) else { continue };
-            let lost = self.db.lost(record.world, lane, &cursor);
-            let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
-            let status = partition_status(running.as_deref(), lane, timers);
-            let lag = self.db.lag(lane, &cursor);
-            let in_flight = status.in_flight + cursor.leases.len() as u64;
-            // A loss has priority over the condition that a partition inherits from its lane.
-            let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
-            let waiting = reported.map(format).or_else(|| match (lost, cursor.first_failed()) {
-                (Some(lost), _) => Some(lost_reason(name, lost)),
-                _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
-                    && let Err(error) = self.supervisor.filter_of(filter, topic) =>
-                {
-                    Some(error.to_string())
-                }
-                (None, Some((offset, failed)))
-                    if order == Some(Order::Partition) && failed.attempts > 0 =>
-                {
-                    Some(retry_reason(offset, failed, now))
-                }
-                _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
-                _ => None,
-            });
-            let lost_table = version
-                .settings
-                .stream()
-                .and_then(|stream| {
-                    let number = stream.lane_of(lane.source.index);
-                    let at = stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
-                    stream_lanes[at].lost_table.as_ref()
-                })
-                .filter(|_| lost.is_none() && !status.is_corrupt);
-            let waiting = lost_table.map(|table| lost_table_reason(name, table)).or(waiting);
-            let open = status.limit.as_ref().map_or(0, |limit| limit.records);
-            lanes.push(LaneDescription {
-                topic: topic.clone(),
-                partition: lane.source.index,
-                cursor: cursor.low_watermark(),
-                lag,
-                parked: cursor.parked().max(open.saturating_sub(in_flight)),
-                in_flight,
-                state: match lost {
-                    _ if status.is_corrupt => LaneState::Corrupt,
-                    Some(_) => LaneState::Lost,
-                    None if lost_table.is_some() => LaneState::Lost,
-                    None if status.is_halted => LaneState::Halted,
-                    None => LaneState::Running,
-                },
-                lost: status.lost.or(lost),
-                removed_ts: cursor.record.removed_ts.filter(is_recent),
-                blocked_at: self
-                    .db
-                    .views
-                    .first_open(lane.source)
-                    .filter(|first| *first <= cursor.record.next),
-                waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),
-            });
+            lanes.push(self.lane_description(&described, topic, lane, &cursor));
         }
         Some(DeploymentDescription {
             name: name.clone(),
@@ -185,6 +159,83 @@ impl Reports {
                 .or_else(|| self.supervisor.rules.table().expression_failures(name)),
             owner: record.owner.clone(),
         })
+    }
+
+    fn lane_description(
+        &self,
+        of: &Described<'_>,
+        topic: &TopicName,
+        lane: LaneId,
+        cursor: &LaneCursor,
+    ) -> LaneDescription {
+        let Described {
+            name,
+            world,
+            settings,
+            running,
+            timers,
+            stream_lanes,
+            is_abandoned,
+            now,
+            format,
+        } = *of;
+        let order = settings.delivery().map(|delivery| delivery.order);
+        let filter = settings.selection().filter;
+        let lost = self.db.lost(world, lane, cursor);
+        let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
+        let status = partition_status(running, lane, timers);
+        let lag = self.db.lag(lane, cursor);
+        let in_flight = status.in_flight + cursor.leases.len() as u64;
+        // A loss has priority over the condition that a partition inherits from its lane.
+        let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
+        let waiting = reported.map(format).or_else(|| match (lost, cursor.first_failed()) {
+            (Some(lost), _) => Some(lost_reason(name, lost)),
+            _ if let Some(filter) = filter.as_ref().filter(|_| lag > 0)
+                && let Err(error) = self.supervisor.filter_of(filter, topic) =>
+            {
+                Some(error.to_string())
+            }
+            (None, Some((offset, failed)))
+                if order == Some(Order::Partition) && failed.attempts > 0 =>
+            {
+                Some(retry_reason(offset, failed, now))
+            }
+            _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
+            _ => None,
+        });
+        let lost_table = settings
+            .stream()
+            .and_then(|stream| {
+                let number = stream.lane_of(lane.source.index);
+                let at = stream_lanes.binary_search_by_key(&number, |lane| lane.lane).ok()?;
+                stream_lanes[at].lost_table.as_ref()
+            })
+            .filter(|_| lost.is_none() && !status.is_corrupt);
+        let waiting = lost_table.map(|table| lost_table_reason(name, table)).or(waiting);
+        let open = status.limit.as_ref().map_or(0, |limit| limit.records);
+        LaneDescription {
+            topic: topic.clone(),
+            partition: lane.source.index,
+            cursor: cursor.low_watermark(),
+            lag,
+            parked: cursor.parked().max(open.saturating_sub(in_flight)),
+            in_flight,
+            state: match lost {
+                _ if status.is_corrupt => LaneState::Corrupt,
+                Some(_) => LaneState::Lost,
+                None if lost_table.is_some() => LaneState::Lost,
+                None if status.is_halted => LaneState::Halted,
+                None => LaneState::Running,
+            },
+            lost: status.lost.or(lost),
+            removed_ts: cursor.record.removed_ts.filter(is_recent),
+            blocked_at: self
+                .db
+                .views
+                .first_open(lane.source)
+                .filter(|first| *first <= cursor.record.next),
+            waiting: with_limit(waiting, status.limit.map(|limit| limit.reason)),
+        }
     }
 
     /// The state of a deployment, and the reason for it.
@@ -241,7 +292,7 @@ impl Reports {
         wait: bool,
     ) -> Result<Vec<ModuleLogLine>, Error> {
         let unknown = || self.db.quarantine.no_deployment(name);
-        let log = std::sync::Arc::clone(&self.supervisor.get(name).ok_or_else(unknown)?.log);
+        let log = Arc::clone(&self.supervisor.get(name).ok_or_else(unknown)?.log);
         Ok(if wait { log.next(after, max).await } else { log.read(after, max) })
     }
 

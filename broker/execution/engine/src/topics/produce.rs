@@ -18,7 +18,7 @@ use logmill_model::{
 };
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::rules::order::InputOrder;
-use logmill_runtime::rules::route_only::{self, Reach};
+use logmill_runtime::rules::route_only::Reach;
 use logmill_runtime::rules::table::RoutingTable;
 use logmill_runtime::rules::{OnFailure, with_records};
 use logmill_state::commit::Registrant;

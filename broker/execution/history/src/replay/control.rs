@@ -103,26 +103,7 @@ impl Replays {
         if let Some(active) = catalog.settings(name).filter(|_| is_repair) {
             check_repair(request, has_state(db, deployment.id, active))?;
         }
-        let mut version = self.replayed_version(principal, request, &catalog).await?;
-        let mut baseline = match request.compare {
-            ReplayBaseline::Recorded => None,
-            ReplayBaseline::Version(number) => Some(version_of(request, &catalog, Some(number))?),
-        };
-        for used in std::iter::once(&version).chain(&baseline) {
-            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
-            principal.authorize_reads(&catalog, &used.version.settings)?;
-            order::check_stream(request, &used.version.settings, &catalog)?;
-            let (digest, _) = super::consumer_of(&used.version)?;
-            self.supervisor.modules.get(digest).await.map_err(|error| {
-                let error = Error::from(error).log_and_redact();
-                rejected(format!("the module of version {} cannot be used: {error}", used.number))
-            })?;
-        }
-        principal.authorize_state_history(&catalog, name)?;
-        if version.is_candidate {
-            shards_for(&catalog, name, &version.version.settings)
-                .map_err(logmill_catalog::settings::rejected)?;
-        }
+        let (mut version, mut baseline) = self.versions(principal, request, &catalog).await?;
         let shards = placement::parts(&deployment.shards);
         let rate_shares = placement::rate_shares(request, &deployment.shards);
         let former = order::former_sources(principal, name, &version.version.settings, &catalog);
@@ -183,6 +164,37 @@ impl Replays {
             ended_ts: None,
         };
         Ok((record, hold))
+    }
+
+    /// The version to replay and the one to compare it with, once they are authorized and compiled.
+    async fn versions(
+        &self,
+        principal: &Principal,
+        request: &ReplayRequest,
+        catalog: &Catalog,
+    ) -> Result<(ReplayedVersion, Option<ReplayedVersion>)> {
+        let name = &request.name;
+        let version = self.replayed_version(principal, request, catalog).await?;
+        let baseline = match request.compare {
+            ReplayBaseline::Recorded => None,
+            ReplayBaseline::Version(number) => Some(version_of(request, catalog, Some(number))?),
+        };
+        for used in std::iter::once(&version).chain(&baseline) {
+            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
+            principal.authorize_reads(catalog, &used.version.settings)?;
+            order::check_stream(request, &used.version.settings, catalog)?;
+            let (digest, _) = super::consumer_of(&used.version)?;
+            self.supervisor.modules.get(digest).await.map_err(|error| {
+                let error = Error::from(error).log_and_redact();
+                rejected(format!("the module of version {} cannot be used: {error}", used.number))
+            })?;
+        }
+        principal.authorize_state_history(catalog, name)?;
+        if version.is_candidate {
+            shards_for(catalog, name, &version.version.settings)
+                .map_err(logmill_catalog::settings::rejected)?;
+        }
+        Ok((version, baseline))
     }
 
     /// Keeps replays from starting while a router is checked against them and committed.

@@ -35,7 +35,9 @@ use tokio::time::Instant;
 
 use super::selection::Selection;
 use super::sessions::SessionsState;
-use super::{Leased, Leasing, LesseeKind, QueueRequest, QueuedRecord, SettledRecord};
+use super::{
+    Leased, Leasing, LesseeKind, QueueRequest, QueuedRecord, Receive, SettleOutcome, SettledRecord,
+};
 use crate::lanes::driver::{Event, LaneDriver, Redriven};
 use crate::lanes::pipeline::CommitPipeline;
 use crate::lanes::run::record_info;
@@ -253,37 +255,7 @@ impl QueueLane {
         let mut done = 0;
         while let Some(request) = next {
             match request {
-                QueueRequest::Receive(wanted) if wanted.reply.is_closed() => {}
-                QueueRequest::Receive(wanted)
-                    if wanted.session().is_none() && self.excludes_polls() =>
-                {
-                    done += 1;
-                    self.has_standby = true;
-                    self.next_commit.leased.push((wanted.reply, Leased::default()));
-                }
-                QueueRequest::Receive(wanted) => {
-                    if self.would_overtake(&wanted) {
-                        self.serve_sessions(QUEUE_STEP_MAX.saturating_sub(done)).await;
-                        // Their records may fill the commit.
-                        done = QUEUE_STEP_MAX;
-                    }
-                    let leased = match self.would_overtake(&wanted) {
-                        true => Leased::default(),
-                        false => self.receive(&wanted).await,
-                    };
-                    let leased = self.without_expired(leased).await;
-                    let leased = self.without_unselected(leased).await;
-                    self.is_awaited |= leased.records.is_empty();
-                    done += 1 + leased.records.len();
-                    match self.leasing.lessee {
-                        LesseeKind::Clients => self.next_commit.leased.push((wanted.reply, leased)),
-                        LesseeKind::Sender => {
-                            if let Err(unsent) = wanted.reply.send(leased) {
-                                self.release(unsent);
-                            }
-                        }
-                    }
-                }
+                QueueRequest::Receive(wanted) => done = self.serve_poll(wanted, done).await,
                 QueueRequest::Wait { session, wanted, until } => {
                     done += 1;
                     // A session that has closed meanwhile would never be removed from the dispatcher.
@@ -313,17 +285,7 @@ impl QueueLane {
                 }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();
-                    let is_postponed = |record: &SettledRecord| {
-                        matches!(record.result, AttemptResult::Postponed { .. })
-                    };
-                    let are_postponed = sent.iter().all(is_postponed);
-                    let outcomes = self.settle_sent(sent).await;
-                    match are_postponed {
-                        // Nothing was sent, so this need not be durable. Records waiting for a slow
-                        // host would otherwise cause many commits.
-                        true => drop(reply.send(outcomes)),
-                        false => self.next_commit.answered.push((reply, outcomes)),
-                    }
+                    self.serve_sender(sent, reply).await;
                 }
                 QueueRequest::Change(change, reply) => {
                     done += 1 + change.offsets.len();
@@ -332,7 +294,7 @@ impl QueueLane {
                 }
                 QueueRequest::Disposition(answers, settling, reply) => {
                     done += 1 + answers.len();
-                    let outcomes = self.answer(answers, settling).await;
+                    let outcomes = self.settle_dispositions(answers, settling).await;
                     self.next_commit.answered.push((reply, outcomes));
                 }
             }
@@ -340,6 +302,58 @@ impl QueueLane {
             next = if has_room { self.requests.try_recv().ok() } else { None };
         }
         done
+    }
+
+    /// Leases records to a worker. `done` is the work of the step so far; returns it with that of this request.
+    async fn serve_poll(&mut self, wanted: Receive, mut done: usize) -> usize {
+        if wanted.reply.is_closed() {
+            return done;
+        }
+        if wanted.session().is_none() && self.excludes_polls() {
+            self.has_standby = true;
+            self.next_commit.leased.push((wanted.reply, Leased::default()));
+            return done + 1;
+        }
+        if self.would_overtake(&wanted) {
+            self.serve_sessions(QUEUE_STEP_MAX.saturating_sub(done)).await;
+            // Their records may fill the commit.
+            done = QUEUE_STEP_MAX;
+        }
+        let leased = match self.would_overtake(&wanted) {
+            true => Leased::default(),
+            false => self.receive(&wanted).await,
+        };
+        let leased = self.without_expired(leased).await;
+        let leased = self.without_unselected(leased).await;
+        self.is_awaited |= leased.records.is_empty();
+        done += 1 + leased.records.len();
+        match self.leasing.lessee {
+            LesseeKind::Clients => self.next_commit.leased.push((wanted.reply, leased)),
+            LesseeKind::Sender => {
+                if let Err(unsent) = wanted.reply.send(leased) {
+                    self.release(unsent);
+                }
+            }
+        }
+        done
+    }
+
+    /// Settles the results of the broker's own sender.
+    async fn serve_sender(
+        &mut self,
+        sent: Vec<SettledRecord>,
+        reply: oneshot::Sender<Vec<SettleOutcome>>,
+    ) {
+        let is_postponed =
+            |record: &SettledRecord| matches!(record.result, AttemptResult::Postponed { .. });
+        let are_postponed = sent.iter().all(is_postponed);
+        let outcomes = self.settle_sent(sent).await;
+        match are_postponed {
+            // Nothing was sent, so this need not be durable. Records waiting for a slow
+            // host would otherwise cause many commits.
+            true => drop(reply.send(outcomes)),
+            false => self.next_commit.answered.push((reply, outcomes)),
+        }
     }
 
     /// Skips the records that no worker holds, in as many commits as that takes. Breaks at shutdown.

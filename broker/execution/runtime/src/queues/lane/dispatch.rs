@@ -194,8 +194,12 @@ impl QueueLane {
                 assignment.leased.id = id;
                 assignment.leased.since = now;
             }
-            let fits =
-                self.add(&assignment.wanted, &mut assignment.leased, &mut assignment.bytes, record);
+            let fits = self.add_to_lease(
+                &assignment.wanted,
+                &mut assignment.leased,
+                &mut assignment.bytes,
+                record,
+            );
             if fits {
                 assignment.position = self.dispatcher.next_position();
             }

@@ -37,7 +37,7 @@ impl QueueLane {
             match next {
                 Continue(Some(record)) => {
                     run = run.or(Some(record.offset));
-                    if !self.add(wanted, leased, &mut bytes, record) {
+                    if !self.add_to_lease(wanted, leased, &mut bytes, record) {
                         return;
                     }
                 }

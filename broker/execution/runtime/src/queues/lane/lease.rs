@@ -125,7 +125,7 @@ impl QueueLane {
             if is_passive && self.is_kept_for_consumer(&record, now) {
                 break;
             }
-            if !self.add(wanted, leased, &mut bytes, record) {
+            if !self.add_to_lease(wanted, leased, &mut bytes, record) {
                 break;
             }
         }
@@ -223,7 +223,7 @@ impl QueueLane {
     }
 
     /// Leases a record. Returns `false` if it would exceed the worker's byte limit.
-    pub(super) fn add(
+    pub(super) fn add_to_lease(
         &mut self,
         wanted: &Receive,
         leased: &mut Leased,

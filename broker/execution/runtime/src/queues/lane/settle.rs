@@ -33,7 +33,7 @@ enum PreparedLetter {
 }
 
 impl QueueLane {
-    pub(super) async fn answer(
+    pub(super) async fn settle_dispositions(
         &mut self,
         answers: Vec<(LeaseId, Disposition)>,
         Settling { position, is_in_order }: Settling,
