@@ -659,7 +659,7 @@ async fn an_export_matches_its_broker_and_reproduces_it() {
     assert_eq!(sqs(&broker, "CreateQueue", &queue).await.status, 200);
     broker.produce("orders", &["1 done"]).await;
     broker.settled("charge").await;
-    broker.run("replay charge --from earliest --mode shadow").await.ok();
+    broker.run("replay charge --from earliest --shadow").await.ok();
 
     let printed = broker.run("export").await.ok();
     for absent in ["hunter", "whsec_", ".replay-"] {

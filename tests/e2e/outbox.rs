@@ -214,7 +214,7 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_reco
 
     // A replay sends nothing.
     broker.run("replay c --from earliest --to 1").await.ok();
-    broker.run("replay c --from earliest --to 1 --mode shadow").await.ok();
+    broker.run("replay c --from earliest --to 1 --shadow").await.ok();
     broker
         .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 2))
         .await;
@@ -286,7 +286,7 @@ async fn traces_and_replays_show_the_requests_of_a_module() {
 
     let flags = "--config query=?v2 --check-last 1h --yes";
     broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
-    for flags in ["", "--mode shadow", "--apply --emit --yes"] {
+    for flags in ["", "--shadow", "--apply --emit --yes"] {
         let shown = broker.run(&format!("replay m --from earliest {flags}")).await;
         for line in [format!("- POST {url} "), format!("+ POST {url}?v2 ")] {
             assert!(shown.stdout.contains(&line), "{shown}");

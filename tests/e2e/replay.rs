@@ -93,7 +93,7 @@ async fn a_record_that_overtook_a_retry_also_does_so_in_a_replay() {
             assert_eq!((differences.len(), &summary["records"]), (0, &json!(records)), "{summary}");
         }
     }
-    let (_, summary) = replay(&broker, "--from earliest --mode shadow").await;
+    let (_, summary) = replay(&broker, "--from earliest --shadow").await;
     assert_eq!(broker.values(&format!("out.replay-{}", summary["replay"])).await, outputs);
 }
 
@@ -124,7 +124,7 @@ async fn records_before_and_after_those_that_the_deployment_handled_are_replayed
     broker.settled("m").await;
     broker.run("module pause m").await.ok();
     broker.produce("in", &["3 count a"]).await;
-    let (differences, summary) = replay(&broker, "--from earliest --mode shadow").await;
+    let (differences, summary) = replay(&broker, "--from earliest --shadow").await;
     assert_eq!((differences.len(), &summary["not_compared"]), (0, &json!(3)), "{summary}");
     assert_eq!(broker.values("out.replay-1").await, ["a 1", "a 2", "a 1", "a 2"]);
 }
@@ -200,7 +200,7 @@ async fn deleting_a_deployment_stops_its_replays_even_in_an_endless_loop() {
 #[tokio::test]
 async fn a_shadow_replay_writes_to_separate_topics() {
     let broker = handled("scripted", &["0 done", "1 reject"]).await;
-    let (_, summary) = replay(&broker, "--from earliest --mode shadow").await;
+    let (_, summary) = replay(&broker, "--from earliest --shadow").await;
     assert_eq!(summary["topics"], json!(["m.dlq.replay-1", "out.replay-1"]));
     assert_eq!(broker.values("out.replay-1").await, ["0 done"]);
     assert_eq!(broker.values("m.dlq.replay-1").await, ["1 reject"]);

@@ -57,7 +57,7 @@ async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
     broker.produce("in", &["1 done"]).await;
     broker.settled("m").await;
     assert_eq!(broker.values("copies").await, ["1 done"], "the copy is in the same commit");
-    broker.run("replay m --from earliest --mode shadow").await.ok();
+    broker.run("replay m --from earliest --shadow").await.ok();
     assert_eq!(broker.values("copies").await.len(), 1, "a shadow replay reaches no real topic");
     fail_and_fix(&broker).await;
     broker.repair("m --from earliest --emit").await;
@@ -357,7 +357,7 @@ async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
     broker.produce("in", &["1 done"; 60]).await;
     broker.settled("m").await;
     broker.deploy("r", World::Router, &module, "--on out.replay-1 --out a").await;
-    let shadow = "replay m --from earliest --mode shadow";
+    let shadow = "replay m --from earliest --shadow";
     broker.run(shadow).await.rejected(1, "topic out.replay-1 has a router");
     broker.deploy("r", World::Router, &module, "--on other --yes").await;
 

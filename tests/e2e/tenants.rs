@@ -58,7 +58,7 @@ async fn an_earlier_version_needs_rights_on_its_topics() {
         "module logs a.m",
         "module diff a.m 1 2",
         "module rollback a.m",
-        "replay a.m --version 1 --from earliest --mode shadow",
+        "replay a.m --version 1 --from earliest --shadow",
         "replay a.m --compare 1 --from earliest",
     ] {
         let denied = tenant.run(line).await.rejected(1, "forbidden");
@@ -100,7 +100,7 @@ async fn topics_with_derived_names_need_rights() {
         .await
         .rejected(403, "jobs-eu.dlq");
     suffix.deploy("m", World::Consumer, &module, "--on in-eu --dlq dead-eu").await;
-    suffix.run("replay m --from earliest --mode shadow").await.rejected(1, "dead-eu.replay-");
+    suffix.run("replay m --from earliest --shadow").await.rejected(1, "dead-eu.replay-");
 }
 
 #[tokio::test]

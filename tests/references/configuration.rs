@@ -23,7 +23,8 @@ network_memory = "1GiB"
 ```
 
 The broker does not start if a value is invalid, or if a key or a `LOGMILL_` variable is unknown. Changing a setting
-requires a restart. Relative paths are resolved against the working directory. A size is a number of bytes, or a string
+requires a restart. Relative paths are resolved against the working directory. A duration is a string such as `"36h"` or `"7d"`.
+A size is a number of bytes, or a string
 with a unit, such as `"64MiB"` or `"10MB"`.
 
 For advice on choosing values, see [running in production](../operations/production.md) and

@@ -118,7 +118,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
         shared_code_cache: hooks.shared_code_cache.clone(),
         clock: hooks.clock.clone().unwrap_or_else(Clock::machine),
         retention_interval: Duration::from_millis(settings.retention_interval_ms),
-        state_history: Duration::from_secs(u64::from(settings.state_history_days) * 24 * 3600),
+        state_history: settings.state_history.0,
         state_budget: StateBudget::new(
             settings.state_cache().as_u64(),
             settings.state_checkpoint_bytes.as_u64(),

@@ -287,13 +287,15 @@ mod tests {
     #[test]
     fn a_repair_rejects_the_flags_of_other_replays_and_they_reject_its_flags() {
         let is_valid = |flags: &str| read(&format!("logmill replay m --from 0 {flags}")).is_ok();
-        for flag in ["--topic t", "--partition 0", "--version 1", "--compare 1", "--mode shadow"] {
+        for flag in ["--topic t", "--partition 0", "--version 1", "--compare 1", "--shadow"] {
             assert!(is_valid(flag) && !is_valid(&format!("--apply {flag}")), "{flag}");
             assert!(!is_valid(&format!("--emit {flag}")), "{flag}");
         }
-        for flag in ["--emit", "--no-emit", "--accept-failures", "--yes", "--dry-run"] {
+        for flag in ["--emit", "--no-emit", "--accept-failures", "--yes"] {
             assert!(!is_valid(flag) && is_valid(&format!("--apply {flag}")), "{flag}");
         }
+        assert!(is_valid("--dry-run") && is_valid("--apply --dry-run"));
+        assert!(!is_valid("--dry-run --shadow") && !is_valid("--apply --dry-run --yes"));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use figment::Figment;
@@ -17,8 +18,8 @@ use figment::value::{Dict, Value};
 use logmill_engine::{Budgets, StateBudget};
 use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
-use logmill_model::BudgetKind;
 use logmill_model::limits::{PARTITIONS_MAX, SHARDS_MAX};
+use logmill_model::{BudgetKind, as_ms, format_duration, parse_duration};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
@@ -128,9 +129,10 @@ pub struct Config {
     pub network_memory: ByteSize,
     /// How often retention removes records, in milliseconds; at least 1.
     pub retention_interval_ms: u64,
-    /// The number of days of module state history kept for replays. Within this period, every value
-    /// that a module sets takes disk space; older values are compacted to the latest.
-    pub state_history_days: u32,
+    /// How long the history of module state is kept for replays, unless a deployment sets its own `state_history`. Within
+    /// this period, every value that a module sets takes disk space; older values are compacted to the latest.
+    #[schemars(schema_with = "duration_schema")]
+    pub state_history: Period,
     /// The memory for the state of all modules; at least 1 KiB. State beyond it is read from a cache
     /// in the data directory. More memory makes modules with large state faster. If unset, it is 1/32
     /// of the memory of the machine or container, from 128 MiB to 2 GiB.
@@ -233,7 +235,7 @@ impl Config {
             connections_max: None,
             network_memory: ByteSize::mib(512),
             retention_interval_ms: 1000,
-            state_history_days: 7,
+            state_history: Period(Duration::from_hours(7 * 24)),
             state_cache_bytes: None,
             key_memory: None,
             delivery_memory: None,
@@ -351,6 +353,26 @@ impl Config {
 /// A number of bytes, or a string with a unit.
 fn size_schema(_: &mut SchemaGenerator) -> Schema {
     schemars::json_schema!({"type": ["integer", "string"], "format": "size"})
+}
+
+fn duration_schema(_: &mut SchemaGenerator) -> Schema {
+    schemars::json_schema!({"type": "string", "format": "duration"})
+}
+
+/// A duration that is written with a unit, such as `36h` or `7d`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[derive(SerializeDisplay, DeserializeFromStr)]
+#[display("{}", format_duration(as_ms(*_0)))]
+pub struct Period(pub Duration);
+
+impl FromStr for Period {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let ms =
+            parse_duration(text).ok_or("expected a duration with a unit, such as 36h or 7d")?;
+        Ok(Self(Duration::from_millis(ms)))
+    }
 }
 
 /// The address of a listener that can be disabled.

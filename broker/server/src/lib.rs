@@ -22,7 +22,7 @@ mod shards;
 mod token;
 mod traces;
 
-pub use config::{Config, ListenAddress, Settings};
+pub use config::{Config, ListenAddress, Period, Settings};
 pub use connection_file::ConnectionFile;
 pub use credentials::Reloader;
 pub use error::Error;

@@ -23,7 +23,7 @@ const QUEUES_PER_DAY: usize = 20;
 /// 48 KiB to it, in files that may be half dead.
 const AUDIT_BYTES_PER_DAY: u64 = 2 * 48 * 1024;
 /// Small files, so that a day fills some. The scrubber would add to the bytes read at startup.
-const CONFIG: &str = "state_history_days = 1\njournal_file_bytes = '1MiB'\nsegment_bytes = '1MiB'\n\
+const CONFIG: &str = "state_history = '1d'\njournal_file_bytes = '1MiB'\nsegment_bytes = '1MiB'\n\
     state_checkpoint_bytes = '16KiB'\nretention_interval_ms = 50\nscrub_bytes_per_second = 0\n";
 
 /// The resources of a broker that is about to be killed.

@@ -5,7 +5,6 @@ mod repair;
 
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use itertools::Itertools as _;
 use logmill_client::{Admin, Error};
 use logmill_model::{DeploymentName, RecordSource, StartPosition};
@@ -40,10 +39,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     group = clap::ArgGroup::new("repair")
-        .args(["apply", "dry_run", "emit", "no_emit", "accept_failures", "yes"])
+        .args(["apply", "emit", "no_emit", "accept_failures", "yes"])
         .multiple(true)
         .requires("apply")
-        .conflicts_with_all(["topic", "partition", "version", "mode", "compare"]),
+        .conflicts_with_all(["topic", "partition", "version", "shadow", "compare"]),
     after_help = "Example:\n  logmill replay triage --from -1d\n  logmill replay triage --from -1d --version 3 --compare 2\n  logmill replay triage --from @2026-03-01T09:00:00Z --apply"
 )]
 pub(crate) struct Args {
@@ -63,10 +62,9 @@ pub(crate) struct Args {
     /// Version to run [default: the active one]
     #[arg(long)]
     version: Option<u32>,
-    /// Whether to discard the outputs, or write them to shadow topics
-    #[arg(long, default_value = "dry-run")]
-    #[arg(value_parser = PossibleValuesParser::new(["dry-run", "shadow"]).try_map(|mode| mode.parse::<ReplayMode>()))]
-    mode: ReplayMode,
+    /// Write the outputs to shadow topics
+    #[arg(long)]
+    shadow: bool,
     /// Baseline for the comparison: the recorded outcomes, or another version
     #[arg(long, default_value = "recorded", value_name = "recorded|VERSION")]
     compare: ReplayBaseline,
@@ -76,8 +74,8 @@ pub(crate) struct Args {
     /// Repair the deployment with the result
     #[arg(long)]
     apply: bool,
-    /// Only preview the repair, and exit with 3 if it would change anything
-    #[arg(long, conflicts_with_all = ["emit", "no_emit", "accept_failures", "yes"])]
+    /// Write nothing, as by default; with --apply, only preview the repair. Exits with 3 if anything differs
+    #[arg(long, conflicts_with_all = ["shadow", "emit", "no_emit", "accept_failures", "yes"])]
     dry_run: bool,
     #[command(flatten)]
     choices: repair::ChoiceFlags,
@@ -137,7 +135,11 @@ impl Args {
             partition: self.lanes.partition,
             version: self.version,
             deploy: None,
-            mode: if self.apply { ReplayMode::Repair } else { self.mode },
+            mode: match (self.apply, self.shadow) {
+                (true, _) => ReplayMode::Repair,
+                (false, true) => ReplayMode::Shadow,
+                (false, false) => ReplayMode::DryRun,
+            },
             compare: self.compare,
             rate: self.rate,
             part_of: None,

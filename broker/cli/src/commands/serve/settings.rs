@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use logmill_server::{ConsoleMode, ListenAddress};
+use logmill_server::{ConsoleMode, ListenAddress, Period};
 use serde::Serialize;
 
 use crate::quantity::parse_bytes;
@@ -129,9 +129,9 @@ pub(super) struct Flags {
     /// How often retention removes records, in milliseconds [default: 1000]
     #[arg(long, value_name = "N")]
     retention_interval_ms: Option<u64>,
-    /// Days of module state history to keep for replays [default: 7]
-    #[arg(long, value_name = "N")]
-    state_history_days: Option<u32>,
+    /// How long superseded values of module state are kept for replays [default: 7d]
+    #[arg(long, value_name = "D")]
+    state_history: Option<Period>,
     /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, 128MiB to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
