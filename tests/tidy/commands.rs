@@ -41,6 +41,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/cli/src/commands/apply.rs", "apply"),
     ("broker/cli/src/commands/apply.rs", "plan"),
     ("broker/core/catalog/src/error.rs", "token"),
+    ("broker/cli/src/commands/deployment/resume.rs", "module resume"),
     ("broker/cli/src/confirm.rs", "topic delete"),
     ("broker/execution/engine/src/deployments/queues.rs", "queue release"),
     ("broker/execution/engine/src/deployments/reset.rs", "module reset"),

@@ -153,7 +153,7 @@ impl Context {
             result = Box::pin(self.wait_for_replicas(affected)).await.and(result);
         }
         match effect {
-            _ if scope == Scope::Broker => Ok(result?),
+            _ if scope == Scope::Broker => result.map_err(Fault::from),
             Effect::Read | Effect::Idempotent => self.confirmed(result).await,
             Effect::Write | Effect::Admin => self.confirmed_write(result).await,
         }

@@ -18,7 +18,7 @@ pub struct Peer {
     pub protocol: Protocol,
     /// The remote address.
     pub address: SocketAddr,
-    /// The memory budget for requests, before it is [charged to an account](Caller::requests).
+    /// The memory budget for requests, before it is [charged to an account](crate::Caller::requests).
     pub(crate) requests: MemoryBudget,
     /// The memory budget for unsent responses.
     pub responses: MemoryBudget,

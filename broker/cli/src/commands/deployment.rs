@@ -1,11 +1,14 @@
 //! The commands that modules, queues, webhooks and bindings share.
 
+pub(crate) mod describe;
+pub(crate) mod logs;
+mod resume;
+
 use clap::Subcommand;
 use logmill_client::Admin;
 use logmill_model::{DeploymentName, StartPosition, World};
 use logmill_wire::{DeploymentDescription, MovedLane, ResetRequest, ops};
 
-use crate::commands::module::{describe, resume};
 use crate::confirm::ConfirmFlag;
 use crate::lane_flags::LaneFlags;
 use crate::{Output, Result, Session, usage};

@@ -3,11 +3,8 @@
 mod advance;
 mod check;
 pub(crate) mod deploy;
-pub(crate) mod describe;
-pub(crate) mod logs;
 pub(crate) mod new;
 mod reset;
-pub(super) mod resume;
 pub(crate) mod state;
 mod test;
 mod versions;
@@ -19,6 +16,7 @@ use logmill_model::{DeploymentName, LimitsChange};
 use logmill_wire::ops;
 
 use super::deployment;
+use super::deployment::{describe, logs};
 use crate::confirm::ConfirmFlag;
 use crate::project;
 use crate::quantity::{format_bytes, parse_bytes, parse_ms};

@@ -16,7 +16,7 @@ use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome
 use serde::Serialize;
 
 use super::deployment;
-use super::module::{describe, logs};
+use super::deployment::{describe, logs};
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;

@@ -4,7 +4,7 @@ use logmill_model::DiskUsage;
 use logmill_wire::{BrokerStatus, DeploymentDescription, Problem};
 use serde::Serialize;
 
-use crate::commands::module::describe;
+use crate::commands::deployment::describe;
 use crate::commands::topic;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_duration};

@@ -13,7 +13,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Row, Table, Wrap};
 use ratatui::{DefaultTerminal, Frame};
 
-use crate::commands::module::describe::lane_figure;
+use crate::commands::deployment::describe::lane_figure;
 use crate::quantity::{format_bytes, format_duration};
 use crate::terminal::escaped;
 use crate::{Result, Session};

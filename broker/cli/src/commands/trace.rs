@@ -12,7 +12,7 @@ use logmill_wire::{
 };
 use serde_json::json;
 
-use crate::commands::module::logs;
+use crate::commands::deployment::logs;
 use crate::quantity::{counted, format_time};
 use crate::{Output, Result, Session, terminal, usage};
 

@@ -13,8 +13,8 @@ use logmill_wire::{
 };
 
 use crate::commands::deployment;
+use crate::commands::deployment::{describe, logs};
 use crate::commands::module::deploy::format_changes;
-use crate::commands::module::logs;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::format_time;
@@ -271,6 +271,6 @@ fn row(deployment: &DeploymentDescription) -> Vec<String> {
     let DeploymentDescription { name, counts, .. } = deployment;
     let state = deployment.display_state();
     let on = deployment.sources.iter().join(",");
-    let failures = super::module::describe::failures(deployment);
+    let failures = describe::failures(deployment);
     row![name, url, state, on, deployment.lag(), counts.done, counts.dead_lettered, failures]
 }

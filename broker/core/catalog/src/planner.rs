@@ -40,7 +40,6 @@ use crate::{
     Catalog, DeploymentMeasure, Environment, Error, Facts, Measure, Principal, TopicMeasure,
 };
 
-pub use crate::settings::version;
 pub use command::{Command, Maintenance};
 pub use deletions::processed_losses;
 pub use deployments::difference;

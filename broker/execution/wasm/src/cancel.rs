@@ -1,4 +1,4 @@
-//! Cancels calls from another thread.
+//! Stops calls without a fault of the guest, for example from another thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

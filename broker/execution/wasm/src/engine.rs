@@ -7,7 +7,7 @@ use wasmtime::{Config, Engine};
 use crate::Error;
 
 /// Maximum stack of a guest, in bytes. CPython reaches its recursion limit with less.
-const STACK_BYTES_MAX: usize = 512 << 10;
+const GUEST_STACK_BYTES_MAX: usize = 512 << 10;
 
 /// How many threads a compiler uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) fn engine(compiling: Compiling) -> wasmtime::Result<Engine> {
     let mut config = Config::new();
     config.wasm_component_model(true);
     config.epoch_interruption(true);
-    config.max_wasm_stack(STACK_BYTES_MAX);
+    config.max_wasm_stack(GUEST_STACK_BYTES_MAX);
     // A module must behave the same on every machine.
     config.cranelift_nan_canonicalization(true);
     config.relaxed_simd_deterministic(true);
@@ -36,7 +36,7 @@ pub(crate) fn engine(compiling: Compiling) -> wasmtime::Result<Engine> {
 pub(crate) const NICENESS: i32 = 10;
 
 /// The stack of the compiler's thread, which recurses over nested types and blocks.
-const STACK_BYTES: usize = 16 << 20;
+const COMPILER_STACK_BYTES: usize = 16 << 20;
 
 /// Compiles a component on a low-priority thread with a large stack. A compiler panic is reported
 /// as an invalid component.
@@ -44,7 +44,7 @@ pub(crate) fn precompile(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, Error
     let compiled = thread::scope(|scope| {
         let thread = thread::Builder::new()
             .name("wasm-compile".to_owned())
-            .stack_size(STACK_BYTES)
+            .stack_size(COMPILER_STACK_BYTES)
             .spawn_scoped(scope, || {
                 if let Err(error) = logmill_platform::current().lower_thread_priority(NICENESS) {
                     tracing::debug!("failed to lower the compiler's priority: {error}");

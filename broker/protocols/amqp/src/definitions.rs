@@ -14,9 +14,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::arguments;
-use crate::error::{Code, Result, short};
+use crate::error::{Code, Result};
 use crate::frame::check_name;
 use crate::properties::text;
+use crate::short_string::short;
 use crate::topology::{Route, Target, namespace};
 
 type Arguments = BTreeMap<String, Value>;

@@ -6,6 +6,8 @@ use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amq_protocol::types::ShortString;
 use logmill_service::{Fault, metrics};
 
+use crate::short_string::short;
+
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A reply code.
@@ -164,9 +166,4 @@ impl From<Fault> for Error {
         metrics::fault(fault.code);
         Code::from_fault(&fault).error(fault.text)
     }
-}
-
-/// The closest short string that can be sent: at most 255 bytes, without NUL.
-pub(crate) fn short(text: &str) -> ShortString {
-    ShortString::truncated(text.replace('\0', " "))
 }

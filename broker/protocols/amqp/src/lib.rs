@@ -26,6 +26,7 @@ mod limits;
 mod listener;
 mod message;
 mod send_buffer;
+mod short_string;
 mod topology;
 mod unacked;
 

@@ -21,11 +21,12 @@ use logmill_model::limits::{HEADERS_MAX, VALUE_BYTES_MAX};
 use logmill_model::{DeathHistory, Header, HeaderRole, Record, TTL_HEADER, Timestamp};
 
 use crate::deaths::CC;
-use crate::error::{Code, Result, short};
+use crate::error::{Code, Result};
 use crate::frame::check_name;
 use crate::properties::{
     self, DELIVERY_MODE, EXPIRATION, Field, HEADERS, PRIORITY, Properties, REPLY_TO, USER_ID,
 };
+use crate::short_string::short;
 use crate::{deaths, limits};
 
 /// The pseudo-queue of direct reply-to.

@@ -16,8 +16,7 @@ use logmill_model::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::Checkpoint;
-use crate::traits::{BackupRequest, not_shared};
+use crate::traits::{BackupRequest, Checkpoint, not_shared};
 use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 
 pub use journal::JournalStore;

@@ -17,8 +17,9 @@ use tokio::time::MissedTickBehavior;
 
 use super::watch::{Scope, Watched};
 use crate::commands::apply;
-use crate::commands::module::describe::counts;
-use crate::commands::module::logs::{self, ModuleLog};
+use crate::commands::deployment::describe::counts;
+use crate::commands::deployment::logs;
+use crate::commands::deployment::logs::ModuleLog;
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;

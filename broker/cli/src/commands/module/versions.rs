@@ -5,7 +5,7 @@ use logmill_model::{DeploymentName, LimitsChange, format_duration};
 use logmill_wire::{SettingChange, VersionDescription};
 
 use super::deploy::format_value;
-use super::describe::lane_figure;
+use crate::commands::deployment::describe::lane_figure;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
 use crate::quantity::{format_bytes, format_time};

@@ -51,7 +51,7 @@ impl Reports {
     ) -> Result<Vec<SettingChange>, Error> {
         let catalog = self.db.views.catalog();
         catalog.existing(name)?;
-        let version = |number| logmill_catalog::planner::version(&catalog, name, number);
+        let version = |number| logmill_catalog::settings::version(&catalog, name, number);
         Ok(difference(version(from)?, version(to)?))
     }
 }

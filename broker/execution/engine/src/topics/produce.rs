@@ -31,8 +31,7 @@ use crate::topics::Topics;
 #[cfg(doc)]
 use crate::{CatalogError, RuntimeError};
 use crate::{Error, StateError};
-use acks::Ack;
-use acks::Producing;
+use acks::{Ack, Producing};
 use overflow::QueueOverflow;
 use route::Route;
 use traced::TracedProduce;

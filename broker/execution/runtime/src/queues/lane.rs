@@ -13,7 +13,7 @@ mod lease;
 mod overflow;
 mod priorities;
 mod records;
-pub(crate) mod routed;
+mod routed;
 mod selected;
 mod settle;
 mod subscriber;

@@ -10,9 +10,10 @@ use tokio::sync::watch;
 
 use super::{Channel, Connection, open_channel};
 use crate::consumer::{Consumer, Control};
-use crate::error::{Code, Result, short};
+use crate::error::{Code, Result};
 use crate::frame::check_name;
 use crate::message::DIRECT_REPLY_TO;
+use crate::short_string::short;
 use crate::topology::{is_quorum, requeue_position, saturate, unique_name};
 use crate::{arguments, limits};
 

@@ -6,7 +6,8 @@ use logmill_service::RemoveIf;
 
 use super::settling::nack_disposition;
 use super::{Channel, Connection, open_channel};
-use crate::error::{Code, Error, Result, short};
+use crate::error::{Code, Error, Result};
+use crate::short_string::short;
 use crate::topology::{Route, Target, saturate};
 
 fn unexpected() -> Error {

@@ -23,10 +23,11 @@ use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
 use tokio::time::{Instant, sleep};
 
 use super::{Connection, open_channel};
-use crate::error::{Code, Error, Result, short};
+use crate::error::{Code, Error, Result};
 use crate::frame;
 use crate::limits;
 use crate::message::{self, Message, Publisher};
+use crate::short_string::short;
 use crate::topology::Destination;
 
 /// The class ID and method ID of `basic.publish`.

@@ -113,10 +113,10 @@ mod tests {
 
     use super::*;
     use crate::connection::Connection;
-    use crate::error::short;
     use crate::frame::{self, Frames, Payload};
     use crate::handshake::Negotiated;
     use crate::send_buffer::SendBuffer;
+    use crate::short_string::short;
 
     /// An operator of an empty shard, and the sender of that shard's phase.
     async fn start() -> (Caller, watch::Sender<Phase>, TempDir) {

@@ -12,7 +12,7 @@ use super::{Connection, Slot, serve_requests};
 use crate::limits;
 
 /// The header of the interim response by which the owner reports that it has authenticated the client. The
-/// client's connection then gets a slot of that [`Account`], so that it is not evicted during a long poll.
+/// client's connection then gets a slot of that account, so that it is not evicted during a long poll.
 pub(crate) const ACCOUNT: &str = "logmill-account";
 
 /// Serves the request in a tunnel from another broker.

@@ -7,8 +7,7 @@ use logmill_runtime::rules::route_only::Reach;
 use logmill_state::{Append, OnFullQueue, Overflowed};
 
 use super::Produce;
-use super::acks::Ack;
-use super::acks::Producing;
+use super::acks::{Ack, Producing};
 use crate::topics::Topics;
 
 /// The batches of a producer, and which of their records each full queue has missed.

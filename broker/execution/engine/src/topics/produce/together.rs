@@ -6,8 +6,7 @@ use std::ops::Range;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{BatchBuilder, Compression, DuplicateRecord, Offset, ProducerStamp, TopicName};
 
-use super::acks::Ack;
-use super::acks::Producing;
+use super::acks::{Ack, Producing};
 use super::traced::TracedProduce;
 use super::{Produce, Topics};
 

@@ -1,4 +1,4 @@
-//! `logmill module logs`: prints a module's log.
+//! Prints a deployment's log.
 
 use std::time::Duration;
 

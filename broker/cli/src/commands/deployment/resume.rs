@@ -1,4 +1,4 @@
-//! `logmill module resume`: resumes a deployment.
+//! Resumes a deployment.
 
 use logmill_model::{DeploymentName, TopicName};
 use logmill_wire::{LaneDescription, LaneState, LostOffsets, SkippedLane, ops};

@@ -12,8 +12,8 @@ use logmill_wire::{
 };
 
 use crate::output::row;
-use crate::quantity::{self, counted, format_bytes, format_time};
-use crate::{Output, Result};
+use crate::quantity::{counted, format_bytes, format_time};
+use crate::{Output, Result, quantity};
 
 const COLUMNS: [&str; 8] =
     ["deployment", "world", "state", "version", "on", "lag", "done", "dead-lettered"];
