@@ -546,7 +546,7 @@ async fn the_selection_and_retries_of_a_webhook_can_be_changed() {
         assert!(altered.stdout.contains(setting), "{altered}");
     }
     broker
-        .run("webhook alter w --all-records --header x-key=1 --url https://example.com/v2")
+        .run("webhook alter w --remove-filter --header x-key=1 --url https://example.com/v2")
         .await
         .ok();
     broker.run("module rollback w").await.rejected(2, "version 2, and replace the selection");

@@ -185,7 +185,7 @@ async fn unselected_records_are_dropped_and_traced_without_a_worker() {
             json!([offset])
         );
     }
-    broker.run("queue create mails --all-records").await.ok();
+    broker.run("queue create mails --remove-filter").await.ok();
     broker.produce("jobs", &[small]).await;
     assert_eq!(column(&lines(&broker, "queue receive mails").await, "/offset"), json!([5]));
 }
@@ -219,7 +219,7 @@ async fn a_redriven_record_that_is_not_selected_becomes_a_dead_letter_again() {
     let shown = broker.run("dlq show mails").await.ok();
     assert!(shown.stdout.contains("does not match the current expression"), "{shown}");
 
-    broker.run("queue create mails --all-records").await.ok();
+    broker.run("queue create mails --remove-filter").await.ok();
     broker.run("dlq redrive mails").await.ok();
     let received = lines(&broker, "queue receive mails --wait 10s").await;
     assert_eq!(column(&received, "/offset"), json!([0]));
@@ -334,7 +334,7 @@ async fn the_dead_letter_of_an_expired_record_has_its_last_failure() {
     let broker = start(&["a"]).await;
     let leased = lines(&broker, "queue receive mails").await;
     let id = leased[0]["lease"]["id"].as_str().unwrap();
-    broker.run(&format!("queue retry mails {id} --after 1h --reason overheated")).await.ok();
+    broker.run(&format!("queue retry mails {id} --delay 1h --reason overheated")).await.ok();
     broker.run("topic alter jobs --ttl 1s --on-expired dead-letter --yes").await.ok();
     broker.described("mails", |queue| queue.counts.dead_lettered == 1).await;
     for command in ["dlq show mails", "module logs mails"] {

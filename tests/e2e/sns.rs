@@ -851,7 +851,7 @@ async fn a_queue_of_any_shard_routes_to_a_topic() {
         (route.target_name(), route.key.as_deref(), settings.queue_ttl_ms()),
         ("topic..orders", Some("k"), Some(5000))
     );
-    broker.run("queue create near --no-route --ttl unlimited").await.ok();
+    broker.run("queue create near --remove-route --ttl unlimited").await.ok();
     let settings = broker.describe("near").await.settings;
     assert_eq!((settings.dead_letter_route(), settings.queue_ttl_ms()), (None, None));
 }

@@ -191,7 +191,8 @@ fn each_setting_has_the_same_name_as_a_flag_and_in_a_project_file() {
     let reference = std::fs::read_to_string(reference).unwrap();
     // These are about the command, or remove what a file would omit.
     let is_setting = |flag: &&str| {
-        !["yes", "env", "world", "note", "check-last", "all-records", "no-route"].contains(flag)
+        !["yes", "env", "world", "note", "check-last", "remove-filter", "remove-route"]
+            .contains(flag)
             && !flag.starts_with("remove-c")
     };
     for (kind, verb, table) in [

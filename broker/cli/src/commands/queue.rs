@@ -70,13 +70,13 @@ pub(crate) enum Commands {
     #[command(after_help = "Example:\n  logmill queue ack mails LEASE")]
     Ack(Leased),
     /// Report a failed attempt, so that the record is retried
-    #[command(after_help = "Example:\n  logmill queue retry mails LEASE --after 5m")]
+    #[command(after_help = "Example:\n  logmill queue retry mails LEASE --delay 5m")]
     Retry {
         #[command(flatten)]
         leased: Leased,
         /// Delay before the next attempt [default: the queue's backoff]
         #[arg(long, value_name = "D", value_parser = parse_ms)]
-        after: Option<u64>,
+        delay: Option<u64>,
         /// The reason
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
@@ -132,7 +132,7 @@ pub(crate) struct Create {
     filter: Option<DeploymentName>,
     /// Remove --where and --filter from an existing queue
     #[arg(long, conflicts_with_all = ["expression", "filter"])]
-    all_records: bool,
+    remove_filter: bool,
     /// With drop, failed records are dropped and counted, and the queue has no dead-letter topic
     /// [default: dead-letter]
     #[arg(long, value_name = "dead-letter|drop")]
@@ -149,7 +149,7 @@ pub(crate) struct Create {
     route_key: Option<String>,
     /// Remove --route-to from an existing queue
     #[arg(long, conflicts_with = "route_to")]
-    no_route: bool,
+    remove_route: bool,
     /// Expire records this long after their append, for this queue only; or `unlimited`
     #[arg(long, value_name = "D", value_parser = parse_time_limit)]
     ttl: Option<RetentionLimit>,
@@ -285,8 +285,8 @@ impl Commands {
             Self::Reset(reset) => reset.run_on_queue(&admin, output).await,
             Self::Receive(receive) => receive.run(&admin, output).await,
             Self::Ack(leased) => leased.settle(&admin, output, Disposition::Ack).await,
-            Self::Retry { leased, after, reason } => {
-                leased.settle(&admin, output, Disposition::Retry { after_ms: after, reason }).await
+            Self::Retry { leased, delay, reason } => {
+                leased.settle(&admin, output, Disposition::Retry { after_ms: delay, reason }).await
             }
             Self::Extend { leased, time } => {
                 leased.settle(&admin, output, Disposition::Extend { lease_ms: time }).await
@@ -303,7 +303,7 @@ impl Create {
     fn request(self) -> DeployRequest {
         let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, .. } = self;
         let selection = RecordSelection { expression: self.expression, filter: self.filter };
-        let selection = (self.all_records || !selection.selects_all()).then_some(selection);
+        let selection = (self.remove_filter || !selection.selects_all()).then_some(selection);
         let on = (!on.is_empty()).then_some(on);
         let route = self.route_to.map(|topic| DeadLetterRoute {
             key: self.route_key,
@@ -318,7 +318,7 @@ impl Create {
             on_failure: self.on_failure,
             route: route
                 .map(|route| Update::Set(route.into()))
-                .or_else(|| self.no_route.then_some(Update::Clear)),
+                .or_else(|| self.remove_route.then_some(Update::Clear)),
             ttl_ms: self.ttl.map(|limit| match limit {
                 RetentionLimit::Of(ms) => Update::Set(ms),
                 RetentionLimit::Unlimited => Update::Clear,

@@ -74,7 +74,7 @@ pub(crate) struct Args {
     /// Repair the deployment with the result
     #[arg(long)]
     apply: bool,
-    /// Write nothing, as by default; with --apply, only preview the repair. Exits with 3 if anything differs
+    /// Write nothing, as by default; with --apply, only preview the repair
     #[arg(long, conflicts_with_all = ["shadow", "emit", "no_emit", "accept_failures", "yes"])]
     dry_run: bool,
     #[command(flatten)]

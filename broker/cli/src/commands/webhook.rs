@@ -146,7 +146,7 @@ pub(crate) struct AlterArgs {
     expression: Option<String>,
     /// Remove the filter and the expression
     #[arg(long, conflicts_with_all = ["filter", "expression"])]
-    all_records: bool,
+    remove_filter: bool,
     /// Failed attempts before a record is dead-lettered
     #[arg(long, value_name = "N")]
     max_attempts: Option<u32>,
@@ -164,7 +164,7 @@ impl AlterArgs {
             name: self.name,
             url: self.url,
             allow_private: self.allow_private,
-            selection: (self.all_records || !selection.selects_all()).then_some(selection),
+            selection: (self.remove_filter || !selection.selects_all()).then_some(selection),
             max_attempts: self.max_attempts,
             backoff: self.backoff,
             headers: self.changes.read()?,
@@ -172,7 +172,7 @@ impl AlterArgs {
         };
         if request == AlterWebhook::new(request.name.clone()) {
             return Err(usage(
-                "nothing to change; use --url, --allow-private, --where, --filter, --all-records, \
+                "nothing to change; use --url, --allow-private, --where, --filter, --remove-filter, \
                  --max-attempts, --backoff, --header or --remove-header",
             ));
         }

@@ -16,7 +16,7 @@ use crate::{Result, Session, usage};
 ///
 /// Key, headers, times and reason stay the same. The edited dead letter is appended to its
 /// partition, and the original is purged: a redrive sends the edited one. A dead letter whose
-/// record was processed again after a seek or reset is superseded, and cannot be edited.
+/// record was processed again after a reset is superseded, and cannot be edited.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dlq edit triage 7 --value-file fixed.json")]
 pub(crate) struct Args {

@@ -34,7 +34,7 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 /// with the same key. Each dead letter that exists when the command starts is redriven once. A
 /// paused deployment processes them once it is resumed.
 ///
-/// A dead letter whose record was processed again after a seek or reset is superseded, and is purged
+/// A dead letter whose record was processed again after a reset is superseded, and is purged
 /// instead. It is skipped and stays open if its record is still pending in the deployment, or if the
 /// broker cannot tell whether it was processed again.
 ///
@@ -55,7 +55,7 @@ pub(crate) struct Args {
     /// Show what would be redriven, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Redrive even if the record was processed again after a seek or reset; requires --offset
+    /// Redrive even if the record was processed again after a reset; requires --offset
     #[arg(long, requires = "offsets")]
     force: bool,
 }
@@ -287,7 +287,7 @@ fn show(output: &mut Output, report: &Report, topic: &TopicName) -> Result<()> {
     if *superseded > 0 {
         let what = if report.dry_run { "would be purged" } else { "purged" };
         output.text(format_args!(
-            "  {superseded} superseded and {what}: their records were processed again after a seek or reset"
+            "  {superseded} superseded and {what}: their records were processed again after a reset"
         ))?;
     }
     for (why, count) in report.reasons.iter().filter(|(_, count)| **count > 0) {

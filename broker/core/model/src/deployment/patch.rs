@@ -30,7 +30,7 @@ pub enum InapplicableSetting {
     Dropping,
     /// Another fate for the failed records of a queue that routes them.
     #[error(
-        "a queue that routes failed records neither drops them nor has a dead-letter topic; add --on-failure dead-letter, or --no-route"
+        "a queue that routes failed records neither drops them nor has a dead-letter topic; add --on-failure dead-letter, or --remove-route"
     )]
     Routing,
 }

@@ -17,7 +17,7 @@ use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
 /// The reason not to edit a dead letter that a redrive would purge.
-const SUPERSEDED: &str = "it is superseded, because its record was processed again after a seek or reset; if the record failed again, edit its newest dead letter";
+const SUPERSEDED: &str = "it is superseded, because its record was processed again after a reset; if the record failed again, edit its newest dead letter";
 
 impl DeadLetters {
     /// Appends a copy of an open dead letter with another value, and marks the original as purged, in one

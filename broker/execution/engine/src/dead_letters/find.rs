@@ -61,7 +61,7 @@ impl DeadLetters {
                     "queue {name} drops failed records, so it has no dead letters; change that with `logmill queue create {name} --on-failure dead-letter`"
                 ),
                 false => format!(
-                    "queue {name} routes failed records, so it has no dead letters; change that with `logmill queue create {name} --no-route`"
+                    "queue {name} routes failed records, so it has no dead letters; change that with `logmill queue create {name} --remove-route`"
                 ),
             }));
         };

@@ -100,7 +100,7 @@ impl QueueLane {
         }
         let Some(record) = record else {
             let obstacle = format!(
-                "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --no-route`",
+                "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --remove-route`",
                 DeathHistory::DEATHS_MAX
             );
             return Ok(keep(&topic, &obstacle));
