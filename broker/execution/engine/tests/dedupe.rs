@@ -144,10 +144,14 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
             Some(ProducerStamp { id: identity.id, epoch: identity.epoch, first_sequence });
         Produce { producer, ..Produce::new(0, batch(keys)) }
     };
+    let own = (3..103).map(|index| duplicate(index, 0, 3));
+    let many = [duplicate(1, 1, 0)].into_iter().chain(own).chain([duplicate(104, 0, 2)]);
     let sent = [
         (0, vec!["a", "x", "b"], 0, vec![duplicate(1, 1, 0)]),
         (3, vec!["a", "b"], 2, vec![duplicate(0, 0, 0), duplicate(1, 0, 1)]),
         (5, vec!["c"], 2, vec![]),
+        // More duplicates than are kept with a batch: of other batches, and of its own records.
+        (6, [["d", "x", ""].as_slice(), &["d"; 100], &["e", "c"]].concat(), 3, many.collect()),
     ];
     for round in 0..3 {
         for (first, keys, base, duplicates) in &sent {
@@ -157,7 +161,10 @@ async fn a_resent_batch_reports_the_same_duplicates_also_after_a_power_cut() {
             assert_eq!((ack.is_duplicate, ack.base_offset), (round > 0, Offset(*base)));
             assert_eq!(&ack.duplicates, duplicates);
         }
-        assert_eq!(values(&engine, &topic(), 0).await, ["of a", "of b", "of c"]);
+        assert_eq!(
+            values(&engine, &topic(), 0).await,
+            ["of a", "of b", "of c", "of d", "of ", "of e"]
+        );
         drop(engine);
         storage.power_cut(round);
         engine = open(&storage, &modules, &mock_clock).await;

@@ -259,8 +259,7 @@ pub enum Rejection {
     TooManyKeys,
     /// The append is a duplicate of one so old that its offset is no longer known.
     #[error(
-        "batch {sequence} of producer {producer} was already appended to {partition}, before its last {known} batches there; its offset is no longer known",
-        known = logmill_model::limits::PRODUCER_BATCHES_MAX
+        "batch {sequence} of producer {producer} was already appended to {partition}, but its offsets are no longer known"
     )]
     ExpiredDuplicate {
         /// The producer.

@@ -79,7 +79,8 @@ pub(crate) const COPY_ENTRY_BATCHES: usize = 1024;
 /// Such entries of one plan that are in flight while the next is built.
 pub(crate) const COPY_ENTRIES_AHEAD: usize = 3;
 
-/// Duplicate records of a batch that are reported again when the batch is sent again.
+/// Duplicate records that are kept with a producer's batch, for the case that it is sent again. Any others are then looked up
+/// in the dedupe window.
 pub(crate) const KEPT_DUPLICATES_MAX: usize = 64;
 
 /// The most records of `_producers` that a checkpoint writes in one commit.

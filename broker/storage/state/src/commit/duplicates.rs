@@ -4,11 +4,14 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use logmill_model::{BatchKeys, DuplicateRecord, Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_model::{
+    BatchKeys, DuplicateRecord, Offset, PartitionId, RecordBatch, SequencedBatch, Timestamp,
+};
 
 use super::validator::CommitValidator;
 use crate::internal::{DecisionsRecord, DuplicateOutput, RecordPosition, StoredKey};
 use crate::keys::KeyWindow;
+use crate::limits::KEPT_DUPLICATES_MAX;
 use crate::{Append, Commit, Rejection};
 
 /// The keys of a batch, separated into duplicates and new ones.
@@ -68,6 +71,34 @@ impl CommitValidator {
     fn keys_and_window<'a>(&self, append: &'a Append) -> Option<(&'a BatchKeys, Arc<KeyWindow>)> {
         let keys = append.keys.as_ref().filter(|_| !self.omits(append))?;
         Some((keys, self.window_of(append.partition)?))
+    }
+
+    /// The `original` of a batch that is sent again, with all of its duplicates. `None` if they are no longer known.
+    ///
+    /// The window has the position of each record that the batch has stored. Every other record with a key was a duplicate.
+    pub(super) fn recall(
+        &self,
+        append: &Append,
+        original: &SequencedBatch,
+        time: Timestamp,
+    ) -> Option<SequencedBatch> {
+        if original.duplicates.len() <= KEPT_DUPLICATES_MAX {
+            return Some(original.clone());
+        }
+        let (BatchKeys { keys, .. }, window) = self.keys_and_window(append)?;
+        if original.append_ts.ms_until(time) >= window.window_ms() {
+            return None;
+        }
+        let mut duplicates = Vec::new();
+        let taken = window.get_all(keys.iter().map(|(_, key)| (*key).into()), time);
+        for (&(index, _), first) in keys.iter().zip(taken) {
+            let RecordPosition { partition, offset } = first?;
+            let own = Offset(original.base_offset.0 + u64::from(index) - duplicates.len() as u64);
+            if (partition, offset) != (append.partition, own) {
+                duplicates.push(DuplicateRecord { index, partition: partition.index, offset });
+            }
+        }
+        Some(SequencedBatch { duplicates, ..*original })
     }
 
     /// Separates the keys of an append into duplicates and new ones, if it begins at `base`. The records at

@@ -190,7 +190,7 @@ impl CommitValidator {
         let mut known = Vec::new();
         let mut ends = HashMap::new();
         let stamped = commit.appends.iter().filter_map(|append| Some((append, append.producer?)));
-        for (Append { partition, batch, .. }, stamp) in stamped.clone() {
+        for (append @ Append { partition, batch, .. }, stamp) in stamped.clone() {
             self.end(*partition)?;
             let count = batch.last_delta().saturating_add(1);
             let end = stamp.first_sequence + u64::from(count);
@@ -202,7 +202,12 @@ impl CommitValidator {
             }
             match self.producers.check_sequence(stamp, count, *partition, time)? {
                 SequenceCheck::Next => {}
-                SequenceCheck::Known(batch) => known.push((*partition, batch)),
+                SequenceCheck::Known(batch) => {
+                    let (producer, partition, sequence) =
+                        (stamp.id, *partition, stamp.first_sequence);
+                    let expired = Rejection::ExpiredDuplicate { producer, partition, sequence };
+                    known.push((partition, self.recall(append, batch, time).ok_or(expired)?));
+                }
             }
         }
         match known.first() {
@@ -211,9 +216,9 @@ impl CommitValidator {
                 let what = "only part of its commit was already appended";
                 Err(Rejection::Invalid { partition: *partition, what: what.to_owned() })
             }
-            Some(_) => Err(Rejection::Duplicate(
-                known.into_iter().map(|(_, batch)| batch.clone()).collect(),
-            )),
+            Some(_) => {
+                Err(Rejection::Duplicate(known.into_iter().map(|(_, batch)| batch).collect()))
+            }
         }
     }
 

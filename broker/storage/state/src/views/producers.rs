@@ -19,7 +19,6 @@ use logmill_model::{
 use super::view::{AppendPoint, Halted, LogChange, TopicLosses, View};
 use crate::Rejection;
 use crate::internal::ProducersRecord;
-use crate::limits::KEPT_DUPLICATES_MAX;
 pub use checkpoint::Chunk;
 use checkpoint::Pending;
 
@@ -213,15 +212,13 @@ impl Producers {
         if is_next(first_sequence, next) {
             return Ok(SequenceCheck::Next);
         }
-        let known = sequences.and_then(|sequences| sequences.find(first_sequence, count));
-        let is_forgotten = known.is_some_and(|batch| batch.duplicates.len() > KEPT_DUPLICATES_MAX);
-        if let Some(known) = known.filter(|_| !is_forgotten) {
+        if let Some(known) = sequences.and_then(|sequences| sequences.find(first_sequence, count)) {
             return Ok(SequenceCheck::Known(known));
         }
         // For a forgotten Kafka producer, the broker accepts any batch as the first. An earlier
         // batch that arrives later was therefore not stored.
         let was_stored = !is_kafka && first_sequence < sequences.map_or(0, Sequences::oldest);
-        if is_forgotten || was_stored {
+        if was_stored {
             return Err(Rejection::ExpiredDuplicate {
                 producer: id,
                 partition,
