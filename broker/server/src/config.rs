@@ -369,8 +369,7 @@ impl FromStr for Period {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let ms =
-            parse_duration(text).ok_or("expected a duration with a unit, such as 36h or 7d")?;
+        let ms = parse_duration(text).ok_or("expected a duration such as 36h or 7d")?;
         Ok(Self(Duration::from_millis(ms)))
     }
 }

@@ -34,6 +34,9 @@ const ESCAPE: u8 = b'\\';
 /// assert_eq!(<(u64, f64)>::decode(b"3|0.5")?, (3, 0.5));
 /// # Ok::<(), logmill_module::Error>(())
 /// ```
+#[diagnostic::on_unimplemented(
+    note = "to store a type of your own, wrap it in `Json`, which needs the feature `json` of `logmill-module`"
+)]
 pub trait Codec: Sized {
     /// Appends the value's bytes.
     ///

@@ -126,7 +126,7 @@ impl Lane {
 
     fn id(&mut self, name: &str) -> EntryId {
         let Some(key) = self.attempt().key.clone() else {
-            fail("missing-key", "uses the entries of its key, but the record has no key".into());
+            fail("missing-key", "the module keeps state per key, but the record has no key".into());
         };
         check_size("a key", key.len(), KEY_BYTES_MAX);
         check_size("a name", name.len(), NAME_BYTES_MAX);

@@ -129,7 +129,7 @@ export class Attempt {
   #id(name: string): EntryId {
     const key =
       this.#subject.key ??
-      this.#abort("missing-key", "uses the entries of its key, but the record has no key");
+      this.#abort("missing-key", "the module keeps state per key, but the record has no key");
     this.#checkSize("a key", key.length, KEY_BYTES_MAX);
     this.#checkSize("a name", byteLength(name), NAME_BYTES_MAX);
     return { key: keyId(key), name };

@@ -20,7 +20,7 @@ use logmill_wire::{
 };
 
 use crate::commands::webhook::header;
-use crate::{Result, project, secret_source};
+use crate::{Result, project, secret_source, terminal};
 
 /// The kind of a resource: the name of its table in a project file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -119,6 +119,7 @@ impl Resource {
     /// Uploads the component of a module.
     pub(super) async fn upload(&self, admin: &Admin) -> Result<()> {
         if let Some(component) = self.component.clone() {
+            let _progress = terminal::spinner(format!("compiling {self}"));
             admin.upload(component).await.with_context(|| self.to_string())?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use super::dead_letters::require_topic;
 use super::reasons;
 use crate::quantity::{counted, format_time};
 use crate::record_json::PositionedRecord;
-use crate::{Output, Result, Session, record_text};
+use crate::{Output, Result, Session, record_text, terminal};
 
 /// Show a deployment's open dead letters
 ///
@@ -36,7 +36,8 @@ impl Args {
         Box::pin(require_topic(&client.admin(), &deployment)).await?;
         let topic = deployment.dlq().to_string();
         let mut dead_letters = client.dead_letters(&deployment).await?;
-        let mut rest = self.max.unwrap_or(usize::MAX);
+        let max = self.max.unwrap_or(usize::MAX);
+        let mut rest = max;
         while rest > 0 {
             let Some(dead_letter) = dead_letters.next().await? else { break };
             let is_wanted = self.all || dead_letter.status == DeadLetterStatus::Open;
@@ -46,6 +47,9 @@ impl Args {
                 show(&mut session.output, &topic, &dead_letter)?;
                 rest -= 1;
             }
+        }
+        if rest == max && max > 0 && !session.output.is_json() {
+            terminal::note(&format!("{} has no matching dead letters", self.name));
         }
         Ok(())
     }

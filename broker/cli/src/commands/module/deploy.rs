@@ -240,7 +240,9 @@ async fn request(
     component: Built,
     flags: &Flags,
 ) -> Result<DeployRequest> {
+    let progress = terminal::spinner(format!("compiling {}", module.name));
     let uploaded = admin.upload(component.content.into()).await?;
+    drop(progress);
     let mut request = flags.request(module, uploaded.digest)?;
     // `from` in the file applies only to the first deployment. The broker rejects `--from`
     // afterward.

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::deploy::Flags;
 use crate::quantity::{counted, format_bytes};
 use crate::record_json::OutputJson;
-use crate::{Failure, Output, Result, Session, code_cache, project, usage};
+use crate::{Failure, Output, Result, Session, code_cache, project, terminal, usage};
 use run::{LineResult, Tested};
 use steps::Steps;
 
@@ -55,7 +55,7 @@ impl Args {
         let project = project::load(&self.dir)?;
         let Some(steps) = Steps::read(&project).await? else {
             return Err(usage(format!(
-                "{} has no test input; add a line such as `input = {{ file = \"input.ndjson\", topic = \"in\" }}` to its logmill.toml",
+                "{} has no test input; add a line such as `input = {{ file = \"input.ndjson\", topic = \"SOURCE\" }}` to its logmill.toml",
                 self.dir.display()
             )));
         };
@@ -67,6 +67,7 @@ impl Args {
             modules.push((module, component.content));
         }
         let work = move || -> Result<_> {
+            let _progress = terminal::spinner("compiling and testing");
             let runtime = code_cache::runtime()?;
             let modules = modules
                 .into_iter()

@@ -175,7 +175,7 @@ class Lane:
 
 def _id(attempt: Attempt, name: str) -> _EntryId:
     if attempt.key is None:
-        attempt.fail("missing-key", "uses the entries of its key, but the record has no key")
+        attempt.fail("missing-key", "the module keeps state per key, but the record has no key")
     attempt.check_size("a key", len(attempt.key), KEY_BYTES_MAX)
     attempt.check_size("a name", len(name.encode()), NAME_BYTES_MAX)
     return attempt.key, name

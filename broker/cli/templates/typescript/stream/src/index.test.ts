@@ -15,6 +15,7 @@ test("a minute is counted once its grace has passed", async () => {
   }
   expect(driver.takeOutputs()).toEqual([]);
   await driver.advanceWatermark(60_000);
+  // An output that was given as `json` has its text in `value`.
   expect(driver.takeOutputs()).toEqual([{ key: "ada", value: "2" }]);
 });
 

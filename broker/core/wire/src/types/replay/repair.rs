@@ -109,7 +109,7 @@ impl RepairSummary {
                 "the active version fails on records or timers that did not fail before ({new_failures}), such as {first}; fix it, or pass --accept-failures"
             )),
             (_, None, _) if unsent > 0 => Some(format!(
-                "records or timers that never had an effect now have outputs or HTTP requests ({unsent}); pass --emit to send them, or --no-emit"
+                "records or timers that never had an effect now have outputs or HTTP requests ({unsent}); pass --emit to send them now, or --no-emit to write them only as corrections"
             )),
             (_, Some(true), Some(topic)) => Some(format!(
                 "topic {topic} is compacted, so old values would replace newer ones; pass --no-emit"

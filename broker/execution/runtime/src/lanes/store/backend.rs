@@ -120,7 +120,7 @@ impl<C> Buffered<C> {
         match key_bytes {
             None => Err(fail(
                 FailureReason::MissingKey,
-                "uses the entries of its key, but the record has no key; produce it with one",
+                "the module keeps state per key, but the record has no key; produce it with one",
             )),
             Some(bytes) if bytes > ENTRY_KEY_BYTES_MAX => Err(fail(
                 FailureReason::StateLimit,
