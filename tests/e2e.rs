@@ -31,6 +31,7 @@ mod e2e {
     mod dlq;
     mod durability;
     mod encodings;
+    mod examples;
     mod failures;
     mod filters;
     mod first_minutes;

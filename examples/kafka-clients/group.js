@@ -1,7 +1,7 @@
-// Two members of a consumer group that read the module's output. Exits after two idle seconds.
+// Two members of a consumer group that read the module's output: `node group.js BROKER`. Exits after two idle seconds.
 const { Kafka, logLevel } = require("kafkajs");
 
-const kafka = new Kafka({ clientId: "notifier", brokers: ["127.0.0.1:7462"], logLevel: logLevel.ERROR });
+const kafka = new Kafka({ clientId: "notifier", brokers: [process.argv[2]], logLevel: logLevel.ERROR });
 const members = ["anna", "ben"];
 let last = Date.now();
 let count = 0;

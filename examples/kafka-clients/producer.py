@@ -1,11 +1,11 @@
-"""Produces GitHub's webhooks with Kafka's client, one record for each delivery."""
+"""Produces GitHub's webhooks with Kafka's client, one record for each delivery: `producer.py BOOTSTRAP_SERVERS FILE`."""
 
 import json
 import sys
 
 from confluent_kafka import Producer
 
-producer = Producer({"bootstrap.servers": "127.0.0.1:7462", "enable.idempotence": True})
+producer = Producer({"bootstrap.servers": sys.argv[1], "enable.idempotence": True})
 failed = []
 
 
@@ -15,7 +15,7 @@ def delivered(error, _message):
         failed.append(error)
 
 
-with open(sys.argv[1], encoding="utf-8") as deliveries:
+with open(sys.argv[2], encoding="utf-8") as deliveries:
     for line in deliveries:
         delivery = json.loads(line)
         payload = delivery["payload"]

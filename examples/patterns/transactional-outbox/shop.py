@@ -29,7 +29,8 @@ def order(item):
 
 
 def relay(crashes):
-    with open(".logmill/connection.json", encoding="utf-8") as file:
+    path = os.environ.get("LOGMILL_CONNECT", ".logmill")
+    with open(f"{path}/connection.json" if os.path.isdir(path) else path, encoding="utf-8") as file:
         broker = json.load(file)
     shop = database()
     for number, event in shop.execute("SELECT id, event FROM outbox ORDER BY id").fetchall():
