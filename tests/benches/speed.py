@@ -20,6 +20,8 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 
+import brokers
+import chart
 from harness import Missing, Setup, note, row, verify
 from workloads import modules, nexmark, payments, produce
 
@@ -36,22 +38,34 @@ WORKLOADS = {
     "typescript": modules.typescript,
     "unbatched": partial(produce.unbatched, count=150_000, in_flight=200),
     "in-flight": partial(produce.unbatched, count=5000, in_flight=1),
+    **{f"xadd-{case}": partial(produce.acknowledged, protocol=brokers.Redis(), case=case, listener="redis") for case in produce.CASES},
+    **{f"amqp-{case}": partial(produce.acknowledged, protocol=brokers.RabbitMq(), case=case, listener="amqp") for case in produce.CASES},
     "idle": modules.idle,
     **{task: partial(payments.logmill, task=task) for task in payments.TASKS},
     **{query: partial(nexmark.logmill, query=query) for query in nexmark.FLINK_QUERIES},
 }
 # Flink needs more time for this than for all other queries together.
 ON_REQUEST = {"q7"}
+# The name of each other broker, its protocol, and the workload of Logmill that it is compared with.
+BROKERS = {
+    "redis": ("Redis Streams", brokers.Redis(), "xadd"),
+    "rabbitmq": ("RabbitMQ", brokers.RabbitMq(), "amqp"),
+    "nats": ("NATS JetStream", brokers.Nats(), "xadd"),
+}
 # Both binaries are compared with the same samples of these.
 PEERS = {
     "cpython": modules.cpython,
     "node": modules.node,
-    "redis-unbatched": partial(produce.redis, count=150_000, in_flight=200),
-    "redis-in-flight": partial(produce.redis, count=5000, in_flight=1),
+    **{
+        f"{peer}-{case}": partial(produce.acknowledged, protocol=protocol, case=case)
+        for peer, (_, protocol, _) in BROKERS.items()
+        for case in produce.CASES
+    },
     **{f"quix-{task}": partial(payments.quix, task=task) for task in payments.TASKS},
     **{f"flink-{query}": partial(nexmark.flink, query=query) for query in nexmark.FLINK_QUERIES},
 }
 MEASURED, BASELINE, PEER = "measured", "baseline", "peer"
+MODULES, BROKER = "Modules: events per CPU second", "Broker: records per second, each synced before its ack"
 
 
 def cost(sample):
@@ -80,6 +94,8 @@ class Row:
     metric: Callable
     divisor: str | None
     target: str = ""
+    # In the README's chart: its part, the peer and the task.
+    bar: tuple[str, str, str] | None = None
 
     def sides(self, binary):
         if self.divisor is None:
@@ -113,19 +129,33 @@ GROUPS = [
         Row("rust", "The same module in Rust: µs per record", cost, None),
     ],
     [
-        Row("windows", "Python windows: events per CPU second ÷ Quix Streams on Logmill", efficiency, "quix-windows", "≥ 1"),
-        Row("join", "The same for a join", efficiency, "quix-join", "≥ 1"),
+        Row(
+            query, f"Nexmark {query}: events per CPU second ÷ Flink", efficiency, f"flink-{query}", "≥ 3",
+            bar=None if query in ON_REQUEST else (MODULES, "Flink", f"Rust, {task} ({query})"),
+        )
+        for query, task in {"q3": "join", "q5": "hopping windows", "q7": "maximum", "q11": "sessions"}.items()
     ],
     [
-        Row(query, f"Nexmark {query}: events per CPU second ÷ Flink", efficiency, f"flink-{query}", "≥ 3")
-        for query in nexmark.FLINK_QUERIES
+        Row(
+            task, f"Python {task}: events per CPU second ÷ Quix Streams on Logmill", efficiency, f"quix-{task}", "≥ 1",
+            bar=(MODULES, "Quix Streams", f"Python, {task}"),
+        )
+        for task in payments.TASKS
     ],
     [
-        Row("unbatched", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-unbatched", "≤ 1.5"),
-        Row("in-flight", "One record in flight: rate ÷ Redis with fsync", rate, "redis-in-flight", "≥ 0.85"),
+        Row("unbatched", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-small", "≤ 1.5"),
+        Row("in-flight", "One record in flight: rate ÷ Redis with fsync", rate, "redis-single", "≥ 0.85"),
     ],
+    *(
+        [
+            Row(f"{ours}-{case}", f"{load}: rate ÷ {name}", rate, f"{peer}-{case}", bar=(BROKER, name, load))
+            for peer, (name, _, ours) in BROKERS.items()
+        ]
+        for case, load in ((case, f"{size:,} B, {in_flight} in flight") for case, (size, in_flight) in produce.CASES.items())
+    ),
     [Row("idle", "1,000 idle stream modules: % of a core", lambda sample: 100 / efficiency(sample), None, "≤ 1")],
 ]
+
 
 
 def number(value):
@@ -184,15 +214,18 @@ class Results:
                 for sample in samples:
                     verify(f"results of {pair}", sample.results, samples[0].results)
 
+    def values(self, of, binary):
+        """One for each round."""
+        values, *divisors = ([of.metric(sample) for sample in self.samples[side]] for side in of.sides(binary))
+        return [value / divisor for value, divisor in zip(values, *divisors)] if divisors else values
+
     def cell(self, of, binary):
         sides = of.sides(binary)
         if problems := [self.problems[side] for side in sides if side in self.problems]:
             return problems[0]
         if of.divisor == binary:
             return "1"
-        values, *divisors = ([of.metric(sample) for sample in self.samples[side]] for side in sides)
-        if divisors:
-            values = [value / divisor for value, divisor in zip(values, *divisors)]
+        values = self.values(of, binary)
         is_missed = binary == MEASURED and of.is_missed(statistics.median(values))
         return f"**{summary(values)}**" if is_missed else summary(values)
 
@@ -222,12 +255,15 @@ def options():
     add("--baseline", type=path, help="another binary to measure in turn")
     add("--baseline-checkout", type=path, help="like --checkout, for the baseline")
     add("--client", type=path, help="binary for the client commands (default: the broker's)")
+    add("--chart", type=path, metavar="SVG", help="measure the rows of the README's chart, and draw it")
     add("--perf", type=path, metavar="DIR", help="profile the measured phases; LOGMILL_BENCH_PERF sets the flags of `perf record`")
     parsed = parser.parse_intermixed_args()
     if unknown := {*parsed.rows, *parsed.skip} - set(WORKLOADS):
         parser.error(f"unknown rows: {', '.join(unknown)}")
     if parsed.rounds < 1 or parsed.scale <= 0:
         parser.error("--rounds and --scale must be positive")
+    if parsed.chart and (parsed.rows or parsed.skip):
+        parser.error("--chart selects its own rows")
     if parsed.baseline_checkout and not parsed.baseline:
         parser.error("--baseline-checkout needs --baseline")
     return parsed
@@ -242,7 +278,9 @@ def main():
         setups[BASELINE] = Setup(given.baseline, given.client, given.baseline_checkout, given.scale)
     if given.perf:
         given.perf.mkdir(parents=True, exist_ok=True)
-    selected = set(given.rows or set(WORKLOADS) - ON_REQUEST) - set(given.skip)
+    charted = [each for group in GROUPS for each in group if each.bar]
+    rows = [each.workload for each in charted] if given.chart else given.rows
+    selected = set(rows or set(WORKLOADS) - ON_REQUEST) - set(given.skip)
     groups = [[each for each in group if each.workload in selected] for group in GROUPS]
     results = Results(setups, given.rounds, given.perf)
     for group in groups:
@@ -250,6 +288,10 @@ def main():
     print(f"Medians and ranges; rounds: {given.rounds}, scale: {given.scale:g}. Missed targets are bold.\n")
     results.print([each for group in groups for each in group])
     note(f"all processes together used {sum(os.times()[:4]) / 60:.1f} CPU minutes")
+    if given.chart:
+        if results.problems:
+            sys.exit("the chart needs all of its rows")
+        given.chart.write_text(chart.draw([(*each.bar, results.values(each, MEASURED)) for each in charted]))
     sys.exit("failed" in results.problems.values())
 
 

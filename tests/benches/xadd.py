@@ -15,6 +15,7 @@ import sys
 
 import brokers
 from harness import Setup, require, row, setting, verify
+from workloads.produce import serve_logmill
 
 ROUNDS = setting("RUNS", 5)
 # The size of a value, the connections, the commands of a pipeline, and the entries of a round.
@@ -27,11 +28,11 @@ CASES = [
 ]
 
 
-def measure(process, port, credentials, size, connections, depth, count):
+def measure(process, port, size, connections, depth, count):
     """Returns the entries per second, and the server's CPU time for each in µs."""
     process.connect(port).close()
     process.settle()
-    target = ["-p", str(port), *credentials]
+    target = ["-p", str(port)]
     flags = ["-t", "xadd", "-d", size, "-c", connections, "-P", depth, "-n", count, "--csv"]
     before = process.cpu_s()
     output = subprocess.run([require("redis-benchmark"), *target, *map(str, flags)], capture_output=True, text=True, check=True)
@@ -43,14 +44,13 @@ def measure(process, port, credentials, size, connections, depth, count):
 
 
 def measure_logmill(program, case):
-    with Setup(program).serve("--redis", "127.0.0.1:0") as broker:
-        port = int(broker.connection["redis"].rpartition(":")[2])
-        return measure(broker.process, port, ["-a", broker.connection["token"]], *case)
+    with serve_logmill(Setup(program), "redis") as (server, port):
+        return measure(server, port, *case)
 
 
 def measure_redis(case):
-    with brokers.serve(brokers.Redis(), is_durable=True) as (server, port):
-        return measure(server, port, [], *case)
+    with brokers.serve(brokers.Redis()) as (server, port):
+        return measure(server, port, *case)
 
 
 def main():

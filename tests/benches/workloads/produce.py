@@ -1,10 +1,15 @@
-"""Durable records of 100 B over one connection, on Logmill and on Redis."""
+"""Durable records over one connection, on Logmill and on other brokers."""
+
+import contextlib
 
 import brokers
 from harness import verify
 from workloads.modules import VALUES, in_batches
 
 SIZE = 100
+# The size of a record, and how many are in flight.
+CASES = {"single": (100, 1), "small": (100, 200), "large": (1024, 200)}
+ROUND_S, WARM_UP_RECORDS = 2, 3000
 
 
 def batched(setup):
@@ -31,12 +36,27 @@ def unbatched(setup, count, in_flight):
         yield sample
 
 
-def redis(setup, count, in_flight):
-    count, peer = setup.scaled(count), brokers.Redis()
-    while True:
-        with brokers.serve(peer, is_durable=True) as (server, port), server.connect(port) as connection:
-            with setup.measure(count, server) as sample:
-                sample.rate = brokers.load(connection, peer.request(SIZE), peer.acks(), in_flight, count)
-            connection.sendall(b"XLEN bench\r\n")
-            verify("length of the stream", connection.recv(64), b":%d\r\n" % count)
-        yield sample
+@contextlib.contextmanager
+def serve_logmill(setup, listener):
+    """Like `brokers.serve`, for clients without credentials."""
+    with setup.serve(f"--{listener}", "127.0.0.1:0") as broker:
+        broker.run("token", "create", "anonymous", "--allow", "admin")
+        yield broker.process, int(broker.connection[listener].rpartition(":")[2])
+
+
+def acknowledged(setup, protocol, case, listener=None):
+    """Measures a peer, or with `listener`, Logmill's port for its protocol. A round lasts about two seconds."""
+    size, in_flight = CASES[case]
+    with serve_logmill(setup, listener) if listener else brokers.serve(protocol) as (server, port):
+
+        def load(count):
+            with server.connect(port) as connection:
+                protocol.open(connection)
+                with setup.measure(count, server) as sample:
+                    sample.rate = brokers.load(connection, protocol.request(size), protocol.acks(), in_flight, count)
+            return sample
+
+        sample = load(WARM_UP_RECORDS)
+        while True:
+            sample = load(setup.scaled(sample.rate * ROUND_S))
+            yield sample
