@@ -89,6 +89,8 @@ class RabbitMq:
             RABBITMQ_MNESIA_BASE=str(directory), RABBITMQ_LOG_BASE=str(directory),
             RABBITMQ_ENABLED_PLUGINS_FILE=f"{directory}/none",
             RABBITMQ_PID_FILE=f"{directory}/pid",
+            # With this, the start script becomes the server, so that its CPU time is measured.
+            RUNNING_UNDER_SYSTEMD="true",
         )
         return [self.program]
 
