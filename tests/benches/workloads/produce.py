@@ -44,16 +44,27 @@ def serve_logmill(setup, listener):
         yield broker.process, int(broker.connection[listener].rpartition(":")[2])
 
 
+def last_reply(connection):
+    """Reads an integer reply of Redis, after the rest of the last ack."""
+    with connection.makefile("rb") as lines:
+        return next(line for line in lines if line.startswith((b":", b"-ERR"))).rstrip()
+
+
 def acknowledged(setup, protocol, case, listener=None):
     """Measures a peer, or with `listener`, Logmill's port for its protocol. A round lasts about two seconds."""
     size, in_flight = CASES[case]
     with serve_logmill(setup, listener) if listener else brokers.serve(protocol) as (server, port):
+        counts = []
 
         def load(count):
+            counts.append(count)
             with server.connect(port) as connection:
                 protocol.open(connection)
                 with setup.measure(count, server) as sample:
                     sample.rate = brokers.load(connection, protocol.request(size), protocol.acks(), in_flight, count)
+                if isinstance(protocol, brokers.Redis):
+                    connection.sendall(b"XLEN bench\r\n")
+                    verify("length of the stream", last_reply(connection), b":%d" % sum(counts))
             return sample
 
         sample = load(WARM_UP_RECORDS)
