@@ -1,8 +1,10 @@
 """Redis, NATS and RabbitMQ, each set to sync before it acknowledges, and one client for them and for Logmill.
 
-The client is a plain socket that sends prepared requests, with a fixed number in flight.
+The client sends a prepared request over plain sockets, with a fixed number in flight on each. A protocol's `open` prepares
+a connection, and returns the request for a record of `size` bytes.
 """
 
+import collections
 import contextlib
 import json
 import os
@@ -15,19 +17,25 @@ import time
 from harness import Process, free_port, require, scratch, verify
 
 
-def load(connection, request, acks, in_flight, count):
-    """Returns the requests per second. `acks` counts the acknowledgements in what was received."""
-    sent = acked = 0
-    # A timeout would add a system call to each operation.
-    connection.settimeout(None)
+def load(clients, in_flight, count):
+    """Serves the clients in rotation, and returns the requests per second.
+
+    A client is a connection, its request, and a function that counts the acknowledgements in what was received.
+    """
+    turns = collections.deque((*client, 0) for client in clients)
+    unsent = count
     started = time.monotonic()
-    while acked < count:
-        more = min(acked + in_flight, count) - sent
+    while turns:
+        connection, request, acks, pending = turns.popleft()
+        if pending:
+            if not (received := connection.recv(1 << 16)):
+                raise ConnectionError("the server closed the connection")
+            pending -= acks(received)
+        more = min(in_flight - pending, unsent)
         connection.sendall(request * more)
-        sent += more
-        if not (received := connection.recv(1 << 16)):
-            raise ConnectionError("the server closed the connection")
-        acked += acks(received)
+        unsent -= more
+        if pending + more:
+            turns.append((connection, request, acks, pending + more))
     return count / (time.monotonic() - started)
 
 
@@ -38,10 +46,7 @@ class Redis:
         durable = ["--appendonly", "yes", "--appendfsync", "always"]
         return [self.program, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *durable]
 
-    def open(self, connection):
-        pass
-
-    def request(self, size):
+    def open(self, connection, size):
         parts = (b"XADD", b"bench", b"*", b"v", b"x" * size)
         return b"*5\r\n" + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts)
 
@@ -59,16 +64,19 @@ class Nats:
         config.write_text(f'jetstream {{ store_dir: "{directory}", sync_interval: always }}')
         return [self.program, "-a", "127.0.0.1", "-p", str(port), "-c", config]
 
-    def open(self, connection):
+    def open(self, connection, size):
+        inbox = b"acks.%d" % connection.getsockname()[1]
+
+        def publish(subject, payload):
+            return b"PUB %s %s %d\r\n%s\r\n" % (subject, inbox, len(payload), payload)
+
         connection.recv(1 << 16)
+        connection.sendall(b'CONNECT {"verbose":false}\r\nSUB %s 1\r\n' % inbox)
         stream = json.dumps({"name": "bench", "subjects": ["bench"], "storage": "file", "retention": "limits"})
-        create = b"$JS.API.STREAM.CREATE.bench"
-        connection.sendall(b'CONNECT {"verbose":false}\r\nSUB acks 1\r\nPUB %s acks %d\r\n%s\r\n' % (create, len(stream), stream.encode()))
+        connection.sendall(publish(b"$JS.API.STREAM.CREATE.bench", stream.encode()))
         while b"}\r\n" not in connection.recv(1 << 16):
             pass
-
-    def request(self, size):
-        return b"PUB bench acks %d\r\n%s\r\n" % (size, b"x" * size)
+        return publish(b"bench", b"x" * size)
 
     def acks(self):
         def count(data):
@@ -94,9 +102,7 @@ class RabbitMq:
         )
         return [self.program]
 
-    def open(self, connection):
-        connection.settimeout(None)
-
+    def open(self, connection, size):
         def method(channel, ids, arguments=b""):
             body = struct.pack(">HH", *ids) + arguments
             connection.sendall(struct.pack(">BHI", 1, channel, len(body)) + body + b"\xce")
@@ -121,7 +127,6 @@ class RabbitMq:
         method(1, (85, 10), b"\0")
         answer()
 
-    def request(self, size):
         publish = struct.pack(">HH", 60, 40) + b"\0\0\0\x05bench\0"
         persistent = 2
         header = struct.pack(">HHQHB", 60, 0, size, 1 << 12, persistent)

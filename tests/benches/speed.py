@@ -151,11 +151,10 @@ GROUPS = [
             Row(f"{ours}-{case}", f"{load}: rate ÷ {name}", rate, f"{peer}-{case}", bar=(BROKER, name, load))
             for peer, (name, _, ours) in BROKERS.items()
         ]
-        for case, load in ((case, f"{size:,} B, {in_flight} in flight") for case, (size, in_flight) in produce.CASES.items())
+        for case, load in ((case, produce.describe(case)) for case in produce.CASES)
     ),
     [Row("idle", "1,000 idle stream modules: % of a core", lambda sample: 100 / efficiency(sample), None, "≤ 1")],
 ]
-
 
 
 def number(value):

@@ -1,4 +1,4 @@
-"""Durable records over one connection, on Logmill and on other brokers."""
+"""Durable records on Logmill and on other brokers."""
 
 import contextlib
 
@@ -7,8 +7,8 @@ from harness import verify
 from workloads.modules import VALUES, in_batches
 
 SIZE = 100
-# The size of a record, and how many are in flight.
-CASES = {"single": (100, 1), "small": (100, 200), "large": (1024, 200)}
+# The size of a record, the number of connections, and how many records each has in flight.
+CASES = {"single": (100, 1, 1), "many": (100, 50, 1), "small": (100, 1, 200), "large": (1024, 1, 200)}
 ROUND_S, WARM_UP_RECORDS = 2, 3000
 
 
@@ -50,18 +50,28 @@ def last_reply(connection):
         return next(line for line in lines if line.startswith((b":", b"-ERR"))).rstrip()
 
 
+def describe(case):
+    size, connections, in_flight = CASES[case]
+    return f"{size:,} B, {in_flight} in flight" + (f" × {connections} clients" if connections > 1 else "")
+
+
 def acknowledged(setup, protocol, case, listener=None):
     """Measures a peer, or with `listener`, Logmill's port for its protocol. A round lasts about two seconds."""
-    size, in_flight = CASES[case]
+    size, connections, in_flight = CASES[case]
     with serve_logmill(setup, listener) if listener else brokers.serve(protocol) as (server, port):
         counts = []
 
         def load(count):
             counts.append(count)
-            with server.connect(port) as connection:
-                protocol.open(connection)
+            with contextlib.ExitStack() as stack:
+                clients = []
+                for _ in range(connections):
+                    connection = stack.enter_context(server.connect(port))
+                    # A timeout would add a system call to each operation.
+                    connection.settimeout(None)
+                    clients.append((connection, protocol.open(connection, size), protocol.acks()))
                 with setup.measure(count, server) as sample:
-                    sample.rate = brokers.load(connection, protocol.request(size), protocol.acks(), in_flight, count)
+                    sample.rate = brokers.load(clients, in_flight, count)
                 if isinstance(protocol, brokers.Redis):
                     connection.sendall(b"XLEN bench\r\n")
                     verify("length of the stream", last_reply(connection), b":%d" % sum(counts))
