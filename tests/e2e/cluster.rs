@@ -275,3 +275,16 @@ async fn a_new_broker_takes_a_shard_and_drained_and_dead_brokers_are_shown() {
     broker.run(&format!("cluster drain {address} --undo")).await.ok();
     assert!(!broker.run("cluster status").await.ok().stdout.contains("drained"));
 }
+
+#[tokio::test]
+async fn a_broker_starts_after_it_crashed_while_writing_its_identity() {
+    let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 1).await;
+    let data = DataDir::new();
+    // The first write to a file kills it, after the file was created.
+    let wrapper = ["sh", "-c", r#"ulimit -c 0 && ulimit -f 0 && exec "$0" "$@""#];
+    let mut command = PROGRAM.wrapped(&wrapper.map(str::to_owned));
+    command.args(["serve", "--store", &cluster.store.url(), "--data"]).arg(data.path());
+    assert!(!within("the broker crashes", command.output()).await.unwrap().status.success());
+
+    cluster.add(1, &data, &[]).await;
+}

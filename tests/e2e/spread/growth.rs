@@ -108,10 +108,11 @@ async fn grow(store: ObjectStore, backup: &DataDir, shards: u16) -> Cluster {
 async fn interrupt(store: &ObjectStore, backup: &DataDir, data: &DataDir, path: &str) {
     let mut command = PROGRAM.command();
     command.args(["serve", "--data"]).arg(data.path()).args(flags(store, backup, 3));
-    let mut broker =
-        command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    command.env("LOGMILL_LOG", "error").stdout(Stdio::null());
+    let mut broker = command.spawn().unwrap();
     within("the growth makes progress", async {
         while !directory_of(store).join(path).exists() {
+            assert_eq!(broker.try_wait().unwrap(), None, "the broker exited before {path}");
             pause(Duration::from_millis(1)).await;
         }
     })

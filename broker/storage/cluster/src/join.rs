@@ -3,7 +3,8 @@
 //! The directory holds only data that can be rebuilt, plus the broker ID, so that a restarted
 //! broker keeps its identity.
 
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,27 @@ struct Identity {
     format: u8,
     cluster: String,
     broker: u32,
+}
+
+impl Identity {
+    /// A new identity is written atomically, so that a crash leaves all of it or none.
+    fn read_or_create(data: &Path, cluster: &str) -> io::Result<Self> {
+        let path = data.join(CLUSTER_FILE);
+        match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            json => return Ok(serde_json::from_slice(&json?)?),
+        }
+        // Kafka clients require a positive broker ID.
+        let broker = getrandom::u32()? >> 1;
+        let identity = Self { format: FORMAT_VERSION, cluster: cluster.to_owned(), broker };
+        let temporary = path.with_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&serde_json::to_vec(&identity)?)?;
+        file.sync_all()?;
+        fs::rename(temporary, path)?;
+        File::open(data)?.sync_all()?;
+        Ok(identity)
+    }
 }
 
 /// Repeats a request while the store is unreachable.
@@ -69,7 +91,6 @@ pub async fn join(
 ) -> Result<Arc<dyn Cluster>, Error> {
     let failed = |cause: io::Error| Error::Data { path: data.display().to_string(), cause };
     let storage = DiskStorage::open(data).map_err(failed)?;
-    let path = data.join(CLUSTER_FILE);
     let lock = storage.lock().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => Error::Locked { path: data.display().to_string() },
         _ => failed(error),
@@ -92,18 +113,7 @@ pub async fn join(
         bucket = bucket.with_write_interval(interval);
     }
     let cluster = bucket.cluster().to_string();
-    let known = match std::fs::read(&path) {
-        Ok(json) => serde_json::from_slice(&json).map_err(|error| failed(error.into()))?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // Kafka clients require a positive broker ID.
-            let broker = getrandom::u32().map_err(|error| failed(error.into()))? >> 1;
-            let known = Identity { format: FORMAT_VERSION, cluster: cluster.clone(), broker };
-            let json = serde_json::to_vec(&known).expect("it has only plain fields");
-            std::fs::write(&path, json).map_err(failed)?;
-            known
-        }
-        Err(error) => return Err(failed(error)),
-    };
+    let known = Identity::read_or_create(data, &cluster).map_err(failed)?;
     if known.cluster != cluster {
         let path = data.display().to_string();
         let url = url.to_owned();
