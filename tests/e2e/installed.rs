@@ -1,6 +1,8 @@
 //! An installed binary works without the checkout that it was built from.
 
 use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use logmill_tests::{Broker, CommandResult, caches, repository, require};
@@ -27,7 +29,7 @@ async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> Command
     }
     let result = CommandResult::run(command.args(args).current_dir(dir), b"").await.ok();
 
-    let calls = std::fs::read_to_string(trace.path()).unwrap();
+    let calls = fs::read_to_string(trace.path()).unwrap();
     assert!(calls.contains("execve("), "strace recorded nothing: {result}");
     let binary = Path::new(PROGRAM.path()).canonicalize().unwrap();
     let allowed = [PROGRAM.path().into(), binary, caches::guests(), caches::code()];
@@ -74,4 +76,24 @@ async fn the_module_benchmark_needs_no_checkout() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["bench", "module", "--records", "100", "--size", "300"];
     run_without_checkout(dir.path(), &args).await;
+}
+
+/// The programs in `PATH` pretend that the user is root, and that only `apt-get` can install the target.
+#[tokio::test]
+async fn a_build_without_a_terminal_installs_no_system_packages() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let installed = dir.join("installed");
+    let apt_get = format!("[ \"$1\" = --version ] || : >{installed:?}");
+    for (program, script) in [("rustc", "exit 1"), ("id", "echo 0"), ("apt-get", &apt_get)] {
+        let path = dir.join(program);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    fs::write(dir.join("Cargo.toml"), "[package]\nname = 'module'").unwrap();
+
+    let mut command = PROGRAM.command();
+    command.args(["module", "build"]).arg(dir).env("PATH", dir).env("XDG_CACHE_HOME", dir);
+    CommandResult::run(&mut command, b"").await.rejected(1, "apt-get install rustc-web");
+    assert!(!installed.exists(), "apt-get was run");
 }

@@ -143,6 +143,7 @@ impl Run {
 /// Builds the queries once.
 async fn component() -> &'static [u8] {
     static BUILT: OnceCell<Vec<u8>> = OnceCell::const_new();
+    logmill_tests::install_rust_target();
     let run = || build(&example("nexmark/queries"), &Options::default()).unwrap().content;
     BUILT.get_or_init(async || tokio::task::spawn_blocking(run).await.unwrap()).await
 }

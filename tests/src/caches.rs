@@ -35,8 +35,9 @@ pub(crate) fn home() -> &'static Path {
     &HOME
 }
 
-/// Lets commands with `home` as their `XDG_CACHE_HOME` use the shared caches.
+/// Prepares `home` as the `XDG_CACHE_HOME` of commands, so that they can build modules in the shared caches.
 pub fn link_from(home: &Path) {
+    crate::install_rust_target();
     let dir = home.join("logmill");
     fs::create_dir_all(&dir).unwrap();
     for (name, shared) in [("guests", guests()), ("compiled", code())] {

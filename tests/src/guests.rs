@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use logmill_build::{Options, Progress, build};
 use tokio::sync::{Mutex, OnceCell};
@@ -24,6 +25,22 @@ pub fn example(path: &str) -> PathBuf {
     dir
 }
 
+/// Installs Rust's WebAssembly target if it is missing, if necessary with `apt-get`. The `logmill` commands
+/// of the tests have no terminal, so they would not install system packages themselves.
+pub fn install_rust_target() {
+    static RESULT: LazyLock<Result<(), logmill_build::Error>> = LazyLock::new(|| {
+        // Unlike `eprintln!`, this is visible while a test's output is captured.
+        let announce = |command: &str| {
+            writeln!(std::io::stderr(), "installing system packages: `{command}`").is_ok()
+        };
+        let options = Options { may_install: &announce, ..Options::default() };
+        logmill_build::install_rust_target(&repository(), &options)
+    });
+    if let Err(error) = &*RESULT {
+        panic!("{error}");
+    }
+}
+
 /// Builds a guest of `tests/guests` if necessary, and returns its component. Builds of several
 /// processes are serialized.
 pub async fn guest(name: &'static str) -> PathBuf {
@@ -34,6 +51,7 @@ pub async fn guest(name: &'static str) -> PathBuf {
         if stored.exists() {
             return stored;
         }
+        install_rust_target();
         let note = |progress: Progress<'_>| {
             if let Progress::Note(text) = progress {
                 eprintln!("{name}: {text}");

@@ -227,13 +227,10 @@ fn with_progress<T>(
     (result.map_err(failure), inputs.take())
 }
 
-/// Announces an installation, and prompts for confirmation on a terminal.
+/// Prompts the user before `command` installs system packages. Without a terminal, it must not run.
 fn may_install(command: &str) -> bool {
-    if terminal::is_interactive() {
-        return terminal::confirm(&format!("This will run `{command}`.")).unwrap_or(false);
-    }
-    terminal::note(&format!("running `{command}`"));
-    true
+    terminal::is_interactive()
+        && terminal::confirm(&format!("This will run `{command}`.")).unwrap_or(false)
 }
 
 /// Prints the long output of a compiler before the one-line error.

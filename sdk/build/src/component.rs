@@ -88,6 +88,19 @@ pub fn install_dependencies(module: &Module, options: &Options<'_>) -> Result<()
     }
 }
 
+/// Installs the Rust target `wasm32-unknown-unknown` for the toolchain that is active in `dir`, unless
+/// it is present. [`build`] does this as well.
+///
+/// # Errors
+/// [`Error::NoCargo`] if Rust is not installed; [`Error::NoTarget`] if the installation fails, or if
+/// `options` do not allow it.
+pub fn install_rust_target(dir: &Path, options: &Options<'_>) -> Result<(), Error> {
+    let target_dir = target_dir::choose(dir, options)?;
+    let _lock = target_dir::BuildLock::take(&target_dir, options)?;
+    toolchain::find(dir, options)?;
+    Ok(())
+}
+
 /// Builds the Rust crate in `dir` from its current files, regardless of earlier builds. Concurrent
 /// calls from several processes are serialized by a lock.
 ///

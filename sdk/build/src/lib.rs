@@ -35,7 +35,7 @@ mod toolchain;
 pub mod project;
 pub mod values;
 
-pub use component::{Built, build, build_module, install_dependencies};
+pub use component::{Built, build, build_module, install_dependencies, install_rust_target};
 pub use entry_point::{EntryPoint, InvalidEntryPoint};
 pub use error::Error;
 pub use logmill_model::{DeploymentPatch, World};

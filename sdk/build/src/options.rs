@@ -1,7 +1,6 @@
 //! The options of a build.
 
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 /// The environment variable that, set to `1`, forbids installing anything.
@@ -37,18 +36,13 @@ pub struct Options<'a> {
     pub incremental: bool,
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
-    /// Called with the command before packages are installed system-wide. Default: prints the
-    /// command to stderr and allows it; a command line prompts the user.
+    /// Decides whether system packages may be installed, given the command that would install them.
+    /// The default denies it. The `logmill` command prompts the user if it runs in a terminal.
     #[debug(skip)]
     pub may_install: &'a dyn Fn(&str) -> bool,
     /// Receives the progress. Default: ignored.
     #[debug(skip)]
     pub progress: &'a dyn Fn(Progress<'_>),
-}
-
-/// Allows an installation if it can be announced. Unlike `eprintln!`, this is visible in a test.
-fn announce_installation(command: &str) -> bool {
-    writeln!(std::io::stderr(), "installing system packages: `{command}`").is_ok()
 }
 
 impl Default for Options<'_> {
@@ -58,7 +52,7 @@ impl Default for Options<'_> {
             search_path: None,
             incremental: false,
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
-            may_install: &announce_installation,
+            may_install: &|_| false,
             progress: &|_| (),
         }
     }

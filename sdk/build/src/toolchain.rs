@@ -81,7 +81,7 @@ fn search(machine: &mut dyn Machine, options: &Options<'_>) -> Result<Toolchain,
         }
         let command = installer.command();
         if installer == Installer::Apt && !(options.may_install)(command) {
-            tried += &format!(" (`{command}` was declined)");
+            tried += " (installing system packages was not confirmed)";
             continue;
         }
         options.note(&format!("the Rust target {TARGET} is missing; running `{command}`"));

@@ -50,7 +50,8 @@ fn repository() -> PathBuf {
 }
 
 fn options() -> Options<'static> {
-    Options { target_dir: Some(repository().join("target/guests")), ..Options::default() }
+    let target_dir = Some(repository().join("target/guests"));
+    Options { target_dir, may_install: &|_| true, ..Options::default() }
 }
 
 /// Creates a project with this library in its own directory. It uses the repository's lock file, so

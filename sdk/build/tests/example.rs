@@ -11,11 +11,12 @@ fn example() -> PathBuf {
 #[test]
 fn every_module_of_the_example_becomes_a_component_of_its_world() {
     let project = Project::load(&example()).unwrap();
+    let options = Options { may_install: &|_| true, ..Options::default() };
     let built: Vec<_> = project
         .modules
         .iter()
         .map(|module| {
-            let built = build_module(module, &Options::default()).unwrap();
+            let built = build_module(module, &options).unwrap();
             assert!(built.bytes < 160 * 1024, "{}: {} bytes", module.name, built.bytes);
             (module.name.as_str(), built.worlds)
         })

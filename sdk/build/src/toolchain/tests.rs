@@ -99,7 +99,7 @@ fn an_installation_is_announced_and_may_be_declined() {
     assert_eq!(*prompts.borrow(), [APT_COMMAND]);
     assert_eq!(notes.borrow().len(), 1);
     assert!(notes.borrow()[0].contains(RUSTUP_COMMAND));
-    for part in ["failed: no network", "was declined", RUSTUP_COMMAND, APT_COMMAND] {
+    for part in ["failed: no network", "was not confirmed", RUSTUP_COMMAND, APT_COMMAND] {
         assert!(error.contains(part), "{error}");
     }
 }
@@ -111,4 +111,13 @@ fn nothing_is_installed_if_forbidden() {
     let error = search(&mut machine, &options).unwrap_err().to_string();
     assert_eq!(machine.installed, []);
     assert!(error.contains("LOGMILL_NO_INSTALL=1") && error.contains(RUSTUP_COMMAND), "{error}");
+}
+
+#[test]
+fn system_packages_are_not_installed_by_default() {
+    let mut machine = Fake { apt: Some(Ok(true)), ..Fake::default() };
+    let options = Options { install: true, ..Options::default() };
+    let error = search(&mut machine, &options).unwrap_err().to_string();
+    assert_eq!(machine.installed, []);
+    assert!(error.contains(APT_COMMAND), "{error}");
 }
