@@ -1,13 +1,13 @@
 //! Builds test modules once, with the same builder as for users.
 
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
-use logmill_build::{Options, Progress, build};
-use tokio::sync::{Mutex, OnceCell};
+use logmill_build::{Options, build_all};
+use sha2::{Digest as _, Sha256};
+use tokio::task::spawn_blocking;
 
 use crate::{caches, files};
 
@@ -41,59 +41,90 @@ pub fn install_rust_target() {
     }
 }
 
-/// Builds a guest of `tests/guests` if necessary, and returns its component. Builds of several
-/// processes are serialized.
-pub async fn guest(name: &'static str) -> PathBuf {
-    once(name, move || {
-        let dir = repository().join("tests/guests").join(name);
-        let stored =
-            caches::guests().join("tests").join(format!("{name}-{:x}.wasm", sources_hash(&dir)));
-        if stored.exists() {
-            return stored;
-        }
-        install_rust_target();
-        let note = |progress: Progress<'_>| {
-            if let Progress::Note(text) = progress {
-                eprintln!("{name}: {text}");
-            }
-        };
-        let options = Options { progress: &note, ..Options::default() };
-        let built = build(&dir, &options).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let unfinished = stored.with_extension(std::process::id().to_string());
-        std::fs::create_dir_all(stored.parent().unwrap()).unwrap();
-        std::fs::write(&unfinished, built.content).unwrap();
-        std::fs::rename(unfinished, &stored).unwrap();
-        stored
-    })
-    .await
+/// Returns the component of a Rust guest in `tests/guests`. The first call builds all of them if necessary.
+pub async fn guest(name: &str) -> PathBuf {
+    static DIR: LazyLock<PathBuf> = LazyLock::new(build_guests);
+    let dir = spawn_blocking(|| &*DIR).await.unwrap();
+    let component = dir.join(format!("{name}.wasm"));
+    assert!(component.exists(), "tests/guests has no Rust guest named {name}");
+    component
 }
 
-/// Identifies the sources of a guest, the SDK and the builder. Cargo's own check is not enough to build a
-/// guest only once, because the build of any other project removes its artifacts.
-fn sources_hash(guest: &Path) -> u64 {
+/// Builds all Rust guests with one run of Cargo, and returns the directory of their components.
+///
+/// The components are kept under the digest of their sources. Cargo's own cache is not enough to build
+/// them only once, because the build of any other project removes their artifacts.
+fn build_guests() -> PathBuf {
+    let inputs = [
+        "tests/guests",
+        "sdk/module/src",
+        "sdk/module/Cargo.toml",
+        "sdk/build/src",
+        "wit",
+        "Cargo.toml",
+        "Cargo.lock",
+    ];
+    let stored = caches::guests().join("tests").join(sources_digest(&inputs));
+    let complete_marker = stored.join("complete");
+    fs::create_dir_all(&stored).unwrap();
+    // Another test process may be building them.
+    let lock = File::open(&stored).unwrap();
+    lock.lock().unwrap();
+    if complete_marker.exists() {
+        return stored;
+    }
+
+    install_rust_target();
+    let entries = fs::read_dir(repository().join("tests/guests")).unwrap();
+    let dirs = entries.map(|entry| entry.unwrap().path());
+    let crates: Vec<PathBuf> = dirs.filter(|dir| dir.join("Cargo.toml").exists()).collect();
+    let built = build_all(&crates, &Options::default()).unwrap_or_else(|error| panic!("{error}"));
+    for (dir, component) in crates.iter().zip(built) {
+        let path = stored.join(dir.file_name().unwrap()).with_extension("wasm");
+        fs::write(path, component.content).unwrap();
+    }
+    File::create(complete_marker).unwrap();
+    stored
+}
+
+/// Returns the SHA-256, in hex, of the names and contents of these files and directories. The paths are
+/// relative to the repository, and the result is the same in every checkout.
+#[must_use]
+pub fn sources_digest(paths: &[&str]) -> String {
     let root = repository();
-    let dirs = ["sdk/module/src", "sdk/build/src", "wit"].map(|dir| root.join(dir));
-    let mut paths: Vec<_> = dirs.iter().flat_map(|dir| files(dir)).chain(files(guest)).collect();
-    paths.extend(["Cargo.toml", "Cargo.lock", "sdk/module/Cargo.toml"].map(|file| root.join(file)));
-    paths.sort();
-    let mut hasher = DefaultHasher::new();
-    paths.iter().for_each(|path| std::fs::read(path).unwrap().hash(&mut hasher));
-    hasher.finish()
+    let mut sources = Vec::new();
+    for path in paths.iter().map(|path| root.join(path)) {
+        if path.is_dir() {
+            sources.extend(files(&path));
+        } else {
+            sources.push(path);
+        }
+    }
+    sources.sort();
+
+    let mut hasher = Sha256::new();
+    for source in sources {
+        let content = fs::read(&source).unwrap_or_else(|error| panic!("{source:?}: {error}"));
+        hasher.update(source.strip_prefix(&root).unwrap().as_os_str().as_encoded_bytes());
+        hasher.update(Sha256::digest(content));
+    }
+    format!("{:x}", hasher.finalize())
 }
 
 /// Builds the Python guest. Requires componentize-py.
 pub async fn python_guest() -> PathBuf {
-    once("python", build_python).await
+    static COMPONENT: LazyLock<PathBuf> = LazyLock::new(build_python);
+    spawn_blocking(|| COMPONENT.clone()).await.unwrap()
 }
 
 fn build_python() -> PathBuf {
     let dir = caches::guests().join("components");
-    std::fs::create_dir_all(&dir).unwrap();
+    fs::create_dir_all(&dir).unwrap();
     let component = dir.join("python-consumer.wasm");
     // Copied because Python writes its compiled files next to the sources.
     let sources = tempfile::tempdir().unwrap();
     let source = repository().join("tests/guests/python/consumer.py");
-    std::fs::copy(source, sources.path().join("consumer.py")).unwrap();
+    fs::copy(source, sources.path().join("consumer.py")).unwrap();
     let output = std::process::Command::new(crate::require("componentize-py"))
         .arg("-d")
         .arg(repository().join("wit"))
@@ -106,11 +137,4 @@ fn build_python() -> PathBuf {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "componentize-py: {stderr}");
     component
-}
-
-/// Runs the function once per process and name, without blocking the users of other names.
-async fn once(name: &'static str, work: impl FnOnce() -> PathBuf + Send + 'static) -> PathBuf {
-    static BUILT: Mutex<BTreeMap<&str, Arc<OnceCell<PathBuf>>>> = Mutex::const_new(BTreeMap::new());
-    let built = Arc::clone(BUILT.lock().await.entry(name).or_default());
-    built.get_or_init(async || tokio::task::spawn_blocking(work).await.unwrap()).await.clone()
 }

@@ -52,7 +52,7 @@ pub use cluster::Cluster;
 pub use connector::Connector;
 pub use data_dir::{DataDir, files};
 pub use deadline::{DEADLINE, pause, until, within};
-pub use guests::{example, guest, install_rust_target, python_guest, repository};
+pub use guests::{example, guest, install_rust_target, python_guest, repository, sources_digest};
 pub use http::{HttpResponse, form, get, http, http_at, metric, scrape, sqs};
 pub use kill_at::{CountFrom, KillAt, Step};
 pub use link::{Link, Quality};

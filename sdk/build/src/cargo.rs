@@ -1,9 +1,8 @@
 //! Runs cargo on a module's crate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use cargo_metadata::{Message, Metadata};
 use sha2::{Digest, Sha256};
@@ -121,46 +120,51 @@ fn run_error(error: std::io::Error) -> Error {
     }
 }
 
-/// Builds the crate and returns the path of its library.
+/// Builds one or more crates of a workspace, and returns the path of each one's library.
 pub(crate) fn build(
-    crate_: &Crate,
+    crates: &[Crate],
     toolchain: &Toolchain,
     target_dir: &Path,
     options: &Options<'_>,
-) -> Result<PathBuf, Error> {
-    let mut library = None;
-    let result = process::run(&mut command(crate_, toolchain, target_dir), options, |line| {
-        if let Ok(Message::CompilerArtifact(artifact)) = serde_json::from_str(line)
-            && artifact.manifest_path == crate_.manifest
-            && let Some(file) =
-                artifact.filenames.iter().find(|file| file.extension() == Some("wasm"))
-        {
-            library = Some(PathBuf::from(file));
-        }
-    });
-    let result = result.map_err(run_error)?;
-    let not_cdylib = || {
-        let what = r#"builds no cdylib; add `[lib]` with `crate-type = ["cdylib"]`"#;
-        Error::not_module(&crate_.manifest, what)
-    };
-    match (result.success, library) {
-        (true, Some(library)) => Ok(library),
-        (true, None) => Err(not_cdylib()),
-        (false, _) if result.output.contains("no library targets found") => Err(not_cdylib()),
-        (false, _) => Err(Error::Compile { dir: crate_.dir.clone(), output: result.output }),
-    }
-}
-
-fn command(crate_: &Crate, toolchain: &Toolchain, target_dir: &Path) -> Command {
+) -> Result<Vec<PathBuf>, Error> {
+    let dir = &crates[0].dir;
     let mut command = process::command("cargo");
     command
-        .current_dir(&crate_.dir)
+        .current_dir(dir)
         .args(["build", "--release", "--lib", "--target", TARGET])
         .arg("--message-format=json-render-diagnostics")
         .env("CARGO_TARGET_DIR", target_dir)
         .envs(PROFILE);
+    // A single crate is selected by its directory, since a dependency may have the same name.
+    if crates.len() > 1 {
+        command.args(crates.iter().flat_map(|crate_| ["--package", &crate_.name]));
+    }
     toolchain.apply(&mut command);
-    command
+
+    let mut library_by_manifest = BTreeMap::<PathBuf, PathBuf>::new();
+    let result = process::run(&mut command, options, |line| {
+        if let Ok(Message::CompilerArtifact(artifact)) = serde_json::from_str(line)
+            && let Some(file) =
+                artifact.filenames.iter().find(|file| file.extension() == Some("wasm"))
+        {
+            library_by_manifest.insert(artifact.manifest_path.into(), file.into());
+        }
+    });
+    let result = result.map_err(run_error)?;
+    // A crate without a library gets the more helpful error below.
+    if !result.success && !result.output.contains("no library targets found") {
+        return Err(Error::Compile { dir: dir.clone(), output: result.output });
+    }
+
+    let mut libraries = Vec::new();
+    for crate_ in crates {
+        let Some(library) = library_by_manifest.get(&crate_.manifest) else {
+            let what = r#"builds no cdylib; add `[lib]` with `crate-type = ["cdylib"]`"#;
+            return Err(Error::not_module(&crate_.manifest, what));
+        };
+        libraries.push(library.clone());
+    }
+    Ok(libraries)
 }
 
 /// Runs a project's own build command.

@@ -107,22 +107,53 @@ pub fn install_rust_target(dir: &Path, options: &Options<'_>) -> Result<(), Erro
 /// # Errors
 /// Any variant of [`Error`] that is not about project files. The message suggests a fix.
 pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
-    options.input_tree(dir);
-    let crate_ = cargo::Crate::find(dir)?;
-    let target_dir = target_dir::choose(&crate_.dir, options)?;
+    let mut built = build_all(&[dir], options)?;
+    Ok(built.remove(0))
+}
+
+/// Builds several Rust crates of one Cargo workspace, and returns their components in the same order.
+///
+/// One run of Cargo compiles them in parallel. Cargo unifies the features of their dependencies, so a
+/// component may differ from the one that [`build`] returns.
+///
+/// # Errors
+/// As [`build`]; [`Error::Compile`] if a crate is not in the workspace of the first one.
+pub fn build_all(dirs: &[impl AsRef<Path>], options: &Options<'_>) -> Result<Vec<Built>, Error> {
+    let mut crates = Vec::new();
+    for dir in dirs {
+        options.input_tree(dir.as_ref());
+        crates.push(cargo::Crate::find(dir.as_ref())?);
+    }
+    let Some(first) = crates.first() else { return Ok(Vec::new()) };
+
+    let target_dir = target_dir::choose(&first.dir, options)?;
     let _lock = target_dir::BuildLock::take(&target_dir, options)?;
-    let toolchain = toolchain::find(&crate_.dir, options)?;
-    let built_from = BuiltFrom::check(&crate_, &target_dir, options)?;
-    let library = cargo::build(&crate_, &toolchain, &target_dir, options)?;
-    built_from.save(&library, &target_dir);
-    let component = encode(&library, &crate_.dir)?;
+    let toolchain = toolchain::find(&first.dir, options)?;
+    let built_from = BuiltFrom::check(first, &target_dir, options)?;
+    let libraries = cargo::build(&crates, &toolchain, &target_dir, options)?;
+    built_from.save(&libraries, &target_dir);
+
+    let mut components = Vec::new();
+    for (crate_, library) in crates.iter().zip(&libraries) {
+        components.push(store_component(crate_, library, &target_dir)?);
+    }
+    Ok(components)
+}
+
+/// Converts the compiled library of a crate to a component, and writes it to the target directory.
+fn store_component(
+    crate_: &cargo::Crate,
+    library: &Path,
+    target_dir: &Path,
+) -> Result<Built, Error> {
+    let component = encode(library, &crate_.dir)?;
     let built = Built::new(
         target_dir.join(target_dir::COMPONENTS).join(crate_.component_name()),
         component,
     );
     if built.worlds.is_empty() {
         let what = "exports no consumer, router or filter; write `logmill_module::consumer!(YourType);` (or stream!, router!, filter!) in it";
-        return Err(Error::not_module(crate_.dir, what));
+        return Err(Error::not_module(&crate_.dir, what));
     }
     write(&built.path, &built.content)?;
     target_dir::limit_components(&built.path)?;

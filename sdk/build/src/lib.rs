@@ -35,7 +35,9 @@ mod toolchain;
 pub mod project;
 pub mod values;
 
-pub use component::{Built, build, build_module, install_dependencies, install_rust_target};
+pub use component::{
+    Built, build, build_all, build_module, install_dependencies, install_rust_target,
+};
 pub use entry_point::{EntryPoint, InvalidEntryPoint};
 pub use error::Error;
 pub use logmill_model::{DeploymentPatch, World};

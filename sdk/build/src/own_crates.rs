@@ -56,12 +56,14 @@ impl BuiltFrom {
         Ok(Self { workspace, crates, files: BTreeMap::new() })
     }
 
-    /// Records the sources of a library as well. If that fails, the next build starts from scratch.
-    pub(crate) fn save(mut self, library: &Path, target_dir: &Path) {
-        let Ok(sources) = fs::read_to_string(library.with_extension("d")) else { return };
-        for file in sources_of(&sources) {
-            if let Some(digest) = digest(&file) {
-                self.files.insert(file, digest);
+    /// Records the sources of these libraries as well. If that fails, the next build starts from scratch.
+    pub(crate) fn save(mut self, libraries: &[PathBuf], target_dir: &Path) {
+        for library in libraries {
+            let Ok(sources) = fs::read_to_string(library.with_extension("d")) else { return };
+            for file in sources_of(&sources) {
+                if let Some(digest) = digest(&file) {
+                    self.files.insert(file, digest);
+                }
             }
         }
         if let Ok(text) = serde_json::to_vec(&self) {
