@@ -1,4 +1,4 @@
-//! Generates the references of the book and the Rust SDK's bindings, and checks the committed files.
+//! Generates the references of the book, the Rust SDK's bindings and the demo's components, and checks the committed files.
 //!
 //! `cargo bless` rewrites them.
 #![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -7,6 +7,7 @@ mod references {
     mod bindings;
     mod cli;
     mod configuration;
+    mod demo;
     mod errors;
     mod limits;
     mod markdown;

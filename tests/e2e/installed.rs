@@ -52,6 +52,28 @@ async fn the_demo_needs_no_checkout() {
 }
 
 #[tokio::test]
+async fn the_demo_needs_no_other_program_and_no_home_directory() {
+    let empty = tempfile::tempdir().unwrap();
+    let mut command = PROGRAM.command();
+    command.env_clear().env("PATH", empty.path()).env("HOME", "/dev/null");
+    let result = CommandResult::run(command.arg("demo").current_dir(&empty), b"").await.ok();
+    assert!(result.stdout.contains("3 dead letters were redriven"), "{result}");
+}
+
+/// The demo suggests building the sources that it saves.
+#[tokio::test]
+#[ignore = "long"]
+async fn long_running_the_saved_sources_of_the_demo_build() {
+    let cache = tempfile::tempdir().unwrap();
+    caches::link_from(cache.path());
+    for args in [&["demo"][..], &["module", "build", "logmill/demo/examples/github-triage"]] {
+        let mut command = PROGRAM.command();
+        command.args(args).current_dir(&cache).env("XDG_CACHE_HOME", cache.path());
+        CommandResult::run(&mut command, b"").await.ok();
+    }
+}
+
+#[tokio::test]
 #[ignore = "needs strace"]
 async fn a_new_module_needs_no_checkout() {
     let temporary = tempfile::tempdir().unwrap();

@@ -33,7 +33,9 @@ pub fn check(path: &str, content: &str) {
     fs::write(&file, content).unwrap();
 }
 
-fn is_blessing() -> bool {
+/// Whether generated files are to be rewritten instead of checked.
+#[must_use]
+pub fn is_blessing() -> bool {
     match std::env::var_os("LOGMILL_BLESS") {
         Some(value) if value == "1" => true,
         Some(value) if value != "0" => panic!("LOGMILL_BLESS must be 0 or 1, got {value:?}"),

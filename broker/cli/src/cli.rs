@@ -56,13 +56,14 @@ struct Global {
 enum Commands {
     /// Run a demo that processes webhooks through crashes
     ///
-    /// Builds the modules in examples/github-triage and starts a broker with temporary data.
+    /// Starts a broker with temporary data, and deploys the modules of examples/github-triage.
     /// Produces the example's 329 deliveries for each of 20 repositories, including duplicates and
     /// malformed records. Kills and restarts the broker during processing. Then fixes a bug in the
     /// module, redrives the affected dead letters, and reads everything back. Fails unless every
     /// input has exactly one outcome, in order.
     ///
-    /// Needs Rust. Outside of a checkout, the example is unpacked into the user's cache directory.
+    /// The compiled modules are part of this program, so the demo needs no compiler or network. Outside
+    /// of a checkout, it saves their sources in the user's cache directory.
     #[command(after_help = "Example:\n  logmill demo")]
     Demo,
     Dev(dev::Args),

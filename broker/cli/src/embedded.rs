@@ -1,6 +1,6 @@
 //! The files of the repository that the binary carries, so that it works without a checkout.
 //!
-//! Each is a pair of its path from the root of the repository, and its content. The build script lists them with
+//! Each source file is a pair of its path from the root of the repository, and its content. The build script lists them with
 //! `embedded/walk.rs`.
 
 type Files = &'static [(&'static str, &'static str)];
@@ -20,6 +20,12 @@ const SDK: Files = include!(concat!(env!("OUT_DIR"), "/SDK.rs"));
 
 /// The example that the demo runs, without [`DEMO_INPUT`].
 pub(crate) const DEMO: Files = include!(concat!(env!("OUT_DIR"), "/DEMO.rs"));
+
+/// The compiled router of the demo's example. `cargo bless` regenerates it.
+pub(crate) const DEMO_ROUTER: &[u8] = include_bytes!("../demo/router.wasm");
+
+/// The compiled consumer of the demo's example. `cargo bless` regenerates it.
+pub(crate) const DEMO_CONSUMER: &[u8] = include_bytes!("../demo/consumer.wasm");
 
 /// The templates of `logmill module new`.
 const TEMPLATES: Files = include!(concat!(env!("OUT_DIR"), "/TEMPLATES.rs"));

@@ -139,6 +139,9 @@ pub(crate) fn build(
     if crates.len() > 1 {
         command.args(crates.iter().flat_map(|crate_| ["--package", &crate_.name]));
     }
+    if !options.rustflags.is_empty() {
+        command.env("CARGO_ENCODED_RUSTFLAGS", options.rustflags.join("\x1f"));
+    }
     toolchain.apply(&mut command);
 
     let mut library_by_manifest = BTreeMap::<PathBuf, PathBuf>::new();

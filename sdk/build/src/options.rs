@@ -34,6 +34,9 @@ pub struct Options<'a> {
     /// Whether a module with an `entry` loads its source in `init`, on top of an interpreter with its dependencies
     /// that is built once. An edit then builds in a moment, but each instance starts more slowly. Default: no.
     pub incremental: bool,
+    /// Flags for each run of `rustc`, such as `--remap-path-prefix`. If there are any, they replace the
+    /// `rustflags` of Cargo's configuration. Default: none.
+    pub rustflags: Vec<String>,
     /// Whether anything may be installed. Default: yes, unless [`NO_INSTALL_VARIABLE`] is `1`.
     pub install: bool,
     /// Decides whether system packages may be installed, given the command that would install them.
@@ -51,6 +54,7 @@ impl Default for Options<'_> {
             target_dir: None,
             search_path: None,
             incremental: false,
+            rustflags: Vec::new(),
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
             may_install: &|_| false,
             progress: &|_| (),

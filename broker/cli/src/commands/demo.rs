@@ -1,7 +1,8 @@
 //! `logmill demo`: runs the example `github-triage` on a broker that is killed twice.
 //!
 //! The broker is a child process with temporary data. At the end, the topics are read back and
-//! checked against what was sent.
+//! checked against what was sent. The binary embeds the example's compiled modules and its input, so
+//! the demo needs no checkout, compiler or network.
 
 mod check;
 mod child;
@@ -40,7 +41,7 @@ const BUG: &str = "has no author";
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let mut stop = Stop::on_signals()?;
     let dir = temporary_dir(&std::env::temp_dir(), "logmill-demo-")?;
-    let example = Example::find()?;
+    let example = Example::load(&dir.path().join("example"))?;
     let started = Instant::now();
     let output = &mut session.output;
     let mut demo = Demo { output: &mut *output, dir: dir.path(), example: &example };
@@ -48,7 +49,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
         Ok(report) => {
             output.json(&report)?;
             let took = started.elapsed();
-            output.lines(format_args!("\nIt took {took:.1?}. {}", next_steps(&example.dir)))
+            output.lines(format_args!("\nIt took {took:.1?}. {}", next_steps()))
         }
         Err(failure) => {
             let kept = dir.keep();
@@ -58,16 +59,20 @@ pub(crate) async fn run(session: &mut Session) -> Result<()> {
     }
 }
 
-fn next_steps(example: &Path) -> String {
-    let here = std::env::current_dir().unwrap_or_default();
-    let relative = example.strip_prefix(here).ok().filter(|path| !path.as_os_str().is_empty());
-    let dir = relative.unwrap_or(example).display();
-    format!(
-        "Next steps:
-  Read what the modules do:     {dir}/README.md
-  Run them on your own broker:  logmill dev {dir}
-  Create your own module:       logmill module new DIR"
-    )
+/// Suggests what to do after the demo.
+fn next_steps() -> String {
+    let mut steps = vec!["Next steps:".to_owned()];
+    match example::sources_for_user() {
+        Ok(dir) => {
+            let dir = dir.display();
+            steps.push(format!("Read what the modules do:       {dir}/README.md"));
+            steps.push(format!("Build and run them, with Rust:  logmill dev {dir}"));
+        }
+        // The demo has succeeded, also for a user without a writable home directory.
+        Err(error) => terminal::note(&format!("the example's sources were not saved: {error:#}")),
+    }
+    steps.push("Create your own module:         logmill module new DIR".to_owned());
+    steps.join("\n  ")
 }
 
 #[derive(Debug, Serialize)]
@@ -91,7 +96,6 @@ struct Demo<'a> {
 impl Demo<'_> {
     async fn run(&mut self) -> Result<Report> {
         let example = self.example;
-        self.print(format_args!("Building the modules of {}", example.dir.display()))?;
         let router = project::component(&example.router).await?;
         let consumer = project::component(&example.consumer).await?;
         let sent = example.deliveries().await?;

@@ -1,17 +1,18 @@
 //! The example that the demo runs, and its deliveries.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use logmill_build::World;
-use logmill_build::project::Module;
+use logmill_build::project::{Module, Source};
 use logmill_model::Record;
 
 use super::unpack::unpack;
-use crate::Result;
 use crate::input::Records;
 use crate::mapping::{LineFormat, Mapping};
 use crate::project::{self, ProjectInput};
+use crate::{Result, embedded};
 
 /// The example's directory in the repository.
 const DIR: &str = "examples/github-triage";
@@ -28,33 +29,29 @@ const REPEAT_EVERY: usize = 7;
 
 /// The example's modules and input.
 pub(super) struct Example {
-    pub(super) dir: PathBuf,
+    dir: PathBuf,
     pub(super) router: Module,
     pub(super) consumer: Module,
     pub(super) input: ProjectInput,
 }
 
 impl Example {
-    /// Uses the example of the checkout that contains the current directory, which shares the
-    /// checkout's module builds. Elsewhere, unpacks the embedded copy into the user's cache.
-    pub(super) fn find() -> Result<Self> {
-        let here = std::env::current_dir().unwrap_or_default();
-        let mut dirs = here.ancestors().map(|root| root.join(DIR));
-        let dir = match dirs.find(|dir| dir.join(logmill_build::project::FILE).is_file()) {
-            Some(dir) => dir,
-            None => {
-                let root = logmill_build::cache_dir()?.join("demo");
-                unpack(&root)?;
-                root.join(DIR)
-            }
-        };
+    /// Unpacks the embedded example into `root`. Its modules refer to the embedded components, so
+    /// they need no build.
+    pub(super) fn load(root: &Path) -> Result<Self> {
+        unpack(root)?;
+        let dir = root.join(DIR);
         let project = project::load(&dir)?;
-        let module = |world: World| {
-            let found = project.modules.iter().find(|module| module.world == Some(world)).cloned();
-            found.with_context(|| format!("{} has no {world}", dir.display()))
+        let precompiled = |world: World, component: &[u8]| -> Result<Module> {
+            let module = project.modules.iter().find(|module| module.world == Some(world));
+            let module = module.with_context(|| format!("{DIR} has no {world}"))?;
+            let path = root.join(format!("{world}.wasm"));
+            fs::write(&path, component)
+                .with_context(|| format!("cannot write {}", path.display()))?;
+            Ok(Module { source: Source::Component(path), ..module.clone() })
         };
-        let router = module(World::Router)?;
-        let consumer = module(World::Consumer)?;
+        let router = precompiled(World::Router, embedded::DEMO_ROUTER)?;
+        let consumer = precompiled(World::Consumer, embedded::DEMO_CONSUMER)?;
         let input = project.input.as_ref().with_context(|| format!("{DIR} has no input"))?;
         let input = ProjectInput::new(input)?;
         Ok(Self { dir, router, consumer, input })
@@ -86,6 +83,18 @@ impl Example {
         }
         Ok(all)
     }
+}
+
+/// Returns a directory in which the user can read the example after the demo. In the root of a checkout, that is
+/// the example itself. Elsewhere, the embedded sources are unpacked into the user's cache.
+pub(super) fn sources_for_user() -> Result<PathBuf> {
+    let in_checkout = Path::new(DIR);
+    if in_checkout.join(logmill_build::project::FILE).is_file() {
+        return Ok(in_checkout.to_owned());
+    }
+    let root = logmill_build::cache_dir()?.join("demo");
+    unpack(&root)?;
+    Ok(root.join(DIR))
 }
 
 /// Identifies a delivery; a repeated one has the same id.

@@ -1,4 +1,4 @@
-//! Writes the embedded example to a directory, for a demo outside of a checkout.
+//! Writes the embedded example to a directory.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
