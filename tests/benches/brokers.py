@@ -1,12 +1,9 @@
-"""Redis, NATS and RabbitMQ, each set to sync before it acknowledges, and one client for them and for Logmill.
-
-The client sends a prepared request over plain sockets, with a fixed number in flight on each. A protocol's `open` prepares
-a connection, and returns the request for a record of `size` bytes.
-"""
+"""Redis and RabbitMQ, each set to sync before it acknowledges, and a client for each protocol that also works with Logmill."""
 
 import collections
 import contextlib
-import json
+import csv
+import dataclasses
 import os
 import signal
 import socket
@@ -17,7 +14,20 @@ import time
 from harness import Process, free_port, require, scratch, verify
 
 
-def load(clients, in_flight, count):
+@dataclasses.dataclass(frozen=True)
+class Load:
+    """Records of `size` bytes from several connections. Each connection keeps `in_flight` records unacknowledged."""
+
+    size: int
+    connections: int
+    in_flight: int
+
+    def __str__(self):
+        clients = "1 client" if self.connections == 1 else f"{self.connections} clients"
+        return f"{self.size:,} B, {clients} × {self.in_flight} in flight"
+
+
+def send_in_rotation(clients, in_flight, count):
     """Serves the clients in rotation, and returns the requests per second.
 
     A client is a connection, its request, and a function that counts the acknowledgements in what was received.
@@ -40,50 +50,31 @@ def load(clients, in_flight, count):
 
 
 class Redis:
+    """Redis Streams, with Redis's own benchmark program as the client. Needs Redis 7.2 or later."""
+
     program = "redis-server"
 
     def command(self, directory, port):
         durable = ["--appendonly", "yes", "--appendfsync", "always"]
-        return [self.program, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *durable]
+        # Snapshots and rewrites would only slow down a stream that is never trimmed.
+        no_rewrites = ["--save", "", "--auto-aof-rewrite-percentage", "0"]
+        return [self.program, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *durable, *no_rewrites]
 
-    def open(self, connection, size):
-        parts = (b"XADD", b"bench", b"*", b"v", b"x" * size)
-        return b"*5\r\n" + b"".join(b"$%d\r\n%s\r\n" % (len(part), part) for part in parts)
+    def send(self, server, port, load, count):
+        """Appends `count` entries, verifies that they are stored, and returns the entries per second."""
 
-    def acks(self):
-        return lambda data: data.count(b"$")
+        def run(program, *arguments):
+            command = [require(program), "-p", *map(str, (port, *arguments))]
+            return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
-
-class Nats:
-    """JetStream, in version 2.10 or later."""
-
-    program = "nats-server"
-
-    def command(self, directory, port):
-        config = directory / "nats.conf"
-        config.write_text(f'jetstream {{ store_dir: "{directory}", sync_interval: always }}')
-        return [self.program, "-a", "127.0.0.1", "-p", str(port), "-c", config]
-
-    def open(self, connection, size):
-        inbox = b"acks.%d" % connection.getsockname()[1]
-
-        def publish(subject, payload):
-            return b"PUB %s %s %d\r\n%s\r\n" % (subject, inbox, len(payload), payload)
-
-        connection.recv(1 << 16)
-        connection.sendall(b'CONNECT {"verbose":false}\r\nSUB %s 1\r\n' % inbox)
-        stream = json.dumps({"name": "bench", "subjects": ["bench"], "storage": "file", "retention": "limits"})
-        connection.sendall(publish(b"$JS.API.STREAM.CREATE.bench", stream.encode()))
-        while b"}\r\n" not in connection.recv(1 << 16):
-            pass
-        return publish(b"bench", b"x" * size)
-
-    def acks(self):
-        def count(data):
-            verify("number of errors", data.count(b'"error"'), 0)
-            return data.count(b"{")
-
-        return count
+        length_before = int(run("redis-cli", "XLEN", "mystream"))
+        flags = ("-d", load.size, "-c", load.connections, "-P", load.in_flight, "-n", count)
+        [result] = csv.DictReader(run("redis-benchmark", "-t", "xadd", "--csv", *flags).splitlines())
+        added = int(run("redis-cli", "XLEN", "mystream")) - length_before
+        # The program fills its last pipelines, so it may send a few more.
+        if not count <= added <= count + load.connections * load.in_flight:
+            raise RuntimeError(f"{count} entries were sent, but the stream grew by {added}")
+        return float(result["rps"])
 
 
 class RabbitMq:
@@ -102,7 +93,20 @@ class RabbitMq:
         )
         return [self.program]
 
+    def send(self, server, port, load, count):
+        """Publishes `count` persistent messages over plain sockets, and returns the confirms per second."""
+        with contextlib.ExitStack() as stack:
+            clients = []
+            for _ in range(load.connections):
+                connection = stack.enter_context(server.connect(port))
+                # A timeout would add a system call to each operation.
+                connection.settimeout(None)
+                clients.append((connection, self.open(connection, load.size), self.acks()))
+            return send_in_rotation(clients, load.in_flight, count)
+
     def open(self, connection, size):
+        """Opens a channel in confirm mode, declares the queue, and returns the frames of a message of `size` bytes."""
+
         def method(channel, ids, arguments=b""):
             body = struct.pack(">HH", *ids) + arguments
             connection.sendall(struct.pack(">BHI", 1, channel, len(body)) + body + b"\xce")

@@ -1,50 +1,71 @@
 """Draws ratios as bars to the left and right of 1, on a logarithmic scale."""
 
+import dataclasses
 import math
 import statistics
 
-WIDTH, LINE, MARGIN = 800, 22, 16
+WIDTH, LINE, MARGIN = 860, 21, 16
 # The left edges of the two columns of text, and the position of the ratio 1.
-PEER_X, TASK_X, ONE_X = MARGIN, 130, 420
-PIXELS_PER_DOUBLING = 56
-TICKS = {0.5: "½×", 1: "1×", 2: "2×", 4: "4×", 8: "8×", 16: "16×", 32: "32×"}
-FASTER, SLOWER, TEXT, GRID = "#2a7f62", "#c2452d", "#24292f", "#d8dee4"
+PEER_X, TASK_X, ONE_X = MARGIN, 165, 535
+PIXELS_PER_DOUBLING = 52
+TICKS = {0.25: "¼×", 0.5: "½×", 1: "1×", 2: "2×", 4: "4×", 8: "8×"}
+FASTER, SLOWER, TEXT, MUTED, GRID = "#2a7f62", "#c2452d", "#24292f", "#656d76", "#d8dee4"
+
+
+@dataclasses.dataclass
+class Bar:
+    section: str
+    peer: str
+    task: str
+    # Logmill's result divided by the peer's, for each round.
+    ratios: list[float]
+    # The peak memory of Logmill and of the peer, or empty.
+    memory: str
+
+
+def right_column(y, text):
+    return f'<text x="{WIDTH - MARGIN}" y="{y}" text-anchor="end" fill="{MUTED}">{text}</text>'
 
 
 def x_of(ratio):
     return round(ONE_X + math.log2(ratio) * PIXELS_PER_DOUBLING, 1)
 
 
-def bar(y, peer, task, ratios):
+def draw_bar(y, bar):
     """The median as a bar, and the range as a line."""
-    median, low, high = statistics.median(ratios), x_of(min(ratios)), x_of(max(ratios))
+    median, low, high = statistics.median(bar.ratios), x_of(min(bar.ratios)), x_of(max(bar.ratios))
     left, right = sorted((ONE_X, x_of(median)))
     digits = 0 if median >= 10 else 1 if median >= 1.1 else 2
     return [
-        f'<text x="{PEER_X}" y="{y}">{peer}</text><text x="{TASK_X}" y="{y}">{task}</text>',
+        f'<text x="{PEER_X}" y="{y}">{bar.peer}</text><text x="{TASK_X}" y="{y}">{bar.task}</text>',
         f'<rect x="{left}" y="{y - 12}" width="{right - left:.1f}" height="15" fill="{FASTER if median >= 1 else SLOWER}"/>',
         f'<path d="M{low} {y - 4.5}H{high}" stroke="{TEXT}"/>',
         f'<text x="{max(high, ONE_X) + 6}" y="{y}" font-weight="bold">{median:.{digits}f}×</text>',
+        right_column(y, bar.memory),
     ]
 
 
-def draw(rows):
-    """Returns an SVG document. A row has the title of its part, the peer, the task, and the ratio of each round."""
-    peers = [row[1] for row in rows]
-    y, shapes, parts = MARGIN, [], {}
-    for title, *each in sorted(rows, key=lambda row: peers.index(row[1])):
-        parts.setdefault(title, []).append(each)
-    for title, bars in parts.items():
+def draw(all_bars):
+    """Returns an SVG document, in which the bars are grouped by section and then by peer."""
+    peers = [bar.peer for bar in all_bars]
+    sections = {}
+    for bar in sorted(all_bars, key=lambda bar: peers.index(bar.peer)):
+        sections.setdefault(bar.section, []).append(bar)
+
+    y, shapes = MARGIN, []
+    for title, bars in sections.items():
         y += LINE // 2
         shapes.append(f'<text x="{PEER_X}" y="{y}" font-weight="bold">{title}</text>')
+        if any(bar.memory for bar in bars):
+            shapes.append(right_column(y, "Peak memory: Logmill / peer"))
         top, bottom = y + 7, y + len(bars) * LINE + 7
         shapes += [f'<path d="M{x_of(tick)} {top}V{bottom}" stroke="{TEXT if tick == 1 else GRID}"/>' for tick in TICKS]
-        for each in bars:
+        for bar in bars:
             y += LINE
-            shapes += bar(y, *each)
+            shapes += draw_bar(y, bar)
         y += LINE
     shapes += [f'<text x="{x_of(tick)}" y="{y}" text-anchor="middle">{label}</text>' for tick, label in TICKS.items()]
-    shapes.append(f'<text x="{PEER_X}" y="{y}" fill="#656d76">Logmill ÷ the peer: median and range</text>')
+    shapes.append(f'<text x="{PEER_X}" y="{y}" fill="{MUTED}">Logmill ÷ the peer: median and range</text>')
     height = y + MARGIN
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="{TEXT}">'

@@ -7,7 +7,7 @@ data=$(mktemp -d)
 trap 'kill $(jobs -p); wait; rm -r "$data"' EXIT
 export LOGMILL_CONNECT=$data
 
-logmill serve --data "$data" --listen 127.0.0.1:0 --http 127.0.0.1:0 --kafka off &
+logmill serve --data "$data" --free-ports &
 for _ in {1..100}; do [ -e "$data/connection.json" ] || sleep 0.1; done
 logmill topic create orders --partitions 2
 logmill module deploy examples/order-saga
@@ -22,8 +22,8 @@ orders() {
     python3 - <<'PYTHON'
 import math, time
 number = 0
-for tick in range(70_000):
-    for _ in range(round(30 + 10 * math.sin(tick / 5000))):
+for tick in range(40_000):
+    for _ in range(round(30 + 10 * math.sin(tick / 2500))):
         number += 1
         card = "declined" if number % 400_000 == 0 else "4242"
         print(f'{{"type":"order","id":"o-{number}","sku":"sku-{number % 500}","quantity":1,'
@@ -32,7 +32,7 @@ for tick in range(70_000):
 PYTHON
 }
 orders | logmill produce orders --file - --format ndjson --key-from /sku &
-sleep 600 # the period of the console's charts
+sleep 300 # the shortest period of the console's charts
 
 NODE_PATH=target/tools/node/node_modules node - "$(logmill console)" <<'JS'
 (async () => {

@@ -25,6 +25,11 @@ import chart
 from harness import Missing, Setup, note, row, verify
 from workloads import modules, nexmark, payments, produce
 
+
+def for_each_load(prefix, workload, **arguments):
+    return {f"{prefix}-{name}": partial(workload, load=load, **arguments) for name, load in produce.LOADS.items()}
+
+
 # A workload is a generator that takes a `Setup`, and yields a verified `Sample` for each round.
 WORKLOADS = {
     "produce": produce.batched,
@@ -36,36 +41,41 @@ WORKLOADS = {
     "rust": modules.rust,
     "python": modules.python,
     "typescript": modules.typescript,
-    "unbatched": partial(produce.unbatched, count=150_000, in_flight=200),
-    "in-flight": partial(produce.unbatched, count=5000, in_flight=1),
-    **{f"xadd-{case}": partial(produce.acknowledged, protocol=brokers.Redis(), case=case, listener="redis") for case in produce.CASES},
-    **{f"amqp-{case}": partial(produce.acknowledged, protocol=brokers.RabbitMq(), case=case, listener="amqp") for case in produce.CASES},
+    **for_each_load("quic", produce.native),
+    **for_each_load("xadd", produce.acknowledged, peer=brokers.Redis(), listener="redis"),
+    **for_each_load("amqp", produce.acknowledged, peer=brokers.RabbitMq(), listener="amqp"),
     "idle": modules.idle,
     **{task: partial(payments.logmill, task=task) for task in payments.TASKS},
     **{query: partial(nexmark.logmill, query=query) for query in nexmark.FLINK_QUERIES},
 }
 # Flink needs more time for this than for all other queries together.
 ON_REQUEST = {"q7"}
-# The name of each other broker, its protocol, and the workload of Logmill that it is compared with.
-BROKERS = {
-    "redis": ("Redis Streams", brokers.Redis(), "xadd"),
-    "rabbitmq": ("RabbitMQ", brokers.RabbitMq(), "amqp"),
-    "nats": ("NATS JetStream", brokers.Nats(), "xadd"),
-}
 # Both binaries are compared with the same samples of these.
 PEERS = {
     "cpython": modules.cpython,
     "node": modules.node,
-    **{
-        f"{peer}-{case}": partial(produce.acknowledged, protocol=protocol, case=case)
-        for peer, (_, protocol, _) in BROKERS.items()
-        for case in produce.CASES
-    },
+    **for_each_load("redis", produce.acknowledged, peer=brokers.Redis()),
+    **for_each_load("rabbitmq", produce.acknowledged, peer=brokers.RabbitMq()),
     **{f"quix-{task}": partial(payments.quix, task=task) for task in payments.TASKS},
-    **{f"flink-{query}": partial(nexmark.flink, query=query) for query in nexmark.FLINK_QUERIES},
+    **{
+        f"flink-{backend}-{query}": partial(nexmark.flink, query=query, backend=backend)
+        for query in nexmark.FLINK_QUERIES
+        for backend in nexmark.FLINK_BACKENDS
+    },
 }
 MEASURED, BASELINE, PEER = "measured", "baseline", "peer"
+# The sections of the README's chart.
 MODULES, BROKER = "Modules: events per CPU second", "Broker: records per second, each synced before its ack"
+# One client and many, each with and without pipelining.
+CHARTED_LOADS = ("single", "many", "small", "large-many")
+# The targets for the rate of a workload, divided by its peer's rate.
+RATE_TARGETS = {
+    "quic-single": "≥ 0.85",
+    "xadd-small": "≥ 0.8",
+    "xadd-small-many": "≥ 0.8",
+    "xadd-large": "≥ 1",
+    "xadd-large-many": "≥ 1",
+}
 
 
 def cost(sample):
@@ -94,7 +104,7 @@ class Row:
     metric: Callable
     divisor: str | None
     target: str = ""
-    # In the README's chart: its part, the peer and the task.
+    # In the README's chart: its section, the peer and the task.
     bar: tuple[str, str, str] | None = None
 
     def sides(self, binary):
@@ -107,6 +117,31 @@ class Row:
     def is_missed(self, value):
         sign, _, bound = self.target.partition(" ")
         return bool(bound) and (value > float(bound) if sign == "≤" else value < float(bound))
+
+
+def flink_rows(query, task):
+    """Compares a query of Nexmark with each state backend of Flink."""
+    rows = []
+    for backend, name in nexmark.FLINK_BACKENDS.items():
+        title = f"Nexmark {query}: events per CPU second ÷ {name}"
+        # The target is for equal capabilities: only with RocksDB may Flink's state exceed its memory.
+        target = "≥ 3" if backend == "rocksdb" else ""
+        bar = None if query in ON_REQUEST else (MODULES, name, f"Rust, {task} ({query})")
+        rows.append(Row(query, title, efficiency, f"flink-{backend}-{query}", target, bar))
+    return rows
+
+
+def broker_rows(name, load):
+    """Compares Logmill's protocols with other brokers under one load."""
+    comparisons = [("quic", "redis", "QUIC ÷ Redis"), ("xadd", "redis", "Redis port ÷ Redis"), ("amqp", "rabbitmq", "AMQP ÷ RabbitMQ")]
+    rows = []
+    for protocol, peer, label in comparisons:
+        workload = f"{protocol}-{name}"
+        bar = (BROKER, label, str(load)) if name in CHARTED_LOADS else None
+        rows.append(Row(workload, f"Rate of {load}: {label}", rate, f"{peer}-{name}", RATE_TARGETS.get(workload, ""), bar))
+    if name == "small":
+        rows.append(Row("quic-small", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-small", "≤ 1.5"))
+    return rows
 
 
 # The rows of a group take turns in each round. Groups run one after another, so that their brokers don't disturb others.
@@ -128,13 +163,10 @@ GROUPS = [
         Row("typescript", "TypeScript ÷ the same logic in Node", cost, "node", "≤ 30"),
         Row("rust", "The same module in Rust: µs per record", cost, None),
     ],
-    [
-        Row(
-            query, f"Nexmark {query}: events per CPU second ÷ Flink", efficiency, f"flink-{query}", "≥ 3",
-            bar=None if query in ON_REQUEST else (MODULES, "Flink", f"Rust, {task} ({query})"),
-        )
-        for query, task in {"q3": "join", "q5": "hopping windows", "q7": "maximum", "q11": "sessions"}.items()
-    ],
+    flink_rows("q3", "join"),
+    flink_rows("q5", "hopping windows"),
+    flink_rows("q7", "maximum"),
+    flink_rows("q11", "sessions"),
     [
         Row(
             task, f"Python {task}: events per CPU second ÷ Quix Streams on Logmill", efficiency, f"quix-{task}", "≥ 1",
@@ -142,17 +174,7 @@ GROUPS = [
         )
         for task in payments.TASKS
     ],
-    [
-        Row("unbatched", "Unbatched produce ÷ Redis XADD with fsync", cost, "redis-small", "≤ 1.5"),
-        Row("in-flight", "One record in flight: rate ÷ Redis with fsync", rate, "redis-single", "≥ 0.85"),
-    ],
-    *(
-        [
-            Row(f"{ours}-{case}", f"{load}: rate ÷ {name}", rate, f"{peer}-{case}", bar=(BROKER, name, load))
-            for peer, (name, _, ours) in BROKERS.items()
-        ]
-        for case, load in ((case, produce.describe(case)) for case in produce.CASES)
-    ),
+    *(broker_rows(name, load) for name, load in produce.LOADS.items()),
     [Row("idle", "1,000 idle stream modules: % of a core", lambda sample: 100 / efficiency(sample), None, "≤ 1")],
 ]
 
@@ -217,6 +239,15 @@ class Results:
         """One for each round."""
         values, *divisors = ([of.metric(sample) for sample in self.samples[side]] for side in of.sides(binary))
         return [value / divisor for value, divisor in zip(values, *divisors)] if divisors else values
+
+    def bar(self, of):
+        """Returns a row's bar in the chart. A module's bar also shows the peak memory of both sides."""
+        section, peer, task = of.bar
+        memory = ""
+        if section == MODULES:
+            ours, theirs = (statistics.median(map(megabytes, self.samples[side])) for side in of.sides(MEASURED))
+            memory = f"{ours:,.0f} / {theirs:,.0f} MB"
+        return chart.Bar(section, peer, task, self.values(of, MEASURED), memory)
 
     def cell(self, of, binary):
         sides = of.sides(binary)
@@ -290,7 +321,7 @@ def main():
     if given.chart:
         if results.problems:
             sys.exit("the chart needs all of its rows")
-        given.chart.write_text(chart.draw([(*each.bar, results.values(each, MEASURED)) for each in charted]))
+        given.chart.write_text(chart.draw([results.bar(each) for each in charted]))
     sys.exit("failed" in results.problems.values())
 
 

@@ -1,4 +1,7 @@
-"""Queries of Nexmark on Logmill and on Flink. Both have a parallelism of 1, and read JSON that is already on disk."""
+"""Queries of Nexmark on Logmill and on Flink. Both have a parallelism of 1, and read JSON that is already on disk.
+
+For each query, both parse every JSON value of the same topics.
+"""
 
 import atexit
 import contextlib
@@ -7,13 +10,17 @@ import functools
 import json
 import os
 import pathlib
+import select
 import subprocess
 import tomllib
 
-from harness import CACHE, REPOSITORY, Missing, Process, Sample, require, scratch, until
+from harness import CACHE, DEADLINE_S, REPOSITORY, Missing, Process, require, scratch, until
 
 EXAMPLE = "examples/nexmark"
-EVENTS = 10_000_000
+# The number of generated events for each query. q3 gets more, because it ignores the bids, which are 92 % of them.
+EVENTS = {"q3": 10_000_000, "q5": 2_000_000, "q7": 2_000_000, "q11": 2_000_000}
+# Flink's CPU time for this share of the events counts as the warm-up of a job.
+WARM_UP_SHARE = 0.2
 EVENTS_PER_SECOND = 10_000
 # Holds the events, which all queries and rounds share.
 INPUTS = contextlib.ExitStack()
@@ -21,18 +28,29 @@ atexit.register(INPUTS.close)
 # These keep state after their last result. Each other stage has finished once it has none.
 KEEP_STATE = ("q3", "q5.counts", "q7.candidates")
 
-# PyPI's package has no working SQL client.
+FLINK_BACKENDS = {"hashmap": "Flink, heap state", "rocksdb": "Flink, RocksDB"}
+# PyPI's package has no working SQL client. This one runs each line of its input as a job, and then prints "done".
 FLINK_RUNNER = """
 import org.apache.flink.configuration.GlobalConfiguration;
 import org.apache.flink.table.api.TableEnvironment;
 
 public class Runner {
-    public static void main(String[] statements) throws Exception {
-        var tables = TableEnvironment.create(GlobalConfiguration.loadConfiguration());
-        for (String statement : statements) {
-            tables.executeSql(statement).await();
+    public static void main(String[] arguments) throws Exception {
+        var jobs = new java.util.Scanner(System.in);
+        var replies = System.out;
+        System.setOut(System.err);
+        try {
+            while (jobs.hasNextLine()) {
+                var tables = TableEnvironment.create(GlobalConfiguration.loadConfiguration());
+                for (String statement : jobs.nextLine().split(";")) {
+                    tables.executeSql(statement).await();
+                }
+                replies.println("done");
+            }
+        } catch (Exception error) {
+            error.printStackTrace();
+            System.exit(1);
         }
-        System.exit(0);
     }
 }
 """
@@ -44,7 +62,8 @@ rest.bind-address: 127.0.0.1
 rest.bind-port: "0"
 io.tmp.dirs: {directory}
 taskmanager.memory.managed.size: 512m
-state.backend.type: rocksdb
+state.backend.type: {backend}
+pipeline.object-reuse: true
 execution.checkpointing.dir: file://{directory}/checkpoints
 execution.checkpointing.incremental: true
 execution.checkpointing.interval: 10s
@@ -54,11 +73,16 @@ table.exec.mini-batch.enabled: true
 table.exec.mini-batch.allow-latency: 2s
 table.exec.mini-batch.size: 50000
 """
-FLINK_TABLES = {
-    "person": "id BIGINT, name STRING, city STRING, state STRING",
-    "auction": "id BIGINT, seller BIGINT, category BIGINT",
-    "bid": """auction BIGINT, bidder BIGINT, price BIGINT, channel STRING, url STRING, date_time BIGINT, extra STRING,
-        ts AS TO_TIMESTAMP_LTZ(date_time, 3), WATERMARK FOR ts AS ts - INTERVAL '4' SECOND""",
+EVENT_TIME = "date_time BIGINT, ts AS TO_TIMESTAMP_LTZ(date_time, 3), WATERMARK FOR ts AS ts - INTERVAL '4' SECOND"
+# The topics that each query reads, with the columns that it needs.
+SOURCES = {
+    "q3": {
+        "person": "id BIGINT, name STRING, city STRING, state STRING",
+        "auction": "id BIGINT, seller BIGINT, category BIGINT",
+    },
+    "q5": {"bid": f"auction BIGINT, {EVENT_TIME}"},
+    "q7": {"bid": f"auction BIGINT, bidder BIGINT, price BIGINT, extra STRING, {EVENT_TIME}"},
+    "q11": {"bid": f"bidder BIGINT, {EVENT_TIME}"},
 }
 # The columns of the result, and the query. The joins of q5 and q7 are those of Nexmark's own suite for Flink.
 FLINK_QUERIES = {
@@ -92,7 +116,10 @@ FLINK_QUERIES = {
 }
 
 
-def generate(directory, events, *flags):
+def generate(directory, sources, events, *flags):
+    """Writes the file `TOPIC.ndjson` for each topic in `sources`."""
+    for unused in {"person", "auction", "bid"} - set(sources):
+        (directory / f"{unused}.ndjson").symlink_to(os.devnull)
     manifest = REPOSITORY / EXAMPLE / "generator" / "Cargo.toml"
     cargo = ["cargo", "run", "-q", "--release", "--locked", "--manifest-path", manifest]
     environment = {"CARGO_TARGET_DIR": CACHE / "nexmark", **os.environ}
@@ -100,59 +127,80 @@ def generate(directory, events, *flags):
 
 
 @functools.cache
-def flink_input(jars, events):
+def flink_input(sources, events):
+    """Returns a directory with the events."""
     directory = INPUTS.enter_context(scratch())
-    generate(directory, events, "--values")
-    (directory / "Runner.java").write_text(FLINK_RUNNER)
-    subprocess.run(["javac", "-proc:none", "-cp", jars, directory / "Runner.java"], check=True)
+    generate(directory, sources, events, "--values")
     return directory
 
 
-def run_flink(jars, events, query):
-    files = flink_input(jars, events)
-    columns, select = FLINK_QUERIES[query]
-    tables = [(name, fields, files / f"{name}.ndjson") for name, fields in FLINK_TABLES.items()]
-    opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "net", "io", "nio", "util")]
-    # The heap is about that of a default JobManager and TaskManager. Without a limit, it grows with the machine.
-    java = ["java", "-Xmx1g", *opens, "-cp", f"{jars}{os.pathsep}{files}"]
-    with scratch() as directory, open(directory / "output", "w") as log:
-        statements = [
-            f"CREATE TABLE {name} ({fields}) WITH ('connector' = 'filesystem', 'format' = 'json', 'path' = '{path}')"
-            for name, fields, path in (*tables, ("results", columns, directory / "results"))
-        ]
-        (directory / "config.yaml").write_text(FLINK_CONFIG.format(directory=directory))
-        command = [*java, "Runner", *statements, f"INSERT INTO results {select}"]
-        environment = {**os.environ, "FLINK_CONF_DIR": directory}
-        with Process(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment) as client:
-            _, status, usage = os.wait4(client.pid, 0)
-        if status:
-            raise RuntimeError(f"Flink failed on {query}:\n{(directory / 'output').read_text()}")
-        results = sum(part.read_bytes().count(b"\n") for part in (directory / "results").glob("part-*"))
-    return Sample(events, usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024, results=results)
-
-
-def flink(setup, query):
-    """Subtracts a run without events, which removes the JVM's start and the planner."""
+@contextlib.contextmanager
+def start_flink(backend):
+    """Yields the JVM of `FLINK_RUNNER`."""
     home = os.environ.get("FLINK_HOME")
     jars = home and os.pathsep.join(map(str, sorted(pathlib.Path(home).resolve().glob("lib/*.jar"))))
     if not jars:
         raise Missing("needs Flink in `FLINK_HOME`")
-    require("javac")
-    startup = run_flink(jars, 0, query)
-    while True:
-        sample = run_flink(jars, setup.scaled(EVENTS), query)
-        sample.subtract(startup)
-        yield sample
+    with scratch() as directory:
+        (directory / "config.yaml").write_text(FLINK_CONFIG.format(directory=directory, backend=backend))
+        (directory / "Runner.java").write_text(FLINK_RUNNER)
+        subprocess.run([require("javac"), "-proc:none", "-cp", jars, directory / "Runner.java"], check=True)
+
+        opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "net", "io", "nio", "util")]
+        # The heap is about that of a default JobManager and TaskManager. Without a limit, it grows with the machine.
+        # The parallel collector needs less CPU time than the default one.
+        java = ["java", "-Xmx1g", "-XX:+UseParallelGC", *opens, "-cp", f"{jars}{os.pathsep}{directory}", "Runner"]
+        environment = {**os.environ, "FLINK_CONF_DIR": directory}
+        with Process(java, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as jvm:
+            yield jvm
+
+
+def run_flink_job(setup, jvm, query, events):
+    """Runs a query to the end of its input, and returns the sample."""
+    files = flink_input(tuple(SOURCES[query]), events)
+    result_columns, sql = FLINK_QUERIES[query]
+    with scratch() as results:
+        tables = [(name, columns, files / f"{name}.ndjson") for name, columns in SOURCES[query].items()]
+        statements = [
+            f"CREATE TABLE {name} ({columns}) WITH ('connector' = 'filesystem', 'format' = 'json', 'path' = '{path}')"
+            for name, columns, path in (*tables, ("results", result_columns, results))
+        ]
+        job = ";".join([*statements, f"INSERT INTO results {sql}"]).replace("\n", " ")
+        with setup.measure(events, jvm) as sample:
+            print(job, file=jvm.stdin, flush=True)
+            is_readable = select.select([jvm.stdout], [], [], DEADLINE_S)[0]
+            if not is_readable or jvm.stdout.readline() != "done\n":
+                raise RuntimeError(f"Flink failed on {query}")
+        sample.results = sum(part.read_bytes().count(b"\n") for part in results.glob("part-*"))
+    return sample
+
+
+def flink(setup, query, backend):
+    """Measures the cost of further events in a job that is already running.
+
+    All jobs run in one JVM, and the first one only warms it up. Each job still has to be planned and started, and its
+    generated code has to be compiled. So each round subtracts the events and the CPU time of a shorter job.
+    """
+    events = setup.scaled(EVENTS[query])
+    warm_up_events = round(events * WARM_UP_SHARE)
+    with start_flink(backend) as jvm:
+        run_flink_job(setup, jvm, query, events)
+        while True:
+            warm_up = run_flink_job(setup, jvm, query, warm_up_events)
+            sample = run_flink_job(setup, jvm, query, events)
+            sample.subtract(warm_up)
+            sample.count -= warm_up.count
+            yield sample
 
 
 @functools.cache
-def logmill_input(setup, topics, component):
+def logmill_input(setup, topics, component, sources, events):
     """Returns a data directory with the events."""
     broker = INPUTS.enter_context(setup.serve())
     broker.apply(topics, component)
     with scratch() as directory:
-        generate(directory, setup.scaled(EVENTS))
-        for topic in FLINK_TABLES:
+        generate(directory, sources, events)
+        for topic in sources:
             for name in (topic, "end"):
                 broker.run("produce", topic, "--format", "record", "--file", directory / f"{name}.ndjson")
     broker.process.settle()
@@ -191,9 +239,10 @@ def logmill(setup, query):
     # This compiles the module.
     with setup.serve() as broker:
         broker.apply(project, component)
-    data = logmill_input(dataclasses.replace(setup, perf_file=None), topics, component)
+    events = setup.scaled(EVENTS[query])
+    data = logmill_input(dataclasses.replace(setup, perf_file=None), topics, component, tuple(SOURCES[query]), events)
     while True:
-        with setup.serve(copy_of=data) as broker, setup.measure(setup.scaled(EVENTS), broker.process) as sample:
+        with setup.serve(copy_of=data) as broker, setup.measure(events, broker.process) as sample:
             broker.apply(project, component)
             *_, sample.results = (finish(broker, stage) for stage in stages)
         yield sample

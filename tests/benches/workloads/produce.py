@@ -6,10 +6,15 @@ import brokers
 from harness import verify
 from workloads.modules import VALUES, in_batches
 
-SIZE = 100
-# The size of a record, the number of connections, and how many records each has in flight.
-CASES = {"single": (100, 1, 1), "many": (100, 50, 1), "small": (100, 1, 200), "large": (1024, 1, 200)}
-ROUND_S, WARM_UP_RECORDS = 2, 3000
+LOADS = {
+    "single": brokers.Load(size=100, connections=1, in_flight=1),
+    "many": brokers.Load(size=100, connections=50, in_flight=1),
+    "small": brokers.Load(size=100, connections=1, in_flight=200),
+    "small-many": brokers.Load(size=100, connections=50, in_flight=16),
+    "large": brokers.Load(size=1024, connections=1, in_flight=200),
+    "large-many": brokers.Load(size=1024, connections=50, in_flight=16),
+}
+ROUND_S, WARM_UP_RECORDS = 2, 8000
 
 
 def batched(setup):
@@ -25,17 +30,6 @@ def batched(setup):
         yield sample
 
 
-def unbatched(setup, count, in_flight):
-    count = setup.scaled(count)
-    flags = ("--size", SIZE, "--records", count, "--batch", 1, "--in-flight", in_flight)
-    while True:
-        with setup.serve() as broker, setup.measure(count, broker.process) as sample:
-            # This fails unless each record is acknowledged.
-            [report] = broker.run("bench", "produce", *flags)
-        sample.rate = report["records_per_s"]
-        yield sample
-
-
 @contextlib.contextmanager
 def serve_logmill(setup, listener):
     """Like `brokers.serve`, for clients without credentials."""
@@ -44,40 +38,32 @@ def serve_logmill(setup, listener):
         yield broker.process, int(broker.connection[listener].rpartition(":")[2])
 
 
-def last_reply(connection):
-    """Reads an integer reply of Redis, after the rest of the last ack."""
-    with connection.makefile("rb") as lines:
-        return next(line for line in lines if line.startswith((b":", b"-ERR"))).rstrip()
+def rounds(setup, server, send):
+    """Yields rounds of about `ROUND_S` seconds after a warm-up. `send` takes a number of records, and returns their rate."""
+    rate = send(WARM_UP_RECORDS)
+    while True:
+        count = setup.scaled(rate * ROUND_S)
+        with setup.measure(count, server) as sample:
+            rate = sample.rate = send(count)
+        yield sample
 
 
-def describe(case):
-    size, connections, in_flight = CASES[case]
-    return f"{size:,} B, {in_flight} in flight" + (f" × {connections} clients" if connections > 1 else "")
+def native(setup, load):
+    """Measures Logmill over QUIC, with one request for each record."""
+    flags = ("--size", load.size, "--batch", 1, "--connections", load.connections, "--in-flight", load.in_flight)
+    with setup.serve() as broker:
+
+        def send(count):
+            # This fails unless each record is acknowledged.
+            [report] = broker.run("bench", "produce", "--records", count, *flags)
+            return report["records_per_s"]
+
+        yield from rounds(setup, broker.process, send)
 
 
-def acknowledged(setup, protocol, case, listener=None):
-    """Measures a peer, or with `listener`, Logmill's port for its protocol. A round lasts about two seconds."""
-    size, connections, in_flight = CASES[case]
-    with serve_logmill(setup, listener) if listener else brokers.serve(protocol) as (server, port):
-        counts = []
-
-        def load(count):
-            counts.append(count)
-            with contextlib.ExitStack() as stack:
-                clients = []
-                for _ in range(connections):
-                    connection = stack.enter_context(server.connect(port))
-                    # A timeout would add a system call to each operation.
-                    connection.settimeout(None)
-                    clients.append((connection, protocol.open(connection, size), protocol.acks()))
-                with setup.measure(count, server) as sample:
-                    sample.rate = brokers.load(clients, in_flight, count)
-                if isinstance(protocol, brokers.Redis):
-                    connection.sendall(b"XLEN bench\r\n")
-                    verify("length of the stream", last_reply(connection), b":%d" % sum(counts))
-            return sample
-
-        sample = load(WARM_UP_RECORDS)
-        while True:
-            sample = load(setup.scaled(sample.rate * ROUND_S))
-            yield sample
+def acknowledged(setup, peer, load, listener=None):
+    """Measures a peer, or with `listener`, Logmill's port for that peer's protocol."""
+    with serve_logmill(setup, listener) if listener else brokers.serve(peer) as (server, port):
+        # Waits until the server listens.
+        server.connect(port).close()
+        yield from rounds(setup, server, lambda count: peer.send(server, port, load, count))

@@ -17,6 +17,8 @@ pub(crate) fn by_bidder(message: &Message) -> Result<Verdict> {
     #[derive(Deserialize)]
     struct Bid {
         bidder: u64,
+        #[expect(dead_code, reason = "it is only validated, as in q5")]
+        date_time: u64,
     }
     emit_keyed(message.json::<Bid>()?.bidder, &())
 }

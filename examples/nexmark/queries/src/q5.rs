@@ -14,7 +14,16 @@ const SLIDE: Duration = Duration::from_millis(SLIDE_MS);
 const BIDS: Hopping<u64> = Hopping::new("bids", Duration::from_secs(10), SLIDE, |a, b| a + b);
 const HOTTEST: Tumbling<Highest> = Tumbling::new("hottest", SLIDE, highest::merge);
 
-pub(crate) fn count(_bid: &Message) -> Result<Verdict> {
+pub(crate) fn count(message: &Message) -> Result<Verdict> {
+    // The record's key and time would suffice. Decoding them from the JSON rejects a malformed bid, and is
+    // the work that other engines do in this benchmark.
+    #[derive(Deserialize)]
+    #[expect(dead_code, reason = "the fields are only validated")]
+    struct Bid {
+        auction: u64,
+        date_time: u64,
+    }
+    message.json::<Bid>()?;
     BIDS.add(1)
 }
 
