@@ -12,14 +12,14 @@ use logmill_model::{Exchange, ExchangeKind, TopicPolicy};
 use logmill_tests::kafka::{Api, Connection, fields};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
-    Step, guest, http, repository, sqs, until, within,
+    Step, Terminal, guest, http, repository, sqs, until, within,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use super::first_minutes::{Terminal, run};
+use super::first_minutes::run;
 use crate::PROGRAM;
 
 /// The variables of every command. The last two are those that an export refers to.
@@ -753,7 +753,7 @@ async fn changed_outcomes_need_confirmation() {
     assert_eq!(broker.describe("m").await.active_version, 3);
 
     broker.run("topic alter in --retention-time 1ms --yes").await.ok();
-    crate::e2e::retention::starts_at(&broker, "in", 2).await;
+    broker.starts_at("in", 2).await;
     project.declare(&consumer(", config = { tag = 'y' }"));
     project.run(&broker, "apply --check-last 1h").await.rejected(2, "m unchecked");
 }
@@ -916,7 +916,7 @@ async fn dev_applies_an_edit_without_a_prompt_and_shows_new_secrets() {
     let project = Project::new(input).await;
     let dir = project.0.path();
     std::fs::write(dir.join("in.ndjson"), "1\n").unwrap();
-    let mut dev = Terminal::start(dir, "logmill dev .");
+    let mut dev = Terminal::start(PROGRAM, dir, "logmill dev .");
     dev.wait_for_line(&["fed 1 record to"]).await;
     project.declare(&format!(
         "{input}retention_time = '1d'\n[[webhook]]\nname = 'w'\non = ['t']\n\

@@ -3,12 +3,9 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
 
-use logmill_tests::{Broker, CommandResult, example, guest, pages, repository};
-use rustix::process::{Pid, Signal};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use logmill_tests::{Broker, CommandResult, Terminal, example, guest, pages, repository};
+use tokio::process::Command;
 
 use crate::PROGRAM;
 
@@ -67,7 +64,7 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
     let store = tempfile::tempdir().unwrap();
     let url = format!("file://{}", store.path().display());
     let other_broker = [("LOGMILL_STORE", url.as_str()), ("LOGMILL_HTTP", "127.0.0.1:7461")];
-    let mut bench = logmill(store.path(), "logmill bench produce --records 100");
+    let mut bench = PROGRAM.command_line(store.path(), "logmill bench produce --records 100");
     CommandResult::run(bench.env_remove("LOGMILL_FREE_PORTS").envs(other_broker), b"").await.ok();
     let result = cargo("cargo run -- demo", &other_broker).await;
     assert_eq!(store.path().read_dir().unwrap().count(), 0, "the other broker's store was used");
@@ -89,7 +86,7 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
 async fn the_first_commands_of_a_new_user_work() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
-    let mut dev = Terminal::start(dir, "logmill dev");
+    let mut dev = Terminal::start(PROGRAM, dir, "logmill dev");
     dev.wait_for_line(&["ready"]).await;
     run(dir, "logmill produce greetings hello --key anna").await;
     let read = run(dir, "logmill consume greetings").await;
@@ -113,7 +110,7 @@ async fn the_first_commands_of_a_new_user_work() {
     assert!(status.stdout.contains("greetings"), "{status}");
     // The shell turns the quotes into an argument with a single space.
     let blank = r#"logmill produce shout.in " ""#;
-    let mut produce = logmill(dir, blank.trim_end_matches(r#"" ""#));
+    let mut produce = PROGRAM.command_line(dir, blank.trim_end_matches(r#"" ""#));
     CommandResult::run(produce.arg(" "), b"").await.ok();
     run(dir, "logmill dlq ls").await;
     logmill_tests::until("the blank name is a dead letter", async || {
@@ -127,7 +124,7 @@ async fn the_first_commands_of_a_new_user_work() {
     assert!(replay.stdout.contains("; 0 differences"), "{replay}");
     let bench = run(dir, "logmill bench produce --records 100000").await;
     assert!(bench.stdout.contains("raw disk"), "{bench}");
-    let second = CommandResult::run(&mut logmill(dir, "logmill dev"), b"").await;
+    let second = CommandResult::run(&mut PROGRAM.command_line(dir, "logmill dev"), b"").await;
     second.rejected(1, "a broker is already running for this directory");
     assert!(dev.interrupt().await.success());
 
@@ -135,7 +132,7 @@ async fn the_first_commands_of_a_new_user_work() {
     let serve = "logmill serve --data /var/lib/logmill";
     let data = dir.join("data");
     let serve = serve.replace("/var/lib/logmill", data.to_str().unwrap());
-    let mut serve = Terminal::start(dir, &serve);
+    let mut serve = Terminal::start(PROGRAM, dir, &serve);
     serve.wait_for_line(&["ready"]).await;
     assert!(data.join("connection.json").exists());
     assert!(serve.interrupt().await.success());
@@ -145,7 +142,7 @@ async fn the_first_commands_of_a_new_user_work() {
 async fn dev_runs_an_example_shows_its_outcomes_and_repeats_its_input() {
     let dir = tempfile::tempdir().unwrap();
     let line = format!("logmill dev {}", example("github-triage").display());
-    let mut dev = Terminal::start(dir.path(), &line);
+    let mut dev = Terminal::start(PROGRAM, dir.path(), &line);
     dev.wait_for_line(&["ready"]).await;
     for module in ["route", "triage", "opened"] {
         dev.wait_for_line(&["deployed", module]).await;
@@ -157,7 +154,8 @@ async fn dev_runs_an_example_shows_its_outcomes_and_repeats_its_input() {
     dev.wait_for_line(&["triage", "48 done", "4 dead-lettered", "56 duplicates", "lag 0"]).await;
     run(dir.path(), "logmill module describe triage").await;
     assert!(dev.interrupt().await.success());
-    let result = CommandResult::run(&mut logmill(dir.path(), "logmill topic ls"), b"").await;
+    let result =
+        CommandResult::run(&mut PROGRAM.command_line(dir.path(), "logmill topic ls"), b"").await;
     result.rejected(1, "no broker found");
 }
 
@@ -177,7 +175,7 @@ async fn dev_shows_the_log_and_verdicts_of_a_module_that_is_added_later() {
     std::fs::write(&file, &project).unwrap();
     // The module logs that the second record repeats the key.
     std::fs::write(dir.path().join("in.ndjson"), "{\"v\":\"0 once k\"}\n".repeat(2)).unwrap();
-    let mut dev = Terminal::start(dir.path(), "logmill dev .");
+    let mut dev = Terminal::start(PROGRAM, dir.path(), "logmill dev .");
     dev.wait_for_line(&["first: in/0@0 done"]).await;
 
     std::fs::write(&file, project + &module("added")).unwrap();
@@ -194,15 +192,15 @@ async fn dev_shows_the_log_and_verdicts_of_a_module_that_is_added_later() {
 #[tokio::test]
 async fn consume_follow_continues_after_dev_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Terminal::start(dir.path(), "logmill dev");
+    let mut dev = Terminal::start(PROGRAM, dir.path(), "logmill dev");
     dev.wait_for_line(&["ready"]).await;
     for value in ["one", "two"] {
         run(dir.path(), &format!("logmill produce t {value}")).await;
     }
-    let mut follower = Terminal::start(dir.path(), "logmill consume t -f");
+    let mut follower = Terminal::start(PROGRAM, dir.path(), "logmill consume t -f");
     follower.wait_for_line(&["two"]).await;
     assert!(dev.interrupt().await.success());
-    let mut dev = Terminal::start(dir.path(), "logmill dev");
+    let mut dev = Terminal::start(PROGRAM, dir.path(), "logmill dev");
     dev.wait_for_line(&["ready"]).await;
     run(dir.path(), "logmill produce t three").await;
     follower.wait_for_line(&["three"]).await;
@@ -214,11 +212,11 @@ async fn consume_follow_continues_after_dev_restarts() {
 async fn a_busy_group_member_exits_on_ctrl_c_and_the_next_one_continues() {
     const RECORDS: usize = 50_000;
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = Terminal::start(dir.path(), "logmill dev");
+    let mut dev = Terminal::start(PROGRAM, dir.path(), "logmill dev");
     dev.wait_for_line(&["ready"]).await;
     std::fs::write(dir.path().join("lines"), "a line of some length\n".repeat(RECORDS)).unwrap();
     run(dir.path(), "logmill produce t --file lines").await;
-    let mut member = Terminal::start(dir.path(), "logmill consume t --group g -f");
+    let mut member = Terminal::start(PROGRAM, dir.path(), "logmill consume t --group g -f");
     member.wait_for_line(&["a line"]).await;
     assert!(member.interrupt().await.success());
     let rest = run(dir.path(), "logmill consume t --group g").await.stdout.lines().count();
@@ -226,70 +224,8 @@ async fn a_busy_group_member_exits_on_ctrl_c_and_the_next_one_continues() {
     assert!(dev.interrupt().await.success());
 }
 
-/// An interactive command.
-pub(crate) struct Terminal {
-    child: Child,
-    stdin: ChildStdin,
-    stdout: Lines<BufReader<ChildStdout>>,
-}
-
-impl Terminal {
-    pub(crate) fn start(dir: &Path, line: &str) -> Self {
-        Self::spawn(&mut logmill(dir, line))
-    }
-
-    pub(crate) fn spawn(command: &mut Command) -> Self {
-        let mut child = command.stdout(Stdio::piped()).stdin(Stdio::piped()).spawn().unwrap();
-        let stdin = child.stdin.take().unwrap();
-        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, stdin, stdout }
-    }
-
-    /// Waits for a line with all of these words, and returns it.
-    pub(crate) async fn wait_for_line(&mut self, words: &[&str]) -> String {
-        let shown = async {
-            while let Some(line) = self.stdout.next_line().await.unwrap() {
-                if words.iter().all(|word| line.contains(word)) {
-                    return Some(line);
-                }
-            }
-            None
-        };
-        let shown = tokio::time::timeout(logmill_tests::COMMAND_DEADLINE, shown).await;
-        let shown = shown.unwrap_or_else(|_| panic!("the command did not print {words:?}"));
-        shown.expect("the command exited early")
-    }
-
-    async fn send_input(&mut self, text: &str) {
-        self.stdin.write_all(text.as_bytes()).await.unwrap();
-    }
-
-    /// Kills the command.
-    pub(crate) async fn kill(mut self) {
-        self.child.kill().await.unwrap();
-    }
-
-    /// Presses Ctrl-C, and returns the exit status.
-    pub(crate) async fn interrupt(mut self) -> ExitStatus {
-        let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        rustix::process::kill_process(id.unwrap(), Signal::INT).unwrap();
-        let rest = async { while let Ok(Some(_)) = self.stdout.next_line().await {} };
-        let exit = async { tokio::join!(rest, self.child.wait()).1 };
-        logmill_tests::within("the command exits", exit).await.unwrap()
-    }
-}
-
-/// Builds a `logmill` command that runs in this directory.
-fn logmill(dir: &Path, line: &str) -> Command {
-    let mut words = line.split_whitespace();
-    assert_eq!(words.next(), Some("logmill"));
-    let mut command = PROGRAM.command();
-    command.args(words).current_dir(dir);
-    command
-}
-
 pub(crate) async fn run(dir: &Path, line: &str) -> CommandResult {
-    CommandResult::run(&mut logmill(dir, line), b"").await.ok()
+    CommandResult::run(&mut PROGRAM.command_line(dir, line), b"").await.ok()
 }
 
 /// Runs outside the repository, using only the templates embedded in the binary.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use logmill_client::{ProducerOptions, SubscribeOptions, World};
 use logmill_service::metrics::catalog;
 use logmill_tests::kafka::Connection;
-use logmill_tests::{Broker, Receiver, Reply, Setup, get, guest, metric, scrape, sqs, until};
+use logmill_tests::{
+    Broker, Receiver, Reply, Setup, Terminal, get, guest, metric, scrape, sqs, until,
+};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-
-use super::first_minutes::Terminal;
 
 use crate::PROGRAM;
 
@@ -244,7 +244,7 @@ async fn an_idle_broker_stops_promptly_regardless_of_open_connections() {
         let mut subscriber = client.subscribe(options).await.unwrap();
         subscriber.next().await.unwrap().unwrap();
         let line = format!("logmill consume t -f --connect {}", broker.connection().path);
-        let mut killed = Terminal::start(broker.data().path(), &line);
+        let mut killed = Terminal::start(PROGRAM, broker.data().path(), &line);
         killed.wait_for_line(&["v"]).await;
         killed.kill().await;
         let http = broker.connection().http.clone().unwrap();

@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use logmill_tests::{Broker, CommandResult, example, require, until};
+use logmill_tests::{Broker, CommandResult, Terminal, example, require, until};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::PROGRAM;
 
-use super::first_minutes::{Terminal, run};
+use super::first_minutes::run;
 
 async fn dev(dir: &Path, pattern: &str) -> Terminal {
     let project = example("patterns").join(pattern);
-    let mut dev = Terminal::start(dir, &format!("logmill dev {}", project.display()));
+    let mut dev = Terminal::start(PROGRAM, dir, &format!("logmill dev {}", project.display()));
     dev.wait_for_line(&["ready"]).await;
     dev
 }
@@ -34,7 +34,7 @@ async fn a_queue_distributes_jobs_to_workers() {
     dev.wait_for_line(&["fed 4 records"]).await;
     let script = example("patterns/work-queue/thumbnail.sh");
     let line = format!("logmill queue work thumbnails -- sh {}", script.display());
-    let mut worker = Terminal::start(dir.path(), &line);
+    let mut worker = Terminal::start(PROGRAM, dir.path(), &line);
     let mut done = String::new();
     for _ in 0..3 {
         done += &worker.wait_for_line(&["thumbnail of"]).await;

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use logmill_client::{Client, SubscribeOptions, Subscriber, World};
 use logmill_tests::{
-    Broker, Link, Quality, Rng, Setup, guest, pause, read_all, record, soak, text, until, within,
+    Broker, Link, Quality, Rng, Setup, Terminal, guest, pause, read_all, record, soak, text, until,
+    within,
 };
 
-use super::first_minutes::Terminal;
 use crate::PROGRAM;
 
 /// The shortest outage counts, because the machine may be busy with other tests.
@@ -107,7 +107,7 @@ async fn followers_of_a_topic_or_a_log_continue_after_a_kill_and_a_stop() {
     broker.deploy("m", World::Consumer, &component, "--on t").await;
     let follow = |command: &str| {
         let line = format!("logmill {command} -f --connect {}", broker.connection().path);
-        Terminal::start(broker.data().path(), &line)
+        Terminal::start(PROGRAM, broker.data().path(), &line)
     };
     let mut records = follow("consume t");
     let mut lines = follow("module logs m");

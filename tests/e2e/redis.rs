@@ -144,7 +144,7 @@ async fn a_paused_module_misses_nothing_under_maxlen_and_its_outputs_are_a_strea
     assert_eq!(redis.call("XLEN in").await, 10);
     // Retention has run once it has trimmed a stream without readers.
     redis.pipeline(&["XADD witness MAXLEN 1 * f v"; 3]).await;
-    super::retention::starts_at(&broker, "witness", 2).await;
+    broker.starts_at("witness", 2).await;
 
     broker.run("module resume copy").await.ok();
     assert_eq!(broker.settled("copy").await.counts.done, 100);
@@ -153,7 +153,7 @@ async fn a_paused_module_misses_nothing_under_maxlen_and_its_outputs_are_a_strea
         redis.call("XRANGE out - + COUNT 1").await[0][1],
         json!(["value", r#"{"f":"000 done 1 x"}"#])
     );
-    super::retention::starts_at(&broker, "in", 90).await;
+    broker.starts_at("in", 90).await;
     assert_error(&redis.call("DEL in").await, "-ERR");
     assert_error(&redis.call("DEL out").await, "-ERR no Redis client has created");
     assert_error(&redis.call("XTRIM out MAXLEN 0").await, "-ERR topic out does not allow discards");

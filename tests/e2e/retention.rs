@@ -2,7 +2,7 @@
 //! behind the start offset.
 
 use logmill_client::{LaneState, SubscribeOptions, World};
-use logmill_tests::{Broker, Setup, guest, text, until, within};
+use logmill_tests::{Broker, Setup, guest, text, within};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -10,16 +10,6 @@ use crate::PROGRAM;
 async fn start() -> Broker {
     let config = Some("retention_interval_ms = 20".to_owned());
     Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await
-}
-
-/// Waits until the topic's first partition starts at this offset.
-pub(crate) async fn starts_at(broker: &Broker, topic: &str, offset: u64) {
-    let admin = broker.admin().await;
-    until("retention moves the start", async || {
-        let topic = admin.topic(topic.parse().unwrap()).await.unwrap();
-        (topic.partitions[0].start.0 == offset).then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -77,7 +67,7 @@ async fn a_reader_before_the_start_gets_the_available_range_and_offsets_are_neve
     broker.create_topic("t", 1).await;
     broker.produce("t", &["a", "b", "c"]).await;
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
-    starts_at(&broker, "t", 3).await;
+    broker.starts_at("t", 3).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
     for _ in 0..2 {
         let message = "offset out of range: requested 0, valid range is 3 to";
@@ -104,7 +94,7 @@ async fn a_lane_that_lost_records_is_halted_until_it_skips_them_while_others_con
     broker.produce("short", &["0 done", "1 done", "2 done"]).await;
     broker.produce("long", &["3 done", "4 done"]).await;
     broker.json::<Value>("topic alter short --retention-time 1ms --yes").await;
-    starts_at(&broker, "short", 3).await;
+    broker.starts_at("short", 3).await;
     broker.json::<Value>("topic alter short --retention-time unlimited").await;
     broker.produce("short", &["5 done"]).await;
 
@@ -185,7 +175,7 @@ async fn processed_records_are_removed_in_the_background() {
     assert_eq!(created["policy"]["remove_processed"], true);
     broker.produce("t", &["a", "b"]).await;
     broker.run("group reset g --topic t --to latest --yes").await.ok();
-    starts_at(&broker, "t", 2).await;
+    broker.starts_at("t", 2).await;
 
     broker.run("queue create q --on t").await.ok();
     let commands = [
@@ -218,7 +208,7 @@ async fn assert_held(broker: &Broker) {
     broker.run("topic create witness --remove-processed").await.ok();
     broker.produce("witness", &["a"]).await;
     broker.run("group reset g --topic witness --to latest --yes").await.ok();
-    starts_at(broker, "witness", 1).await;
+    broker.starts_at("witness", 1).await;
     assert_eq!(broker.json::<Value>("topic describe t").await["partitions"][0]["start"], 0);
 }
 
@@ -231,7 +221,7 @@ async fn a_table_retains_processed_records() {
     broker.run("produce t row --key k").await.ok();
     assert_held(&broker).await;
     broker.run("module delete s --yes").await.ok();
-    starts_at(&broker, "t", 1).await;
+    broker.starts_at("t", 1).await;
 }
 
 #[tokio::test]
@@ -250,13 +240,13 @@ async fn an_unfinished_replay_retains_processed_records() {
     broker.run(&format!("replay pause {replay}")).await.ok();
     assert_held(&broker).await;
     broker.run(&format!("replay cancel {replay}")).await.ok();
-    starts_at(&broker, "t", 300).await;
+    broker.starts_at("t", 300).await;
 }
 
 /// Removes all records of the topic `t`, which ends at this offset.
 async fn remove_all(broker: &Broker, end: u64) {
     broker.json::<Value>("topic alter t --retention-time 1ms --yes").await;
-    starts_at(broker, "t", end).await;
+    broker.starts_at("t", end).await;
     broker.json::<Value>("topic alter t --retention-time unlimited").await;
 }
 

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use super::cluster::post_to_queue;
 use super::console::{open, submit};
 use super::corrupt::damage;
-use super::retention::starts_at;
 use crate::PROGRAM;
 
 /// Produces a record, and waits until it is durable.
@@ -222,7 +221,7 @@ async fn records_that_retention_removed_are_omitted_with_their_attempts() {
     }
     broker.described("m", |module| module.counts.done == 2).await;
     broker.run("topic alter t --retention-time 1ms --yes").await.ok();
-    starts_at(&broker, "t", 2).await;
+    broker.starts_at("t", 2).await;
     broker.run("topic alter t --retention-time unlimited").await.ok();
     send(&broker, "t", "k", "2 none").await;
     broker.described("m", |module| module.counts.done == 3).await;

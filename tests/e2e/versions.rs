@@ -5,7 +5,6 @@ use logmill_tests::{Broker, guest};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
-use crate::e2e::retention::starts_at;
 
 /// A broker whose consumer has two versions, which have handled three records and one.
 async fn two_versions() -> Broker {
@@ -114,7 +113,7 @@ async fn a_deploy_that_would_change_outcomes_is_rejected_when_it_is_checked() {
 async fn a_check_fails_if_its_records_were_removed_but_not_if_there_were_none() {
     let broker = two_versions().await;
     broker.run("topic alter in --retention-time 1ms --yes").await.ok();
-    starts_at(&broker, "in", 4).await;
+    broker.starts_at("in", 4).await;
     broker.run("topic alter in --retention-time unlimited").await.ok();
     let (_, _, data) = broker.terminate().await;
     let broker = Broker::start_on(PROGRAM, &data).await;
@@ -179,6 +178,6 @@ async fn a_check_tries_each_record_alone_on_the_state_of_a_quiet_consumer() {
     deploy("--config max=3 --check-last 1ms").await.ok();
 
     broker.run("topic alter in --retention-time 1ms --yes").await.ok();
-    starts_at(&broker, "in", 2).await;
+    broker.starts_at("in", 2).await;
     deploy("--config max=2 --check-last 1ms").await.rejected(3, "nothing was compared");
 }

@@ -13,6 +13,16 @@ impl Connector {
         self.logmill(&["topic", "create", topic, "--partitions", &partitions]).await.ok();
     }
 
+    /// Waits until the topic's first partition starts at this offset.
+    pub async fn starts_at(&self, topic: &str, offset: u64) {
+        let admin = self.admin().await;
+        until("retention moves the start", async || {
+            let topic = admin.topic(topic.parse().unwrap()).await.unwrap();
+            (topic.partitions[0].start.0 == offset).then_some(())
+        })
+        .await;
+    }
+
     /// Deploys a component with these flags. Selects the world in a project file, because a
     /// component may have several.
     pub async fn deploy(

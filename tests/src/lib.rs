@@ -44,6 +44,8 @@ mod relays;
 mod repairs;
 mod rng;
 mod small_disk;
+mod terminal;
+pub mod test_broker;
 mod tools;
 
 pub use attacks::{Abuse, Attack, Protocol};
@@ -66,4 +68,5 @@ pub use receiver::{Ledger, Received, Receiver, Reply};
 pub use records::{read_all, record, text};
 pub use relays::{PeerRelay, SlowRelay};
 pub use rng::{Rng, rounds, soak, soaks};
+pub use terminal::Terminal;
 pub use tools::{require, require_python, require_python_in, search_path};

@@ -65,6 +65,16 @@ impl Program {
         command
     }
 
+    /// The command for a line such as `logmill topic ls`, in a directory. The line is split at whitespace.
+    #[must_use]
+    pub fn command_line(self, dir: &Path, line: &str) -> Command {
+        let mut words = line.split_whitespace();
+        assert_eq!(words.next(), Some("logmill"));
+        let mut command = self.command();
+        command.args(words).current_dir(dir);
+        command
+    }
+
     /// Runs a command without a broker.
     pub async fn run(self, args: &[impl AsRef<OsStr>]) -> CommandResult {
         CommandResult::run(self.command().args(args), b"").await

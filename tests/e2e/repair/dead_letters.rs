@@ -9,7 +9,6 @@ use super::{
     start, state,
 };
 use crate::PROGRAM;
-use crate::e2e::retention::starts_at;
 
 async fn edit(broker: &Broker, offset: u64, value: &str) {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -187,7 +186,7 @@ async fn a_purge_or_an_edit_is_not_undone_when_its_dead_letter_is_gone() {
 
     let broker = half_an_hour_later(broker).await;
     broker.run("topic alter r.dlq --retention-time 15m --yes").await.ok();
-    starts_at(&broker, "r.dlq", 4).await;
+    broker.starts_at("r.dlq", 4).await;
     assert_stops(&broker, ALL_EMITTING, 1, "the earliest possible start").await;
     assert_eq!(skipped(broker.repair("r --from 1 --emit").await), [(SkipReason::Removed, 1)]);
     assert_eq!(broker.corrected("r", "out").await, ["a 1", "edited 1"]);

@@ -7,7 +7,6 @@ use logmill_wire::RepairCounts;
 
 use super::{ALL, ALL_EMITTING, assert_stops, deploy, produce, start};
 use crate::PROGRAM;
-use crate::e2e::retention::starts_at;
 
 /// A broker with a wrong output, a dead letter and a correct output, and the fix.
 async fn with_faults() -> Broker {
@@ -65,7 +64,7 @@ async fn a_second_repair_corrects_the_results_of_the_first() {
 async fn a_retraction_says_that_its_content_is_gone() {
     let broker = with_faults().await;
     broker.run("topic alter out --retention-time 1ms --yes").await.ok();
-    starts_at(&broker, "out", 2).await;
+    broker.starts_at("out", 2).await;
     assert_eq!(broker.repair("r --from earliest --no-emit").await.counts.without_content, 1);
     assert_eq!(broker.corrections("r").await, ["retract ?", "add a 1", "add a 2"]);
     broker.assert_needs_no_repair("r").await;

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use super::{ALL, FIRST, assert_stops, deploy, half_an_hour_later, produce, small_files, state};
 use crate::PROGRAM;
-use crate::e2e::retention::starts_at;
 
 /// Deploys a version that counts in steps of 10 on one partition, and lets it count once.
 async fn counted_once(flags: &str) -> Broker {
@@ -84,7 +83,7 @@ async fn a_repair_starts_with_the_state_that_removed_records_have_left() {
     let broker = half_an_hour_later(counted_once("").await).await;
     produce(&broker, "0", &["1 count a"]).await;
     broker.run("topic alter in --retention-time 15m --yes").await.ok();
-    starts_at(&broker, "in", 1).await;
+    broker.starts_at("in", 1).await;
     deploy(&broker, "--config step=1").await;
     repair_from_named_start(&broker, "-1h").await;
     assert_eq!(state(&broker).await, "in/0  a  11\n");

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use super::fixture::{Fixture, find_key, of_key, tombstone};
 use crate::PROGRAM;
 use crate::e2e::corrupt::damage;
-use crate::e2e::retention::starts_at;
 
 fn state_bytes(deployment: &DeploymentDescription) -> Vec<Option<u64>> {
     deployment.stream_lanes.iter().map(|lane| lane.state_bytes).collect()
@@ -82,7 +81,7 @@ async fn lose_rows() -> Fixture {
     fixture.run("module pause s").await.ok();
     fixture.send_all("rates", [record("x", "new"), tombstone("y")]).await;
     fixture.run("topic alter rates --retention-time 1ms --yes").await.ok();
-    starts_at(&fixture, "rates", 4).await;
+    fixture.starts_at("rates", 4).await;
     fixture.run("topic alter rates --retention-time unlimited").await.ok();
     fixture.send("rates", record("z", "new")).await;
     fixture
@@ -136,7 +135,7 @@ async fn a_lane_that_lost_records_of_a_source_has_the_same_advice() {
     fixture.run("module pause s").await.ok();
     fixture.send("other", record("k", "say lost")).await;
     fixture.run("topic alter other --retention-time 1ms --yes").await.ok();
-    starts_at(&fixture, "other", 1).await;
+    fixture.starts_at("other", 1).await;
     fixture.run("module resume s").await.ok();
     let has_halted =
         |found: &DeploymentDescription| found.lanes.iter().all(|lane| lane.waiting.is_some());
