@@ -2,7 +2,6 @@
 #![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod e2e {
-    mod acceptance;
     mod access;
     mod advice;
     mod alerts;
@@ -16,24 +15,19 @@ mod e2e {
     mod bindings;
     mod breaker;
     mod budgets;
-    mod claims;
     mod cluster;
     mod completions;
     mod compression;
     mod confirmations;
     mod console;
-    mod consumers;
     mod control;
     mod corrupt;
-    mod dedupe;
+    mod crash;
     mod discovery;
     mod disk_full;
-    mod dlq;
     mod durability;
     mod encodings;
     mod examples;
-    mod failures;
-    mod filters;
     mod first_minutes;
     mod following;
     mod formats;
@@ -58,7 +52,6 @@ mod e2e {
     mod nexmark;
     mod openapi;
     mod operate;
-    mod order;
     mod outbox;
     mod pages;
     mod panics;
@@ -74,14 +67,10 @@ mod e2e {
     mod python;
     mod queue_operations;
     mod queues;
-    mod reconnect;
     mod redeploy;
     mod redis;
-    mod repair;
-    mod replay;
     mod reset;
     mod retention;
-    mod routers;
     mod rules;
     mod saga;
     mod scenarios;
@@ -91,7 +80,6 @@ mod e2e {
     mod sns;
     mod spread;
     mod sqs;
-    mod state;
     mod state_queries;
     mod streams;
     mod tenants;
@@ -99,7 +87,6 @@ mod e2e {
     mod tokens;
     mod trace;
     mod triage;
-    mod versions;
     mod webhook_providers;
 }
 

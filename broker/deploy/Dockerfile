@@ -10,7 +10,7 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     find . -path ./target -prune -o -exec touch {} + && \
-    cargo build --release --locked && \
+    cargo build --release --locked --bin logmill && \
     cp target/release/logmill /usr/local/bin/
 
 FROM debian:trixie-slim

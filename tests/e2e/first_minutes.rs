@@ -58,7 +58,7 @@ fn occupy_standard_ports() -> Vec<(io::Result<TcpListener>, io::Result<UdpSocket
 
 #[tokio::test]
 async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests() {
-    cargo("cargo build", &[]).await;
+    cargo("cargo build --bin logmill", &[]).await;
     let occupied = occupy_standard_ports();
     assert!(occupied.len() >= 3, "{occupied:?}");
     let store = tempfile::tempdir().unwrap();

@@ -184,7 +184,7 @@ fn the_dockerfile_matches_the_repository() {
     assert!(dockerfile.contains(&compiler), "missing line:{compiler}");
     let command = format!("\nCMD {}\n", serde_json::to_string(&SERVE).unwrap().replace(',', ", "));
     assert!(dockerfile.contains(&command), "missing line:{command}");
-    let build = " cargo build --release --locked &&";
+    let build = " cargo build --release --locked --bin logmill &&";
     assert!(dockerfile.contains(build), "the image must ship the default features, which CI tests");
     let copied = dockerfile.lines().filter_map(|line| line.strip_prefix("COPY "));
     for copied in copied.filter(|args| !args.starts_with("--from")) {

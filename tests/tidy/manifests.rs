@@ -165,7 +165,8 @@ const EDGES: [(&str, &[&str]); 28] = [
 ];
 
 /// These may depend on any package.
-const TEST_PACKAGES: [&str; 3] = ["logmill-tests", "logmill-benches", "logmill-fuzz"];
+const TEST_PACKAGES: [&str; 4] =
+    ["logmill-tests", "logmill-guarantees", "logmill-benches", "logmill-fuzz"];
 
 /// Additional dependencies of tests: fakes and test data from other packages.
 const TEST_EDGES: [(&str, &str); 5] = [
@@ -204,17 +205,29 @@ pub(crate) fn edges(Metadata(metadata): &Metadata) -> Vec<String> {
     violations
 }
 
-/// Cargo unifies features over the packages that one command builds. If the tests enabled another
-/// feature of a dependency of the binary, `cargo test --workspace` would rebuild all that depends on it.
+/// Cargo unifies features over the packages that one command selects. If a dependency had other features in
+/// the demo or in one tier of the tests, it would be built twice, with everything that depends on it.
 pub(crate) fn feature_differences() -> Vec<String> {
+    const SELECTIONS: [(&str, &str); 3] = [
+        ("`cargo run`", "--edges no-dev"),
+        ("`cargo test`", "--edges normal,build,dev"),
+        ("the second tier", "--workspace --exclude logmill-cli --exclude logmill-guarantees"),
+    ];
     let resolve = |selection: &str| -> BTreeSet<String> {
         let tree = cargo(&format!("tree {selection} --prefix none --format {{p}}[{{f}}]"));
         tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
     };
-    let binary = resolve("--edges no-dev");
-    let tests = resolve("--workspace");
-    let advice = "the tests enable more features; enable them in broker/cli/Cargo.toml too";
-    binary.difference(&tests).map(|package| format!("{package}: {advice}")).collect()
+
+    let workspace = resolve("--workspace");
+    let mut violations = Vec::new();
+    for (name, selection) in SELECTIONS {
+        for package in resolve(selection).difference(&workspace) {
+            violations.push(format!(
+                "{package}: {name} has fewer features than the workspace; enable them in broker/cli/Cargo.toml"
+            ));
+        }
+    }
+    violations
 }
 
 /// The SDKs are released together with the broker.

@@ -1,4 +1,4 @@
-//! The router of the simulation (`tests/simulation.rs`).
+//! The router of the simulation (`tests/guarantees/simulation.rs`).
 //!
 //! Each record has one output: its key and idempotency key, and its value after the config `tag`.
 

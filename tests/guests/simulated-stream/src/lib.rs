@@ -1,4 +1,4 @@
-//! The stream module of the simulation (`tests/simulation.rs`).
+//! The stream module of the simulation (`tests/guarantees/simulation.rs`).
 //!
 //! It counts the calls of each key, and joins the records of the topics `left` and `right`. The value
 //! of a record or timer is `ID OUTCOME ACTION REST`, and may end after any word.

@@ -1,4 +1,4 @@
-//! The consumer of the simulation (`tests/simulation.rs`).
+//! The consumer of the simulation (`tests/guarantees/simulation.rs`).
 //!
 //! A value is an ID followed by verbs. A consumer obeys the first verb, and passes the others on.
 //! The ID of an output names its input, so that each record can be accounted for.

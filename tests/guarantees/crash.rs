@@ -6,27 +6,23 @@
 #![expect(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod crash {
-    mod amqp;
     mod claims;
     mod cleaning;
-    mod cluster;
     mod consumers;
     mod handling;
     mod idempotent;
     mod lethal;
     mod outbox;
-    mod pubsub_redis;
     mod rebuild;
     mod redrive;
     mod reset;
     mod routers;
     mod schedules;
     mod soak;
-    mod spread;
     mod state;
     mod steps;
     mod sweep;
 }
 
 const PROGRAM: logmill_tests::Program =
-    logmill_tests::Program::new(env!("CARGO_BIN_EXE_logmill-test-broker"));
+    logmill_tests::Program::new(env!("CARGO_BIN_EXE_logmill-guarantees-broker"));

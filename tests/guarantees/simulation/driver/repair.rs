@@ -1,5 +1,5 @@
 //! Repairs among all other features. One whose effects the model cannot predict is canceled after its preview;
-//! `tests/simulation/shards/repair.rs` applies those too, and checks the corrections.
+//! `tests/guarantees/simulation/shards/repair.rs` applies those too, and checks the corrections.
 
 use std::time::Instant;
 

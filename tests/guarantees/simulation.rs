@@ -1,4 +1,4 @@
-//! A model-based test of the whole broker. `tests/simulation/README.md` explains it.
+//! A model-based test of the whole broker. `tests/guarantees/simulation/README.md` explains it.
 //!
 //! [`generate`] turns a seed into [operations](operation). The [`driver`] applies each to a [`broker`]
 //! in this process, and the [`model`] checks everything that the broker did as a result.
@@ -6,7 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "the harness fails a test by panicking")]
 
 #[expect(dead_code, reason = "other tests use the other helpers")]
-#[path = "../broker/execution/engine/tests/harness/changes.rs"]
+#[path = "../../broker/execution/engine/tests/harness/changes.rs"]
 mod changes;
 mod simulation {
     pub(crate) mod broker;
@@ -195,13 +195,14 @@ fn a_group_without_offsets_retains_records() {
     assert!(report.is_empty(), "{report}");
 }
 
-/// Runs the lists in `tests/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.
+/// Runs the lists in `tests/guarantees/simulation/regressions`, or only the file `LOGMILL_OPERATIONS`.
 #[test]
 fn saved_operations_keep_the_guarantees() {
     let files: Vec<PathBuf> = match std::env::var_os("LOGMILL_OPERATIONS") {
         Some(file) => vec![repository().join(file)],
         None => {
-            let saved = std::fs::read_dir(repository().join("tests/simulation/regressions"));
+            let saved =
+                std::fs::read_dir(repository().join("tests/guarantees/simulation/regressions"));
             saved.unwrap().map(|entry| entry.unwrap().path()).collect()
         }
     };

@@ -155,7 +155,7 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
 async fn a_failure_names_the_line_of_the_module() {
     const FILE: &str = "tests/guests/hostile/src/lib.rs";
     let line = |code: &str| {
-        let mut lines = include_str!("../guests/hostile/src/lib.rs").lines();
+        let mut lines = include_str!("../../guests/hostile/src/lib.rs").lines();
         lines.position(|line| line.contains(code)).unwrap() + 1
     };
     let component = guest(HOSTILE).await;
