@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod references;
 mod tidy {
     pub(crate) mod commands;
     pub(crate) mod documents;

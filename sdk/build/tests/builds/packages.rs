@@ -1,7 +1,5 @@
 //! Installs and builds Python and Node.js packages with `tools/fake`, which records how it is called.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
-
 use std::cell::RefCell;
 use std::fs;
 use std::os::unix::fs::symlink;

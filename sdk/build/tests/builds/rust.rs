@@ -1,8 +1,6 @@
 //! Builds real projects like those of `logmill module new`: outside the repository, with the SDK
 //! included, in the shared target directory.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on panics")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
