@@ -318,3 +318,6 @@ impl Planner<'_> {
             .sum()
     }
 }
+
+#[cfg(test)]
+mod tests;
