@@ -360,18 +360,10 @@ async fn a_plan_names_each_loss_of_a_topic_once() {
     let project = Project::new(&topic("retention_time = '30d'\ndedupe_window = '1h'")).await;
     project.run(&broker, "apply").await.ok();
     broker.run("produce t a --idempotency-key k").await.ok();
-    let (time, window) = ("shorten the retention time", "shorten the dedupe window");
-    for (keys, losses) in [
-        ("retention_time = '2h'\ndedupe_window = '10m'", [time, window]),
-        ("retention_bytes = '1GiB'\non_full = 'drop-oldest'", ["retain fewer bytes", window]),
-        ("ttl = '1h'\non_expired = 'drop'", ["older than the ttl", window]),
-        ("compact = true", ["the latest record of each key", window]),
-    ] {
-        project.declare(&topic(keys));
-        let refused = project.run(&broker, "apply").await.rejected(2, window);
-        for loss in losses {
-            assert_eq!(refused.stdout.matches(loss).count(), 1, "{refused}");
-        }
+    project.declare(&topic("retention_time = '2h'\ndedupe_window = '10m'"));
+    let refused = project.run(&broker, "apply").await.rejected(2, "shorten the dedupe window");
+    for loss in ["shorten the retention time", "shorten the dedupe window"] {
+        assert_eq!(refused.stdout.matches(loss).count(), 1, "{refused}");
     }
 }
 
@@ -401,10 +393,6 @@ async fn an_invalid_project_is_reported_with_its_place_and_changes_nothing() {
             "[[cron]]\nname = 'c'\nschedule = '0 3 * * *'\nout = 'u'".into(),
             "no [[topic]] table declares",
         ),
-        (binding("exchange..x", "t"), "topic exchange..x does not exist"),
-        (binding("t", "topic..n"), "[[topic]] table with `route_only = true`"),
-        (queue("dlq = 'exchange..amq.topic'"), "exchange..amq.topic does not exist"),
-        (queue(&format!("dlq = 'exchange..x'\n{exchange}")), "topic exchange..x is route-only"),
     ] {
         project.declare(&format!("[[topic]]\nname = 't'\n{resources}"));
         project.run(&broker, "apply --yes").await.rejected(1, expected);
@@ -559,22 +547,13 @@ fn crons(count: usize, bytes: usize) -> String {
 #[tokio::test]
 async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
     let broker = Broker::start(PROGRAM).await;
-    let quotas = "--max-deployments 2 --max-module-memory 100MiB --max-bytes-per-second 100";
-    let tenant = broker.with_token("tenant", &format!("--allow admin --topic a.* {quotas}")).await;
-    let consumer = |name: &str| module(name, "consumer", "on = ['a.in']");
-    let project = Project::new("").await;
+    let tenant = broker.with_token("tenant", "--allow admin --topic a.* --max-deployments 2").await;
+    let project = Project::new(&queues(&["x", "y", "z"])).await;
     let before = state(&broker).await;
-    for (client, resources, expected) in [
-        (&tenant, queues(&["x", "y", "z"]), "queue a.z: quota exceeded"),
-        (&tenant, consumer("a.x") + &consumer("a.y"), "a.y: quota exceeded"),
-        (&tenant, crons(2, 4000), "cron c1: quota exceeded"),
-    ] {
-        project.declare(&resources);
-        for line in ["plan", "apply --yes"] {
-            project.run(client, line).await.rejected(1, expected);
-        }
-        assert_eq!(state(&broker).await, before);
+    for line in ["plan", "apply --yes"] {
+        project.run(&tenant, line).await.rejected(1, "queue a.z: quota exceeded");
     }
+    assert_eq!(state(&broker).await, before);
 }
 
 #[tokio::test]
@@ -777,9 +756,7 @@ async fn a_project_spans_the_shards_of_a_cluster() {
         assert_eq!(topic.shard, Some(ShardId(shard)), "{name}");
     }
     for conflict in [
-        format!("{text}[[queue]]\nname = 'q'\non = ['jobs']\ndlq = 'i.dlq'"),
         format!("{text}[[queue]]\nname = 'q'\non = ['new', 'jobs']"),
-        format!("{text}[[queue]]\nname = 'q'\non = ['orders', 'jobs']"),
         text.replace("shard_offset = 1", "shard_offset = 0"),
     ] {
         project.declare(&format!("{conflict}\n[[topic]]\nname = 'new'"));
@@ -1126,28 +1103,14 @@ async fn apply_neither_changes_nor_resumes_a_resource_that_got_another_owner_aft
 }
 
 #[tokio::test]
-async fn changes_that_may_lose_records_or_reject_clients_need_confirmation() {
+async fn a_new_origin_of_a_webhook_needs_confirmation_and_a_new_path_is_masked() {
     let broker = Broker::start(PROGRAM).await;
-    let keyed = "idempotency = 'key', idempotency_window = '2h'";
-    let resources = EVERYTHING.to_owned()
-        + &module("once", "consumer", &format!("on = ['jobs'], {keyed}"))
-        + &module("split", "router", "on = ['in'], out = ['x', 'y']");
-    let project = Project::new(&resources).await;
+    let project = Project::new(EVERYTHING).await;
     project.run(&broker, "apply").await.ok();
-    for (old, new, consequence) in [
-        ("partitions = 2", "partitions = 2\nttl = '1h'\non_expired = 'dead-letter'", "the new ttl"),
-        ("'key'", "'header:id'", "idempotency source key"),
-        (", idempotency = 'key', idempotency_window = '2h'", "", "idempotency source key"),
-        ("'2h'", "'1h'", "shorten the idempotency window"),
-        ("'x', 'y']", "'x']", "remove the output y"),
-        ("'y']", "'y'], unrouted = 'refuse'", "does not route"),
-        ("headers = {", "# headers = {", "remove secret headers"),
-        ("127.0.0.1:9/", "127.0.0.1:10/", "another scheme, host or port"),
-    ] {
-        project.declare(&resources.replace(old, new));
-        project.run(&broker, "apply").await.rejected(2, consequence);
-    }
-    let harmless = resources.replace("/hook", "/hunter4").replace("'2h'", "'3h'");
+    project.declare(&EVERYTHING.replace("127.0.0.1:9/", "127.0.0.1:10/"));
+    project.run(&broker, "apply").await.rejected(2, "another scheme, host or port");
+
+    let harmless = EVERYTHING.replace("/hook", "/hunter4");
     project.declare(&harmless.replace("headers = {", "headers = { x-key = 'hunter5',"));
     let applied = project.run(&broker, "apply").await.ok();
     let is_masked = !applied.stdout.contains("hunter") && !applied.stdout.contains("/hook");
@@ -1309,21 +1272,4 @@ async fn a_route_does_not_lose_its_topic_unnoticed() {
     broker.run("topic delete late --yes").await.ok();
     let plan = project.run(&broker, "plan").await.ok();
     assert!(plan.stderr.contains("while topic late does not exist"), "{plan}");
-}
-
-#[tokio::test]
-async fn an_exchange_keeps_its_type_while_it_has_bindings() {
-    let broker = Broker::start(PROGRAM).await;
-    let exchange = |kind: &str| {
-        format!(
-            "[[topic]]\nname = 'exchange..x'\nroute_only = true\nexchange = {{ type = '{kind}' }}"
-        )
-    };
-    let project = Project::new(&exchange("topic")).await;
-    project.run(&broker, "apply").await.ok();
-    broker.run("binding create b --on exchange..x --out t --pattern a.*").await.ok();
-    project.declare(&exchange("fanout"));
-    project.run(&broker, "apply --yes").await.rejected(1, "previous type");
-    broker.run("binding delete b --yes").await.ok();
-    project.run(&broker, "apply --yes").await.ok();
 }

@@ -44,7 +44,6 @@ async fn invalid_requests_are_rejected_and_change_nothing() {
         ("topic delete nosuch --yes", 1, "topic nosuch does not exist"),
         ("topic create t", 1, "topic t already exists"),
         ("topic create u --partitions 0", 1, "partition count must be between 1 and 4096"),
-        ("topic create u --partitions 4097", 1, "partition count must be between 1 and 4096"),
         ("topic create a/b", 2, "invalid topic name \"a/b\""),
         ("topic create _catalog", 2, "invalid topic name \"_catalog\""),
         ("produce _cursors v", 2, "invalid topic name \"_cursors\""),

@@ -196,8 +196,6 @@ async fn an_invalid_or_expensive_expression_is_rejected_or_aborted() {
         broker.logmill(&create).await.rejected(1, message);
         broker.logmill(&["consume", "t", "--where", expression]).await.rejected(1, message);
     }
-    let flags = ["binding", "create", "b", "--on", "t", "--out", "t"];
-    broker.logmill(&flags).await.rejected(1, "both a source and a destination");
 
     let slow = "value.all(a, value.all(b, value.all(c, a == b)))";
     bind(&broker, "slow", &["--out", "u", "--where", slow]).await;

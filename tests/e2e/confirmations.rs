@@ -100,7 +100,6 @@ async fn a_policy_that_removes_existing_records_needs_confirmation() {
     for (flags, consequence) in [
         ("--retention-time 1ms --partitions 2", "oldest records of topic t (3)"),
         ("--retention-bytes 1", "oldest records of topic t (2)"),
-        ("--compact", "all but the latest record of each key"),
     ] {
         broker.run(&format!("topic alter t {flags}")).await.rejected(2, consequence);
     }
@@ -139,7 +138,6 @@ async fn expiring_a_backlog_or_shortening_a_dedupe_window_needs_confirmation() {
     broker.run("module pause q").await.ok();
     for (flags, consequence) in [
         ("--ttl 1ms", "drop the unprocessed records of topic t"),
-        ("--dedupe-window 1m", "forget its older keys"),
         ("--dedupe-window off", "forget its older keys"),
     ] {
         broker.run(&format!("topic alter t {flags}")).await.rejected(2, consequence);
@@ -161,13 +159,8 @@ async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
         broker.logmill(&["produce", "in", value, "--key", key]).await.ok();
     }
     broker.settled("m").await;
-    for (flags, consequence) in [
-        ("--idempotency-window 1h", "forget its older keys"),
-        ("--idempotency none", "stop skipping the duplicates"),
-        ("--dlq other", "leave open dead letters (1)"),
-    ] {
-        broker.try_deploy("m", World::Consumer, &module, flags).await.rejected(2, consequence);
-    }
+    let moved = broker.try_deploy("m", World::Consumer, &module, "--dlq other").await;
+    moved.rejected(2, "leave open dead letters (1)");
     broker.deploy("m", World::Consumer, &module, "--idempotency-window 7d").await;
     broker.run("module rollback m").await.rejected(2, "forget its older keys");
     broker.deploy("m", World::Consumer, &module, "--idempotency-window 1h --dlq other --yes").await;

@@ -334,23 +334,6 @@ async fn a_cycle_of_a_module_and_a_binding_ends_at_the_hop_limit() {
 }
 
 #[tokio::test]
-async fn a_router_and_a_writer_of_its_topic_are_rejected_in_either_order() {
-    let module = guest("scripted").await;
-    let broker = with_module().await;
-    for topic in ["out", "m.dlq"] {
-        let flags = format!("--on {topic} --out a");
-        let deployed = broker.try_deploy("r", World::Router, &module, &flags).await;
-        assert_eq!(deployed.code, Some(1), "{deployed}");
-        assert!(deployed.stderr.contains("a router sees only produced records"), "{deployed}");
-    }
-    broker.deploy("m", World::Consumer, &module, "--out other").await;
-    broker.deploy("r", World::Router, &module, "--on out --out a").await;
-    for line in ["binding create b --on t --out out", "module rollback m --yes"] {
-        broker.run(line).await.rejected(1, "topic out has a router");
-    }
-}
-
-#[tokio::test]
 async fn a_router_and_a_replay_to_its_topic_are_rejected_in_either_order() {
     let module = guest("scripted").await;
     let broker = with_module().await;

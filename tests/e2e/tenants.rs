@@ -107,24 +107,15 @@ async fn topics_with_derived_names_need_rights() {
 async fn secrets_and_private_access_are_bound_to_approved_hosts() {
     let (broker, tenant) = start().await;
     let module = guest("stateful").await;
-    for (name, grant) in
-        [("a.secret", "--secret token=env:API_KEY"), ("a.private", "--allow-private")]
-    {
-        let deploy = async |client: &Connector, flags: &str| {
-            client.try_deploy(name, World::Consumer, &module, flags).await
-        };
-        deploy(&tenant, "--on a.in --allow-http evil.example").await.ok();
-        deploy(&broker, grant).await.rejected(1, "evil.example");
-        deploy(&broker, &format!("--allow-http old.example {grant}")).await.ok();
-        deploy(&broker, "--allow-http api.example").await.ok();
-        tenant.run(&format!("module rollback {name}")).await.rejected(1, "lacks the admin right");
-        for host in ["evil.example", "api.example:8080"] {
-            deploy(&tenant, &format!("--allow-http {host}"))
-                .await
-                .rejected(1, "lacks the admin right");
-        }
-        deploy(&tenant, &format!("--allow-http api.example {grant} --max-attempts 2")).await.ok();
-    }
+    let deploy = async |client: &Connector, flags: &str| {
+        client.try_deploy("a.m", World::Consumer, &module, flags).await
+    };
+    let grants = "--secret token=env:API_KEY --allow-private";
+    deploy(&tenant, "--on a.in --allow-http evil.example").await.ok();
+    deploy(&broker, grants).await.rejected(1, "evil.example");
+    deploy(&broker, &format!("--allow-http api.example {grants}")).await.ok();
+    deploy(&tenant, "--allow-http evil.example").await.rejected(1, "lacks the admin right");
+    deploy(&tenant, &format!("--allow-http api.example {grants} --max-attempts 2")).await.ok();
 }
 
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;

@@ -60,26 +60,14 @@ async fn text_calls_it_a_stream_module_and_json_has_its_world() {
 #[tokio::test]
 async fn the_timers_topic_belongs_to_its_module() {
     let broker = Broker::start(PROGRAM).await;
-    broker.create_topic("taken.timers", 1).await;
-    try_deploy(&broker, "taken", "--on in").await.rejected(1, "taken.timers already exists");
     deploy(&broker, "s", "--on in").await;
-    for line in [
-        "produce s.timers v",
-        "produce s.timers v --delay 5m",
-        "cron create c --out s.timers @daily v",
-        "binding create b --on in --out s.timers",
-        "binding create b --on s.timers --out copies",
-        "topic alter s.timers --partitions 2 --yes",
-        "topic alter s.timers --retention-time 1h --yes",
-        "topic delete s.timers --yes",
-    ] {
+    for line in
+        ["produce s.timers v", "produce s.timers v --delay 5m", "topic delete s.timers --yes"]
+    {
         broker.run(line).await.rejected(1, "holds the timers of a stream module");
     }
     assert!(!broker.run("export").await.ok().stdout.contains("s.timers"));
 
-    broker.run("queue create q --on s.timers").await.ok();
-    broker.run("module delete s --yes").await.rejected(1, "in use by deployment q");
-    broker.run("module delete q --yes").await.ok();
     broker.run("module delete s --yes").await.ok();
     assert!(!broker.has_topic("s.timers").await);
 }

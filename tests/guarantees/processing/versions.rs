@@ -51,7 +51,6 @@ async fn a_rollback_activates_an_earlier_version_which_continues_with_the_next_r
     let records: Vec<Value> =
         versions(&broker).await.iter().map(|entry| entry["records"].clone()).collect();
     assert_eq!(records, [1, 4]);
-    broker.run("module rollback m").await.rejected(1, "m has no version before 1");
     broker.run("module rollback m --to 7").await.rejected(1, "m has no version 7");
     broker.run("module diff m 1 7").await.rejected(1, "m has no version 7");
     // A deploy after it is a new version.

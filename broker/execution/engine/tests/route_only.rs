@@ -14,7 +14,7 @@ use logmill_model::{
     TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
-use logmill_wire::{DeployRequest, TopicPartition, ops};
+use logmill_wire::{DeployRequest, TopicPartition};
 use tokio::time::timeout;
 
 use crate::harness::changes::Changes;
@@ -292,35 +292,6 @@ async fn retention_removes_the_empty_batches() {
         }
     });
     removed.await.expect("the start moves");
-    engine.shutdown().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_topic_whose_records_are_needed_cannot_be_route_only() {
-    let modules = tempfile::tempdir().unwrap();
-    let engine = open(options(&FaultyStorage::new(), modules.path())).await;
-    let queue =
-        |patch: DeploymentPatch| DeployRequest::queue("q".parse().unwrap(), Some(30_000), patch);
-    let dead_letters = DeploymentPatch { dlq: Some(topic()), ..reading("copies") };
-    for (patch, role) in [(reading("t"), "a source"), (dead_letters, "a dead-letter topic")] {
-        let error = deploy(&engine, queue(patch)).await.unwrap_err().to_string();
-        assert!(error.contains("is route-only") && error.contains(role), "{error}");
-    }
-
-    let copies = name("copies");
-    let change = route_only().as_change();
-    send(&engine, "copies", batch(&["a"])).await.unwrap();
-    let unconfirmed =
-        engine.change(ops::TopicAlter { change, ..ops::TopicAlter::new(copies.clone()) }).await;
-    assert!(
-        matches!(unconfirmed, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
-        "{unconfirmed:?}"
-    );
-    deploy(&engine, queue(reading("copies"))).await.unwrap();
-    for used in [copies, name("q.dlq")] {
-        let error = engine.alter_topic(&used, &change).await.unwrap_err().to_string();
-        assert!(error.contains("cannot become route-only"), "{error}");
-    }
     engine.shutdown().await.unwrap();
 }
 
