@@ -4,7 +4,9 @@ use std::env::{join_paths, split_paths};
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use logmill_tests::{CommandResult, example, repository, require, require_python, search_path};
+use logmill_tests::{
+    CommandResult, caches, example, repository, require, require_python, search_path,
+};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -34,6 +36,7 @@ async fn run(name: &str, flags: &[&str]) {
     let path = join_paths([bin.path().to_owned()].into_iter().chain(split_paths(&search_path())));
     let mut command = Command::new(example("run"));
     command.arg(name).args(flags).env("PATH", path.unwrap()).kill_on_drop(true);
+    command.env(caches::CODE_VARIABLE, caches::code());
     command.env("NODE_PATH", repository().join("target/tools/node/node_modules"));
     let shown = CommandResult::run(&mut command, b"").await.ok().stdout;
     let (_, result) = EXAMPLES.iter().find(|(each, _)| *each == name).unwrap();

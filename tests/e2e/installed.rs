@@ -32,7 +32,7 @@ async fn run_without_checkout(dir: &Path, args: &[impl AsRef<OsStr>]) -> Command
     let calls = fs::read_to_string(trace.path()).unwrap();
     assert!(calls.contains("execve("), "strace recorded nothing: {result}");
     let binary = Path::new(PROGRAM.path()).canonicalize().unwrap();
-    let allowed = [PROGRAM.path().into(), binary, caches::guests(), caches::code()];
+    let allowed = [PROGRAM.path().into(), binary, caches::projects(), caches::code()];
     let calls = allowed.iter().fold(calls, |calls, path| calls.replace(path.to_str().unwrap(), ""));
     // Resolving a link to a cache visits its parent.
     let calls = calls.replace(&format!("{:?}", repository().join("target")), "");

@@ -13,10 +13,19 @@ pub const CODE_VARIABLE: &str = "HARNESS_CODE_CACHE";
 /// The variable that gives a test's broker the size of each cache of its log, in bytes.
 pub const LOG_BYTES_VARIABLE: &str = "HARNESS_LOG_CACHE_BYTES";
 
-/// The target directory of module builds. The builder also chooses it for the repository's own modules.
+/// The target directory that the builder chooses for the modules in this repository.
 #[must_use]
 pub fn guests() -> PathBuf {
     create("guests")
+}
+
+/// The target directory of the module projects that tests create outside the repository.
+///
+/// A target directory keeps the crates of only one workspace, so sharing [`guests`] would rebuild the
+/// repository's modules after each such project.
+#[must_use]
+pub fn projects() -> PathBuf {
+    create("projects")
 }
 
 /// The directory of compiled code.
@@ -40,7 +49,7 @@ pub fn link_from(home: &Path) {
     crate::install_rust_target();
     let dir = home.join("logmill");
     fs::create_dir_all(&dir).unwrap();
-    for (name, shared) in [("guests", guests()), ("compiled", code())] {
+    for (name, shared) in [("guests", projects()), ("compiled", code())] {
         let link = dir.join(name);
         // The checkout may have moved since the last run.
         if fs::read_link(&link).is_ok_and(|target| target != shared) {

@@ -265,7 +265,7 @@ impl<'a> Session<'a> {
         let lines = printed.lines().filter(|line| !line.contains(UNOPTIMIZED));
         let mut text: String = lines.flat_map(|line| [line, "\n"]).collect();
         for (dir, shown) in [
-            (&crate::caches::guests(), "~/.cache/logmill/guests"),
+            (&crate::caches::projects(), "~/.cache/logmill/guests"),
             (&root.join("cache"), "~/.cache"),
             (&root.join("run"), "/run/user/1000"),
             (&root.join("tmp"), "/tmp"),

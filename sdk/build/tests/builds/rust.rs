@@ -48,7 +48,7 @@ fn repository() -> PathBuf {
 }
 
 fn options() -> Options<'static> {
-    let target_dir = Some(repository().join("target/guests"));
+    let target_dir = Some(repository().join("target/projects"));
     Options { target_dir, may_install: &|_| true, ..Options::default() }
 }
 
