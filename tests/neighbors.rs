@@ -102,18 +102,21 @@ async fn all_attacks_together_do_not_block_others() {
 }
 
 #[tokio::test]
-async fn unfinished_batches_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_unfinished_batches_do_not_block_others() {
     assert_served_during(&[Attack::Unfinished(1)], MEMORY_MAX).await;
     assert_served_during(&[Attack::Unfinished(1_900_000)], MEMORY_MAX).await;
 }
 
 #[tokio::test]
-async fn clients_without_a_hello_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_clients_without_a_hello_do_not_block_others() {
     assert_served_during(&[Attack::NoHello], MEMORY_MAX).await;
 }
 
 #[tokio::test]
-async fn looping_modules_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_looping_modules_do_not_block_others() {
     assert_served_during(&[Attack::Loops], MEMORY_MAX).await;
     assert_served_during(&[Attack::EndlessInits], MEMORY_MAX).await;
     assert_served_during(&[Attack::EndlessRouter, Attack::EndlessFilter], MEMORY_MAX).await;
@@ -129,20 +132,23 @@ async fn requests_are_canceled_when_their_clients_disconnect() {
 }
 
 #[tokio::test]
-async fn large_requests_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_large_requests_do_not_block_others() {
     assert_served_during(&[Attack::Traces], MEMORY_MAX).await;
     assert_served_during(&[Attack::UnreadResponses], MEMORY_MAX / 3).await;
     assert_served_during(&[Attack::UnreadSubscriptions], MEMORY_MAX / 2).await;
 }
 
 #[tokio::test]
-async fn slow_and_idle_clients_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_slow_and_idle_clients_do_not_block_others() {
     assert_served_during(&[Attack::SlowUploads], MEMORY_MAX).await;
     assert_served_during(&[Attack::IdleHttp], MEMORY_MAX).await;
 }
 
 #[tokio::test]
-async fn hostile_tcp_clients_do_not_block_others() {
+#[ignore = "long"]
+async fn long_running_hostile_tcp_clients_do_not_block_others() {
     use Protocol::{Amqp, Http, Kafka, PubSub, Redis, Sns, Sqs};
     for protocol in [Kafka, Http, Sqs, Sns, Amqp, PubSub, Redis] {
         assert_served_during(&Abuse::ALL.map(|abuse| Attack::Tcp(protocol, abuse)), MEMORY_MAX)

@@ -557,7 +557,8 @@ async fn a_plan_that_exceeds_a_limit_as_a_whole_changes_nothing() {
 }
 
 #[tokio::test]
-async fn an_administrator_may_have_any_number_of_tokens_and_cron_entries() {
+#[ignore = "long"]
+async fn long_running_an_administrator_may_have_any_number_of_tokens_and_cron_entries() {
     let broker = Broker::start(PROGRAM).await;
     let tokens = (0..1001).map(|number| token(&format!("t{number}"), "produce", ""));
     let project = Project::new(&(crons(1001, 1) + &String::from_iter(tokens))).await;

@@ -42,7 +42,8 @@ async fn hold(client: &mut Connection, records: u32, is_redelivered: bool) {
 }
 
 #[tokio::test]
-async fn unacknowledged_messages_do_not_stop_their_queue() {
+#[ignore = "long"]
+async fn long_running_unacknowledged_messages_do_not_stop_their_queue() {
     let broker = Broker::start_with(PROGRAM, Setup::default().with_amqp()).await;
     let mut other = Connection::open(&broker).await;
     other.call(durable("q", &[])).await;
@@ -69,7 +70,8 @@ async fn unacknowledged_messages_do_not_stop_their_queue() {
 }
 
 #[tokio::test]
-async fn parked_records_do_not_stop_the_other_keys_of_a_module() {
+#[ignore = "long"]
+async fn long_running_parked_records_do_not_stop_the_other_keys_of_a_module() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("in", 1).await;

@@ -116,7 +116,8 @@ async fn without_a_broker_the_bench_starts_one() {
 }
 
 #[tokio::test]
-async fn compressed_batches_are_compared_with_chunks_of_their_size() {
+#[ignore = "long"]
+async fn long_running_compressed_batches_are_compared_with_chunks_of_their_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut sizes = Vec::new();
     for codec in ["none", "lz4", "zstd"] {
@@ -156,7 +157,8 @@ async fn invalid_bench_options_are_rejected() {
 }
 
 #[tokio::test]
-async fn subscribers_are_measured_with_existing_and_new_records() {
+#[ignore = "long"]
+async fn long_running_subscribers_are_measured_with_existing_and_new_records() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let more = ["--records", "2000", "--connections", "2", "-o", "json", "--data"];
@@ -173,7 +175,8 @@ async fn subscribers_are_measured_with_existing_and_new_records() {
 }
 
 #[tokio::test]
-async fn a_module_is_compared_with_native_code() {
+#[ignore = "long"]
+async fn long_running_a_module_is_compared_with_native_code() {
     let args = ["bench", "module", "--records", "1000", "--size", "300", "-o", "json"];
     let reports: Vec<Value> = PROGRAM.run(&args).await.ok().json();
     let handlers: Vec<_> = reports

@@ -64,8 +64,8 @@ async fn an_example_runs_standalone_and_on_a_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "needs python3, node, curl and PostgreSQL"]
-async fn every_example_runs_standalone_and_on_a_cluster() {
+#[ignore = "long; needs python3, node, curl and PostgreSQL"]
+async fn long_running_every_example_runs_standalone_and_on_a_cluster() {
     require_python("logmill_client, psycopg, pika, confluent_kafka, redis");
     for program in ["node", "curl", "pg_virtualenv"] {
         require(program);

@@ -26,6 +26,8 @@ async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
             cargo.env_remove(name);
         }
     }
+    // `.ci/timed` sets this for the tests. It would make build scripts run again too.
+    cargo.env_remove("RUSTC_BOOTSTRAP");
     cargo.envs(variables.iter().copied()).env("CARGO_TERM_COLOR", "never");
     let result = CommandResult::run(cargo.current_dir(repository()), b"").await.ok();
     // Later lines come from the program, which may build modules.
@@ -230,7 +232,8 @@ pub(crate) async fn run(dir: &Path, line: &str) -> CommandResult {
 
 /// Runs outside the repository, using only the templates embedded in the binary.
 #[tokio::test]
-async fn a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
+#[ignore = "long"]
+async fn long_running_a_new_module_of_each_world_builds_passes_its_tests_and_deploys() {
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("t", 1).await;
     for world in ["consumer", "stream", "router", "filter"] {

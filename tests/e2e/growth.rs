@@ -60,7 +60,8 @@ async fn a_module_is_removed_with_the_last_version_that_uses_it() {
 
 /// Their descriptions exceed one frame.
 #[tokio::test]
-async fn hundreds_of_thousands_of_partitions_can_be_listed() {
+#[ignore = "long"]
+async fn long_running_hundreds_of_thousands_of_partitions_can_be_listed() {
     const TOPICS: usize = 110;
     const PARTITIONS: u32 = 4096;
     let broker = Broker::start(PROGRAM).await;

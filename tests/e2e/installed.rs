@@ -93,8 +93,8 @@ async fn a_new_module_needs_no_checkout() {
 }
 
 #[tokio::test]
-#[ignore = "needs strace"]
-async fn the_module_benchmark_needs_no_checkout() {
+#[ignore = "long; needs strace"]
+async fn long_running_the_module_benchmark_needs_no_checkout() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["bench", "module", "--records", "100", "--size", "300"];
     run_without_checkout(dir.path(), &args).await;

@@ -108,8 +108,8 @@ test("a failure has the author's line", async () => {
 "#;
 
 #[tokio::test]
-#[ignore = "needs python3"]
-async fn new_python_projects_pass_their_tests_and_deploy() {
+#[ignore = "long; needs python3"]
+async fn long_running_new_python_projects_pass_their_tests_and_deploy() {
     require("python3");
     let project = Project::new("python").await;
     project.shell(".venv/bin/python -m pip install --quiet mypy==2.5.0").await;
@@ -131,8 +131,8 @@ async fn new_python_projects_pass_their_tests_and_deploy() {
 }
 
 #[tokio::test]
-#[ignore = "needs npm"]
-async fn new_typescript_projects_pass_their_tests_and_deploy() {
+#[ignore = "long; needs npm"]
+async fn long_running_new_typescript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("ts").await;
     project.check_kinds(&["npm test", "npm run typecheck"]).await;
@@ -150,8 +150,8 @@ async fn new_typescript_projects_pass_their_tests_and_deploy() {
 }
 
 #[tokio::test]
-#[ignore = "needs npm"]
-async fn new_javascript_projects_pass_their_tests_and_deploy() {
+#[ignore = "long; needs npm"]
+async fn long_running_new_javascript_projects_pass_their_tests_and_deploy() {
     require("npm");
     let project = Project::new("js").await;
     project.check_kinds(&["npm test"]).await;

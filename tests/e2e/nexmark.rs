@@ -194,8 +194,8 @@ async fn wait_until_all(
 }
 
 #[tokio::test]
-#[ignore = "needs duckdb"]
-async fn every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache() {
+#[ignore = "long; needs duckdb"]
+async fn long_running_every_query_equals_its_sql_despite_crashes_retries_and_a_deleted_cache() {
     let run = Run::new(1_000_000, |project| {
         project.replace("config = { ", "config = { fail_one_in = 100, ")
     })

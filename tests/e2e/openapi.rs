@@ -165,8 +165,8 @@ async fn requests_that_reach_no_handler_get_json_errors() {
 }
 
 #[tokio::test]
-#[ignore = "needs schemathesis"]
-async fn schemathesis_finds_no_deviation_from_the_document() {
+#[ignore = "long; needs schemathesis"]
+async fn long_running_schemathesis_finds_no_deviation_from_the_document() {
     let checks = [
         "not_a_server_error",
         "status_code_conformance",

@@ -57,8 +57,8 @@ fn tutorial() {
 
 /// Follows the Python tabs.
 #[test]
-#[ignore = "needs python3 and curl"]
-fn payments_tutorial() {
+#[ignore = "long; needs python3 and curl"]
+fn long_running_payments_tutorial() {
     require_python("logmill_client");
     require("curl");
     let path = "broker/docs/tutorial-payments.md";

@@ -24,8 +24,8 @@ use crate::PROGRAM;
 const SECRET: &str = "whsec_tutorial";
 
 #[tokio::test]
-#[ignore = "needs npm, python3 and curl"]
-async fn the_typescript_service_bills_its_customers() {
+#[ignore = "long; needs npm, python3 and curl"]
+async fn long_running_the_typescript_service_bills_its_customers() {
     let project = Project::build().await;
     let mut shell = Command::new("sh");
     shell

@@ -9,8 +9,8 @@ use crate::PROGRAM;
 const GUEST: &str = "python";
 
 #[tokio::test]
-#[ignore = "needs componentize-py"]
-async fn a_component_built_with_componentize_py_handles_records() {
+#[ignore = "long; needs componentize-py"]
+async fn long_running_a_component_built_with_componentize_py_handles_records() {
     let component = python_guest().await;
     let size = std::fs::metadata(&component).unwrap().len();
     assert!(size > 10 << 20, "{GUEST} includes its interpreter: {size} bytes");

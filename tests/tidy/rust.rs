@@ -53,7 +53,7 @@ pub(crate) fn production(text: &str) -> &str {
 /// Finds tests that return early, or that are ignored without naming the tool they need.
 pub(crate) fn silent_skips(file: &TextFile) -> Vec<String> {
     let has = |word| file.text.contains(word);
-    if !has("test") || !(has("return") || has("ignore")) {
+    if !has("test") || !(has("return") || has("ignore") || has(LONG_TEST_PREFIX)) {
         return Vec::new();
     }
     let parsed = match syn::parse_file(&file.text) {
@@ -65,6 +65,25 @@ pub(crate) fn silent_skips(file: &TextFile) -> Vec<String> {
     skips.violations
 }
 
+/// `.ci/run` selects long tests by this part of their names, because Cargo cannot select by the reason
+/// for which a test is ignored.
+const LONG_TEST_PREFIX: &str = "long_running_";
+
+/// Returns the reason in an attribute `#[ignore = "REASON"]`.
+fn ignore_reason(attribute: &syn::Attribute) -> Option<String> {
+    if !attribute.path().is_ident("ignore") {
+        return None;
+    }
+    match &attribute.meta.require_name_value().ok()?.value {
+        syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(reason), .. }) => Some(reason.value()),
+        _ => None,
+    }
+}
+
+fn is_long(ignore_reason: &str) -> bool {
+    ignore_reason == "long" || ignore_reason.starts_with("long; needs ")
+}
+
 struct Skips<'a> {
     path: &'a str,
     in_test: bool,
@@ -74,7 +93,7 @@ struct Skips<'a> {
 impl Skips<'_> {
     fn report(&mut self, span: Span, problem: &str) {
         let line = span.start().line;
-        self.violations.push(format!("{}:{line}: {problem}; see tests/src/tools.rs", self.path));
+        self.violations.push(format!("{}:{line}: {problem}; see tests/README.md", self.path));
     }
 }
 
@@ -82,6 +101,15 @@ impl<'ast> Visit<'ast> for Skips<'_> {
     fn visit_item_fn(&mut self, function: &'ast syn::ItemFn) {
         let mut names = function.attrs.iter().filter_map(|attr| attr.path().segments.last());
         let outer = std::mem::replace(&mut self.in_test, names.any(|name| name.ident == "test"));
+        let is_marked_long = function
+            .attrs
+            .iter()
+            .any(|attribute| ignore_reason(attribute).is_some_and(|reason| is_long(&reason)));
+        if is_marked_long != function.sig.ident.to_string().contains(LONG_TEST_PREFIX) {
+            let problem =
+                "a long test needs both `#[ignore = \"long\"]` and the prefix `long_running_`";
+            self.report(function.sig.ident.span(), problem);
+        }
         syn::visit::visit_item_fn(self, function);
         self.in_test = outer;
     }
@@ -89,8 +117,13 @@ impl<'ast> Visit<'ast> for Skips<'_> {
     fn visit_attribute(&mut self, attribute: &'ast syn::Attribute) {
         if attribute.path().is_ident("ignore") || attribute.path().is_ident("cfg_attr") {
             let text = attribute.span().source_text().unwrap();
-            if text.contains("ignore") && !text.starts_with("#[ignore = \"needs ") {
-                self.report(attribute.span(), "an ignored test must name the tool that it needs");
+            let has_reason = ignore_reason(attribute)
+                .is_some_and(|reason| reason.starts_with("needs ") || is_long(&reason));
+            if text.contains("ignore") && !has_reason {
+                self.report(
+                    attribute.span(),
+                    "an ignored test must be long, or name the tool that it needs",
+                );
             }
         }
     }
@@ -222,6 +255,10 @@ fn prints_and_sleeps_and_ignored_tests_are_found() {
     for (test, violations) in [
         ("#[test] #[ignore = \"flaky\"] fn f() {}", 1),
         ("#[test] #[ignore] fn f() {}", 1),
+        ("#[test] #[ignore = \"long\"] fn f() {}", 1),
+        ("#[test] fn long_running_f() {}", 1),
+        ("#[test] #[ignore = \"needs kcat\"] fn long_running_f() {}", 1),
+        ("#[test] #[ignore = \"long; needs kcat\"] fn long_running_f() {}", 0),
         ("#[test] #[cfg_attr(all(), ignore)] fn f() {}", 1),
         ("#[tokio::test] async fn f() { let Some(x) = tool() else { return }; }", 1),
         ("#[test] #[ignore = \"needs kcat\"] fn f() { g(|| return); }", 0),

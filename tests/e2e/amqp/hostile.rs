@@ -187,7 +187,8 @@ async fn too_many_incomplete_messages_close_their_connection() {
 }
 
 #[tokio::test]
-async fn too_many_consumers_close_their_connection() {
+#[ignore = "long"]
+async fn long_running_too_many_consumers_close_their_connection() {
     let (_broker, mut client) = start().await;
     client.call(durable("q", &[])).await;
     // The limit is for all channels together.

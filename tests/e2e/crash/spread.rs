@@ -113,8 +113,8 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs SeaweedFS, HAProxy, curl and kcat"]
-async fn a_spread_pipeline_has_the_results_of_a_standalone_broker_despite_failures() {
+#[ignore = "long; needs SeaweedFS, HAProxy, curl and kcat"]
+async fn long_running_a_spread_pipeline_has_the_results_of_a_standalone_broker_despite_failures() {
     let mut rng = Rng::new();
     let mut store = ObjectStore::s3().await;
     let slow = SlowRelay::to(store.address().unwrap(), rng.fork()).await;

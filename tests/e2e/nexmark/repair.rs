@@ -74,8 +74,8 @@ async fn assert_correct_results(run: &Run, broker: &Broker, from: StartPosition)
 }
 
 #[tokio::test]
-#[ignore = "needs duckdb"]
-async fn one_command_repairs_a_query_whose_windows_have_closed() {
+#[ignore = "long; needs duckdb"]
+async fn long_running_one_command_repairs_a_query_whose_windows_have_closed() {
     let run = Run::new(SOAK_EVENTS, with_correct_copies).await;
     let broker = run.deploy(Setup::default()).await;
     redeploy(&run, &broker, BUG).await;
@@ -95,8 +95,9 @@ async fn one_command_repairs_a_query_whose_windows_have_closed() {
 }
 
 #[tokio::test]
-#[ignore = "needs duckdb"]
-async fn a_repair_on_three_shards_survives_traffic_kills_and_the_loss_of_earlier_history() {
+#[ignore = "long; needs duckdb"]
+async fn long_running_a_repair_on_three_shards_survives_traffic_kills_and_the_loss_of_earlier_history()
+ {
     const PARTS: usize = 8;
     let run = Run::new(SOAK_EVENTS, with_correct_copies).await;
     let store = ObjectStore::directory();

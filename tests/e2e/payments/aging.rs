@@ -39,8 +39,8 @@ struct Usage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs npm"]
-async fn resources_stay_flat_once_retention_applies() {
+#[ignore = "long; needs npm"]
+async fn long_running_resources_stay_flat_once_retention_applies() {
     // The longest window is three days. The last run is the longest, so that a leak in memory shows.
     let restarts: &[u16] = if soaks() { &[5, 10, 20, 30, 40, 90] } else { &[2, 7, 14] };
     let project = Project::build().await;

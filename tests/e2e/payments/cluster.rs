@@ -28,8 +28,8 @@ struct Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs npm and SeaweedFS"]
-async fn three_brokers_bill_like_one_although_each_owner_is_killed() {
+#[ignore = "long; needs npm and SeaweedFS"]
+async fn long_running_three_brokers_bill_like_one_although_each_owner_is_killed() {
     let shards =
         (0..CUSTOMERS).map(|customer| partition_of_key(format!("c{customer}").as_bytes(), 3));
     assert_eq!(BTreeSet::from_iter(shards).len(), 3);

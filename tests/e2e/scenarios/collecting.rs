@@ -8,7 +8,8 @@ use super::component::Component;
 use crate::PROGRAM;
 
 #[tokio::test]
-async fn large_windows_are_cheap_complete_and_deleted() {
+#[ignore = "long"]
+async fn long_running_large_windows_are_cheap_complete_and_deleted() {
     let config = Some("journal_file_bytes = \"1MiB\"\n".to_owned());
     let broker = Broker::start_with(PROGRAM, Setup { config, ..Setup::default() }).await;
     let settings = json!({"on": ["in"], "out": ["out"], "event_time": "create-time"});

@@ -41,7 +41,8 @@ fn open_error(snapshot: &Snapshot) -> Error {
 
 /// A flipped bit is found by recovery and reported with its position.
 #[test]
-fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
+#[ignore = "long"]
+fn long_running_a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
     let clean = history(|running| running.close().unwrap());
     let unclean = history(Running::drop_journal);
     // The newest file ends with a seal after a clean stop, and with an unproven commit after an
@@ -70,7 +71,8 @@ fn a_flipped_durable_bit_in_a_scanned_file_is_reported_with_its_position() {
 
 /// Recovery does not scan a file with an index: readers find its corruption.
 #[test]
-fn a_flipped_bit_anywhere_loses_only_the_entry_it_hits() {
+#[ignore = "long"]
+fn long_running_a_flipped_bit_anywhere_loses_only_the_entry_it_hits() {
     let mut found = 0;
     for snapshot in [history(Running::drop_journal), history(|running| running.close().unwrap())] {
         for (path, bytes) in snapshot.iter().filter(|(path, _)| is_journal(path)) {

@@ -70,7 +70,8 @@ fn files_without_indexes_are_scanned_and_get_them_once() {
 }
 
 #[test]
-fn a_torn_index_is_rebuilt() {
+#[ignore = "long"]
+fn long_running_a_torn_index_is_rebuilt() {
     let clean = clean();
     for path in index_paths(&clean) {
         let whole = clean[&path].len();

@@ -140,8 +140,8 @@ async fn results_are_exact_through_kills_on_a_standalone_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs confluent-kafka and quixstreams"]
-async fn results_are_exact_through_kills_on_three_shards() {
+#[ignore = "long; needs confluent-kafka and quixstreams"]
+async fn long_running_results_are_exact_through_kills_on_three_shards() {
     let addresses =
         |cluster: &Cluster| cluster.brokers.values().map(address).collect::<Vec<_>>().join(",");
     let mut cluster = Cluster::spread(PROGRAM, ObjectStore::directory(), 2, 3).await;

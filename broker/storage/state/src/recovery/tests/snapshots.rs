@@ -119,7 +119,8 @@ fn a_snapshot_of_a_different_log_of_the_same_length_is_ignored() {
 /// Flips each bit of the snapshot's beginning and some of the others, and adds a snapshot that was cut off
 /// when the broker was killed.
 #[test]
-fn a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
+#[ignore = "long"]
+fn long_running_a_flipped_bit_in_a_snapshot_only_slows_down_startup() {
     let storage = log_of([topic(32, true)].into_iter().chain((1..4).map(cursors)));
     save_snapshot(&storage);
     let expected = without_snapshot(&storage);
