@@ -152,8 +152,7 @@ async fn a_storm_fires_each_timer_once_and_in_order() {
 }
 
 #[tokio::test]
-#[ignore = "long"]
-async fn long_running_an_endless_chain_of_timers_becomes_a_dead_letter() {
+async fn an_endless_chain_of_timers_becomes_a_dead_letter() {
     const DEPTH_MAX: u64 = 65_536;
     let fixture = Fixture::start(&[("in", 1)]).await;
     fixture.deploy_script("--on in --max-attempts 1").await;

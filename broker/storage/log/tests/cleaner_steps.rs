@@ -5,8 +5,7 @@ use crate::cleaning::cuts::{SEEDS, cut_all_cleanings, prepared};
 use crate::cleaning::{Broker, SEGMENTS, mix, partition, settings};
 
 #[test]
-#[ignore = "long"]
-fn long_running_a_cleaning_interrupted_at_any_step_never_loses_or_duplicates_records() {
+fn a_cleaning_interrupted_at_any_step_never_loses_or_duplicates_records() {
     let cuts = cut_all_cleanings(&|_| {}).unwrap();
     assert!(cuts > SEEDS * 2 * 15, "{cuts} cuts");
 }

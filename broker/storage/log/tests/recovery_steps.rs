@@ -7,8 +7,7 @@ use crate::harness::recovery_cuts::{SEEDS, Stop, crashed, cut_all_recoveries};
 use crate::harness::{Ends, Running, mix, seeds, settings};
 
 #[test]
-#[ignore = "long"]
-fn long_running_a_recovery_interrupted_at_any_step_loses_nothing() {
+fn a_recovery_interrupted_at_any_step_loses_nothing() {
     let cuts = cut_all_recoveries(&|_| {}).unwrap();
     assert!(cuts > 4 * SEEDS * 8, "{cuts} cuts");
 }
