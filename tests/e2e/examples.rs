@@ -5,7 +5,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use logmill_tests::{
-    CommandResult, caches, example, repository, require, require_python, search_path,
+    CommandResult, caches, example, remove_cargo_variables, repository, require, require_python,
+    search_path,
 };
 use tokio::process::Command;
 
@@ -35,6 +36,7 @@ async fn run(name: &str, flags: &[&str]) {
     symlink(PROGRAM.path(), bin.path().join("logmill")).unwrap();
     let path = join_paths([bin.path().to_owned()].into_iter().chain(split_paths(&search_path())));
     let mut command = Command::new(example("run"));
+    remove_cargo_variables(&mut command);
     command.arg(name).args(flags).env("PATH", path.unwrap()).kill_on_drop(true);
     command.env(caches::CODE_VARIABLE, caches::code());
     command.env("NODE_PATH", repository().join("target/tools/node/node_modules"));

@@ -4,7 +4,9 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
-use logmill_tests::{Broker, CommandResult, Terminal, example, guest, pages, repository};
+use logmill_tests::{
+    Broker, CommandResult, Terminal, example, guest, pages, remove_cargo_variables, repository,
+};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -15,19 +17,7 @@ async fn cargo(line: &str, variables: &[(&str, &str)]) -> CommandResult {
     let mut words = line.strip_prefix("cargo ").expect("a cargo command").split(' ');
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(words.next()).args((!cfg!(debug_assertions)).then_some("--release")).args(words);
-    // Unset the outer cargo's variables, or build scripts that depend on them would run again.
-    for (name, _) in std::env::vars_os() {
-        let is_from_cargo = name.to_str().is_some_and(|name| {
-            let prefixes =
-                ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "OUT_DIR"];
-            prefixes.iter().any(|prefix| name.starts_with(prefix))
-        });
-        if is_from_cargo {
-            cargo.env_remove(name);
-        }
-    }
-    // `.ci/timed` sets this for the tests. It would make build scripts run again too.
-    cargo.env_remove("RUSTC_BOOTSTRAP");
+    remove_cargo_variables(&mut cargo);
     cargo.envs(variables.iter().copied()).env("CARGO_TERM_COLOR", "never");
     let result = CommandResult::run(cargo.current_dir(repository()), b"").await.ok();
     // Later lines come from the program, which may build modules.
@@ -242,6 +232,7 @@ async fn long_running_a_new_module_of_each_world_builds_passes_its_tests_and_dep
         let path = project.to_str().unwrap();
         PROGRAM.run(&["module", "new", path, "--world", world]).await.ok();
         let mut test = Command::new(env!("CARGO"));
+        remove_cargo_variables(&mut test);
         test.arg("test").current_dir(&project).env_remove("CARGO_TARGET_DIR");
         let tested = CommandResult::run(&mut test, b"").await.ok();
         assert!(tested.stdout.contains("test result: ok"), "{tested}");

@@ -53,6 +53,7 @@ impl Run {
         };
         let dir = tempfile::tempdir().unwrap();
         let mut generator = Command::new(env!("CARGO"));
+        logmill_tests::remove_cargo_variables(&mut generator);
         generator.current_dir(example("nexmark/generator"));
         generator.args(["run", "--release", "--locked", "--target-dir"]);
         generator.arg(repository().join("target/tools/nexmark")).arg("--").arg(dir.path());

@@ -69,4 +69,4 @@ pub use records::{read_all, record, text};
 pub use relays::{PeerRelay, SlowRelay};
 pub use rng::{Rng, rounds, soak, soaks};
 pub use terminal::Terminal;
-pub use tools::{require, require_python, require_python_in, search_path};
+pub use tools::{remove_cargo_variables, require, require_python, require_python_in, search_path};

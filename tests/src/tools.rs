@@ -64,6 +64,24 @@ pub fn require_python_in(environment: &str) -> PathBuf {
     require(python.to_str().expect("paths here are text"))
 }
 
+/// Removes the variables that `cargo test` and `.ci/timed` set for a test, from a command that runs Cargo.
+/// Build scripts depend on them, so that Cargo would otherwise rebuild their crates.
+pub fn remove_cargo_variables(command: &mut tokio::process::Command) {
+    const PREFIXES: [&str; 6] = [
+        "CARGO_PKG_",
+        "CARGO_MANIFEST_",
+        "CARGO_BIN_",
+        "CARGO_CRATE_",
+        "OUT_DIR",
+        "RUSTC_BOOTSTRAP",
+    ];
+    for (name, _) in std::env::vars_os() {
+        if PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+}
+
 /// `PATH`, preceded by the directories of the pinned tools.
 #[must_use]
 pub fn search_path() -> OsString {

@@ -208,7 +208,8 @@ pub(crate) fn edges(Metadata(metadata): &Metadata) -> Vec<String> {
 /// Cargo unifies features over the packages that one command selects. If a dependency had other features in
 /// the demo or in one tier of the tests, it would be built twice, with everything that depends on it.
 pub(crate) fn feature_differences() -> Vec<String> {
-    const SELECTIONS: [(&str, &str); 3] = [
+    const SELECTIONS: [(&str, &str); 4] = [
+        ("`cargo install`", "--package logmill-cli --edges no-dev"),
         ("`cargo run`", "--edges no-dev"),
         ("`cargo test`", "--edges normal,build,dev"),
         ("the second tier", "--workspace --exclude logmill-cli --exclude logmill-guarantees"),
