@@ -17,7 +17,8 @@ const MODULES: [(&str, &str); 2] = [
     ("github-triage/consumer", "broker/cli/demo/consumer.wasm"),
 ];
 
-/// The sources in this repository that the components are compiled from.
+/// The sources in this repository that the components are compiled from. A newer compiler or third-party
+/// crate does not make them stale, since they still behave as these sources specify.
 const SOURCES: [&str; 5] = [
     "examples/github-triage/router",
     "examples/github-triage/consumer",

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once};
 
 use logmill_build::{Options, build_all};
 use sha2::{Digest as _, Sha256};
@@ -27,18 +27,20 @@ pub fn example(path: &str) -> PathBuf {
 
 /// Installs Rust's WebAssembly target if it is missing, if necessary with `apt-get`. The `logmill` commands
 /// of the tests have no terminal, so they would not install system packages themselves.
+///
+/// A failure is only printed, so that tests without modules still run. Module builds then fail with the reason.
 pub fn install_rust_target() {
-    static RESULT: LazyLock<Result<(), logmill_build::Error>> = LazyLock::new(|| {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
         // Unlike `eprintln!`, this is visible while a test's output is captured.
         let announce = |command: &str| {
             writeln!(std::io::stderr(), "installing system packages: `{command}`").is_ok()
         };
         let options = Options { may_install: &announce, ..Options::default() };
-        logmill_build::install_rust_target(&repository(), &options)
+        if let Err(error) = logmill_build::install_rust_target(&repository(), &options) {
+            eprintln!("{error}");
+        }
     });
-    if let Err(error) = &*RESULT {
-        panic!("{error}");
-    }
 }
 
 /// Returns the component of a Rust guest in `tests/guests`. The first call builds all of them if necessary.
@@ -52,8 +54,8 @@ pub async fn guest(name: &str) -> PathBuf {
 
 /// Builds all Rust guests with one run of Cargo, and returns the directory of their components.
 ///
-/// The components are kept under the digest of their sources. Cargo's own cache is not enough to build
-/// them only once, because the build of any other project removes their artifacts.
+/// The components are kept under the digest of their sources, so that later test processes need neither
+/// Cargo nor the build lock.
 fn build_guests() -> PathBuf {
     let inputs = [
         "tests/guests",
@@ -100,6 +102,11 @@ pub fn sources_digest(paths: &[&str]) -> String {
             sources.push(path);
         }
     }
+    // Editors leave hidden files and backups next to the sources.
+    sources.retain(|source| {
+        let name = source.file_name().unwrap().to_string_lossy();
+        !name.starts_with('.') && !name.ends_with('~')
+    });
     sources.sort();
 
     let mut hasher = Sha256::new();

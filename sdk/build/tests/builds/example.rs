@@ -11,7 +11,7 @@ fn example() -> PathBuf {
 #[test]
 fn every_module_of_the_example_becomes_a_component_of_its_world() {
     let project = Project::load(&example()).unwrap();
-    let options = Options { may_install: &|_| true, ..Options::default() };
+    let options = Options { may_install: &crate::announce_installation, ..Options::default() };
     let built: Vec<_> = project
         .modules
         .iter()

@@ -49,7 +49,7 @@ fn repository() -> PathBuf {
 
 fn options() -> Options<'static> {
     let target_dir = Some(repository().join("target/projects"));
-    Options { target_dir, may_install: &|_| true, ..Options::default() }
+    Options { target_dir, may_install: &crate::announce_installation, ..Options::default() }
 }
 
 /// Creates a project with this library in its own directory. It uses the repository's lock file, so
