@@ -19,7 +19,7 @@ use crate::{Hooks, Output, Result, cluster, usage};
 /// Printed by performance-sensitive commands in debug builds.
 pub(crate) const UNOPTIMIZED_WARNING: Option<&str> = if cfg!(debug_assertions) {
     Some(
-        "this build is unoptimized and many times slower; for production and benchmarks, run target/release/logmill from `cargo build --release`",
+        "this build is unoptimized and many times slower; for production and benchmarks, run target/release/logmill from `cargo build --release --bin logmill`",
     )
 } else {
     None

@@ -85,12 +85,15 @@ impl Example {
     }
 }
 
-/// Returns a directory in which the user can read the example after the demo. In the root of a checkout, that is
+/// Returns a directory in which the user can read the example after the demo. In a checkout, that is
 /// the example itself. Elsewhere, the embedded sources are unpacked into the user's cache.
 pub(super) fn sources_for_user() -> Result<PathBuf> {
-    let in_checkout = Path::new(DIR);
-    if in_checkout.join(logmill_build::project::FILE).is_file() {
-        return Ok(in_checkout.to_owned());
+    let here = std::env::current_dir().unwrap_or_default();
+    for dir in here.ancestors().map(|root| root.join(DIR)) {
+        if dir.join(logmill_build::project::FILE).is_file() {
+            let is_in_root = dir == here.join(DIR);
+            return Ok(if is_in_root { DIR.into() } else { dir });
+        }
     }
     let root = logmill_build::cache_dir()?.join("demo");
     unpack(&root)?;
