@@ -1,4 +1,4 @@
-//! Settings that make this package's tests faster.
+//! Settings that make the tests faster. `tests/guarantees` uses this build script too.
 
 use std::env;
 use std::num::NonZero;

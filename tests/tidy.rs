@@ -1,4 +1,4 @@
-//! Checks the rules for code and documents that a machine can check.
+//! Checks the rules for code and documents that a machine can check, and that generated files are current.
 //!
 //! Each test collects all violations before it fails.
 

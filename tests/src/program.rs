@@ -22,7 +22,7 @@ pub const PORTABLE_PROGRAM_NAME: &str = "logmill-portable-broker";
 pub struct Program(&'static str);
 
 impl Program {
-    /// The program at `env!("CARGO_BIN_EXE_logmill-test-broker")`.
+    /// The program at this path, such as `env!("CARGO_BIN_EXE_logmill-test-broker")`.
     #[must_use]
     pub const fn new(path: &'static str) -> Self {
         Self(path)

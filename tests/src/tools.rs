@@ -1,6 +1,6 @@
 //! External tools that some tests need.
 //!
-//! Such a test is marked `#[ignore = "needs …"]` and calls [`require`]. A plain `cargo test` reports
+//! Such a test is marked `#[ignore = "needs …"]` and calls [`require`]. `cargo test --workspace` reports
 //! it as ignored, with the reason. With `--ignored` or `--include-ignored`, as in CI, it runs, and
 //! fails if the tool is missing. It never passes by skipping.
 
