@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 import re
+import select
 import shutil
 import signal
 import socket
@@ -127,6 +128,12 @@ class Process(subprocess.Popen):
             time.sleep(QUIET_S)
             if self.cpu_s() - before < QUIET_SHARE * QUIET_S:
                 return
+
+    def expect(self, line):
+        """Waits for its next line of output, which must be `line`. Needs `text=True` and a pipe as `stdout`."""
+        if not select.select([self.stdout], [], [], DEADLINE_S)[0]:
+            raise TimeoutError(f"timed out waiting for {self.args[0]} to print {line!r}")
+        verify(f"output of {self.args[0]}", self.stdout.readline(), f"{line}\n")
 
     def connect(self, port):
         """Connects to its TCP port, once it listens."""

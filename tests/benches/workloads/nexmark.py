@@ -10,11 +10,10 @@ import functools
 import json
 import os
 import pathlib
-import select
 import subprocess
 import tomllib
 
-from harness import CACHE, DEADLINE_S, REPOSITORY, Missing, Process, require, scratch, until
+from harness import CACHE, REPOSITORY, Missing, Process, require, scratch, until
 
 EXAMPLE = "examples/nexmark"
 # The number of generated events for each query. q3 gets more, because it ignores the bids, which are 92 % of them.
@@ -168,9 +167,7 @@ def run_flink_job(setup, jvm, query, events):
         job = ";".join([*statements, f"INSERT INTO results {sql}"]).replace("\n", " ")
         with setup.measure(events, jvm) as sample:
             print(job, file=jvm.stdin, flush=True)
-            is_readable = select.select([jvm.stdout], [], [], DEADLINE_S)[0]
-            if not is_readable or jvm.stdout.readline() != "done\n":
-                raise RuntimeError(f"Flink failed on {query}")
+            jvm.expect("done")
         sample.results = sum(part.read_bytes().count(b"\n") for part in results.glob("part-*"))
     return sample
 

@@ -4,10 +4,9 @@ import collections
 import json
 import os
 import pathlib
-import select
 import subprocess
 
-from harness import BENCHES, DEADLINE_S, REPOSITORY, Missing, Process, note, record, scratch, verify
+from harness import BENCHES, REPOSITORY, Missing, Process, note, record, scratch, verify
 from workloads.modules import KEYS, START_MS, drain
 
 EVENTS = {"windows": 60_000, "join": 30_000}
@@ -68,21 +67,17 @@ def logmill(setup, task):
 
 
 def run_quix(setup, python, task, topics, expected):
-    def expect(line):
-        is_readable = select.select([app.stdout], [], [], DEADLINE_S)[0]
-        verify("output of Quix Streams", is_readable and app.stdout.readline(), line)
-
     with setup.serve() as broker, scratch() as state:
         for topic, lines in topics.items():
             broker.run("topic", "create", topic, "--partitions", 1)
             broker.produce(lines, topic)
         command = [python, "-I", BENCHES / "workloads/quix_app.py", broker.data / "connection.json", task, str(broker.produced)]
         with Process(command, cwd=state, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as app:
-            expect("ready\n")
+            app.expect("ready")
             with setup.measure(broker.produced, app, broker.process) as sample:
                 broker_s = broker.process.cpu_s()
                 print(file=app.stdin, flush=True)
-                expect("done\n")
+                app.expect("done")
             broker_s = broker.process.cpu_s() - broker_s
         verify_results(broker, expected)
     return sample, broker_s
