@@ -20,7 +20,8 @@ logmill token create storefront --allow produce --topic orders >/dev/null
 
 orders() {
     python3 - <<'PYTHON'
-import math, time
+import math, signal, time
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 number = 0
 for tick in range(40_000):
     for _ in range(round(30 + 10 * math.sin(tick / 2500))):
@@ -31,7 +32,8 @@ for tick in range(40_000):
     time.sleep(0.01)
 PYTHON
 }
-orders | logmill produce orders --file - --format ndjson --key-from /sku &
+# Not a pipeline, since the trap would stop only its first process.
+logmill produce orders --file - --format ndjson --key-from /sku < <(orders) &
 sleep 300 # the shortest period of the console's charts
 
 NODE_PATH=target/tools/node/node_modules node - "$(logmill console)" <<'JS'
