@@ -66,11 +66,15 @@ async fn the_demo_needs_no_other_program_and_no_home_directory() {
 async fn long_running_the_saved_sources_of_the_demo_build() {
     let cache = tempfile::tempdir().unwrap();
     caches::link_from(cache.path());
-    for args in [&["demo"][..], &["module", "build", "logmill/demo/examples/github-triage"]] {
+    let run = async |args: &[&str]| {
         let mut command = PROGRAM.command();
         command.args(args).current_dir(&cache).env("XDG_CACHE_HOME", cache.path());
-        CommandResult::run(&mut command, b"").await.ok();
-    }
+        CommandResult::run(&mut command, b"").await.ok()
+    };
+    let demo = run(&["demo"]).await;
+    let (_, sources) =
+        demo.stdout.lines().find_map(|line| line.split_once("logmill dev ")).unwrap();
+    run(&["module", "build", sources]).await;
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use logmill_build::World;
 use logmill_build::project::{Module, Source};
 use logmill_model::Record;
 
-use super::unpack::unpack;
+use super::unpack::{unpack, versioned_dir_name};
 use crate::input::Records;
 use crate::mapping::{LineFormat, Mapping};
 use crate::project::{self, ProjectInput};
@@ -95,7 +95,7 @@ pub(super) fn sources_for_user() -> Result<PathBuf> {
             return Ok(if is_in_root { DIR.into() } else { dir });
         }
     }
-    let root = logmill_build::cache_dir()?.join("demo");
+    let root = logmill_build::cache_dir()?.join(versioned_dir_name());
     unpack(&root)?;
     Ok(root.join(DIR))
 }

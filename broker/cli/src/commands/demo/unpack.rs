@@ -1,6 +1,7 @@
 //! Writes the embedded example to a directory.
 
 use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
@@ -8,12 +9,20 @@ use anyhow::Context as _;
 use flate2::read::GzDecoder;
 use tempfile::NamedTempFile;
 
-use crate::{Result, embedded, terminal};
+use crate::{Result, embedded};
 
 const WORKSPACE: &str = include_str!("../../../templates/demo-workspace.toml.in");
 
+/// A directory name that changes with the embedded files, so that the files of different releases never mix.
+pub(super) fn versioned_dir_name() -> String {
+    let mut hasher = DefaultHasher::new();
+    let sdk = embedded::sdk(embedded::RUST_SDK);
+    (WORKSPACE, embedded::DEMO_INPUT, embedded::DEMO, sdk).hash(&mut hasher);
+    format!("demo-{:016x}", hasher.finish())
+}
+
 /// Makes `root` a Cargo workspace with the example, its input and the SDK, at their paths in the
-/// repository. Files that are already current are not touched, so Cargo does not rebuild them.
+/// repository. Existing files are kept, since the user may have edited them.
 pub(super) fn unpack(root: &Path) -> Result<()> {
     let workspace = WORKSPACE.replace("{{rust-version}}", env!("CARGO_PKG_RUST_VERSION"));
     let (input_path, compressed) = embedded::DEMO_INPUT;
@@ -25,18 +34,16 @@ pub(super) fn unpack(root: &Path) -> Result<()> {
     let sdk = embedded::sdk(embedded::RUST_SDK);
     for (path, text) in generated.iter().chain(&sdk).chain(embedded::DEMO) {
         let path = root.join(path);
-        update(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+        create_if_missing(&path, text)
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Replaces the file if it differs. This is atomic, because another demo may be reading it.
-fn update(path: &Path, text: &str) -> io::Result<()> {
-    match fs::read(path) {
-        Ok(current) if current == text.as_bytes() => return Ok(()),
-        Ok(_) => terminal::note(&format!("replacing {} with the demo's version", path.display())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+/// Creates the file atomically, so that an interrupted demo leaves no partial one.
+fn create_if_missing(path: &Path, text: &str) -> io::Result<()> {
+    if path.try_exists()? {
+        return Ok(());
     }
     let dir = path.parent().expect("every path is inside the root");
     fs::create_dir_all(dir)?;
@@ -48,21 +55,19 @@ fn update(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
     use super::*;
 
     #[test]
-    fn only_files_that_differ_are_written_again() {
+    fn unpacking_again_keeps_edits_and_restores_missing_files() {
         let root = tempfile::tempdir().unwrap();
-        let kept = root.path().join("examples/github-triage/router/src/lib.rs");
+        let edited = root.path().join("examples/github-triage/router/src/lib.rs");
         let input = root.path().join(embedded::DEMO_INPUT.0);
         unpack(root.path()).unwrap();
-        let inode = fs::metadata(&kept).unwrap().ino();
-        fs::write(&input, "changed").unwrap();
+        fs::write(&edited, "edited").unwrap();
+        fs::remove_file(&input).unwrap();
 
         unpack(root.path()).unwrap();
-        assert_eq!(fs::metadata(&kept).unwrap().ino(), inode);
+        assert_eq!(fs::read_to_string(&edited).unwrap(), "edited");
         assert_eq!(fs::read_to_string(&input).unwrap().lines().count(), 329);
     }
 }
