@@ -20,6 +20,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The broker's shutdown deadline, plus a margin.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const LOG_FILE: &str = "broker.log";
+/// With the defaults, a broker needs more than 512 MiB, which a small `/tmp` does not have.
+const SMALL_DISK_FLAGS: [&str; 2] = ["--journal-file-bytes=32MiB", "--reserve-bytes=64MiB"];
 
 /// A broker running the current executable. Killed on drop.
 pub(super) struct Broker {
@@ -41,6 +43,7 @@ impl Broker {
         let process = Command::new(&program)
             .args(["serve", "--free-ports", "--output", "json", "--data"])
             .arg(&data)
+            .args(SMALL_DISK_FLAGS)
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !is_broker_setting(name)))
             .stdin(Stdio::null())
