@@ -6,7 +6,9 @@ use std::path::Path;
 
 use logmill_tests::{
     Broker, CommandResult, Terminal, example, guest, pages, remove_cargo_variables, repository,
+    within,
 };
+use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -71,6 +73,29 @@ async fn the_demo_runs_next_to_another_broker_and_shares_the_build_of_the_tests(
     }
     let excerpt = output_in_readme("cargo run -- demo");
     assert!(pages::matches(&excerpt, &result.stdout), "the README shows:\n{excerpt}\n{result}");
+}
+
+#[tokio::test]
+async fn a_canceled_demo_removes_its_data() {
+    for signal in [Signal::INT, Signal::HUP] {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut demo =
+            Terminal::spawn(PROGRAM.command().arg("demo").env("TMPDIR", temporary.path()));
+        demo.wait_for_line(&["Deployed"]).await;
+        assert_eq!(demo.stop_with(signal).await.code(), Some(1), "{signal:?}");
+        assert_eq!(temporary.path().read_dir().unwrap().count(), 0, "{signal:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_demo_whose_output_is_closed_removes_its_data() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (reader, writer) = io::pipe().unwrap();
+    drop(reader);
+    let mut demo = PROGRAM.command();
+    demo.arg("demo").env("TMPDIR", temporary.path()).stdout(writer);
+    assert!(within("the demo exits", demo.status()).await.unwrap().success());
+    assert_eq!(temporary.path().read_dir().unwrap().count(), 0);
 }
 
 /// Runs the basic commands in order, in one directory, against the broker that they start.

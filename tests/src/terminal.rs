@@ -56,9 +56,14 @@ impl Terminal {
     }
 
     /// Presses Ctrl-C, and returns the exit status.
-    pub async fn interrupt(mut self) -> ExitStatus {
+    pub async fn interrupt(self) -> ExitStatus {
+        self.stop_with(Signal::INT).await
+    }
+
+    /// Sends a signal, and returns the exit status.
+    pub async fn stop_with(mut self, signal: Signal) -> ExitStatus {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        rustix::process::kill_process(id.unwrap(), Signal::INT).unwrap();
+        rustix::process::kill_process(id.unwrap(), signal).unwrap();
         let rest = async { while let Ok(Some(_)) = self.stdout.next_line().await {} };
         let exit = async { tokio::join!(rest, self.child.wait()).1 };
         within("the command exits", exit).await.unwrap()

@@ -19,13 +19,14 @@ use logmill_client::{Client, Offset};
 use logmill_model::{DeploymentName, Record, TopicName};
 use logmill_wire::{DeadLetterStatus, DeploymentStatus};
 use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::broker::{Stop, temporary_dir};
 use crate::commands::module::deploy::{Flags, deploy};
 use crate::output::row;
 use crate::project;
-use crate::{Output, Result, Session, terminal};
+use crate::{Failure, Output, Result, Session, terminal};
 use check::{Outcomes, Wait};
 use child::Broker;
 use example::{Example, FIX, delivery_id};
@@ -40,16 +41,27 @@ const BUG: &str = "has no author";
 /// Runs the demo.
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let mut stop = Stop::on_signals()?;
+    // Closing the terminal sends SIGHUP, which a broker takes as a request to reload. So the demo must
+    // survive that signal long enough to kill its broker.
+    let mut hangup = signal(SignalKind::hangup()).context("cannot handle signals")?;
     let dir = temporary_dir(&std::env::temp_dir(), "logmill-demo-")?;
     let example = Example::load(&dir.path().join("example"))?;
     let started = Instant::now();
     let output = &mut session.output;
     let mut demo = Demo { output: &mut *output, dir: dir.path(), example: &example };
-    match stop.unless_requested(Box::pin(demo.run())).await.context("the demo was canceled")? {
+    let finished = tokio::select! {
+        finished = stop.unless_requested(Box::pin(demo.run())) => finished,
+        _ = hangup.recv() => None,
+    };
+    match finished.context("the demo was canceled")? {
         Ok(report) => {
             output.json(&report)?;
             let took = started.elapsed();
             output.lines(format_args!("\nIt took {took:.1?}. {}", next_steps()))
+        }
+        // A reader such as `head` has exited, so there is no fault to investigate.
+        Err(failure) if matches!(failure.downcast_ref(), Some(Failure::StdoutClosed)) => {
+            Err(failure)
         }
         Err(failure) => {
             let kept = dir.keep();
@@ -71,7 +83,9 @@ fn next_steps() -> String {
         // The demo has succeeded, also for a user without a writable home directory.
         Err(error) => terminal::note(&format!("the example's sources were not saved: {error:#}")),
     }
-    steps.push("Create your own module:         logmill module new DIR".to_owned());
+    steps.push("Start an empty broker:          logmill dev".to_owned());
+    steps.push("Create your own module:         logmill module new DIR --lang python".to_owned());
+    steps.push("                                (or --lang ts, or --lang rust)".to_owned());
     steps.join("\n  ")
 }
 
@@ -161,7 +175,7 @@ impl Demo<'_> {
         let module = self.example.consumer_with_bug();
         let consumer = deploy(&admin, &module, consumer, &Flags::paused()).await?.name;
         self.print(format_args!(
-            "Deployed the router {router}, and the consumer {consumer}, paused and without {FIX}"
+            "Deployed the router {router}, and the consumer {consumer}, which is paused and has a bug"
         ))?;
         Ok(consumer)
     }
