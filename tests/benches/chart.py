@@ -52,7 +52,12 @@ def draw(all_bars):
     for bar in sorted(all_bars, key=lambda bar: peers.index(bar.peer)):
         sections.setdefault(bar.section, []).append(bar)
 
-    y, shapes = MARGIN, []
+    y = MARGIN + LINE // 2
+    shapes = [
+        f'<text x="{ONE_X - 8}" y="{y}" text-anchor="end" fill="{SLOWER}">← Logmill is slower</text>',
+        f'<text x="{ONE_X + 8}" y="{y}" fill="{FASTER}">Logmill is faster →</text>',
+    ]
+    y += LINE // 2
     for title, bars in sections.items():
         y += LINE // 2
         shapes.append(f'<text x="{PEER_X}" y="{y}" font-weight="bold">{title}</text>')

@@ -170,7 +170,7 @@ GROUPS = [
     [
         Row(
             task, f"Python {task}: events per CPU second ÷ Quix Streams on Logmill", efficiency, f"quix-{task}", "≥ 1",
-            bar=(MODULES, "Quix Streams", f"Python, {task}"),
+            bar=(MODULES, "Quix + its broker", f"Python, {task}"),
         )
         for task in payments.TASKS
     ],
@@ -245,7 +245,8 @@ class Results:
         section, peer, task = of.bar
         memory = ""
         if section == MODULES:
-            ours, theirs = (statistics.median(map(megabytes, self.samples[side])) for side in of.sides(MEASURED))
+            # Flink's rounds share a JVM, whose peak grows with each job. So the lowest round is the fairest.
+            ours, theirs = (min(map(megabytes, self.samples[side])) for side in of.sides(MEASURED))
             memory = f"{ours:,.0f} / {theirs:,.0f} MB"
         return chart.Bar(section, peer, task, self.values(of, MEASURED), memory)
 

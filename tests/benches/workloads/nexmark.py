@@ -13,7 +13,7 @@ import pathlib
 import subprocess
 import tomllib
 
-from harness import CACHE, REPOSITORY, Missing, Process, require, scratch, until
+from harness import CACHE, REPOSITORY, Missing, Process, require, scratch, setting, until
 
 EXAMPLE = "examples/nexmark"
 # The number of generated events for each query. q3 gets more, because it ignores the bids, which are 92 % of them.
@@ -27,7 +27,7 @@ atexit.register(INPUTS.close)
 # These keep state after their last result. Each other stage has finished once it has none.
 KEEP_STATE = ("q3", "q5.counts", "q7.candidates")
 
-FLINK_BACKENDS = {"hashmap": "Flink, heap state", "rocksdb": "Flink, RocksDB"}
+FLINK_BACKENDS = {"hashmap": "Flink SQL, heap", "rocksdb": "Flink SQL, RocksDB"}
 # PyPI's package has no working SQL client. This one runs each line of its input as a job, and then prints "done".
 FLINK_RUNNER = """
 import org.apache.flink.configuration.GlobalConfiguration;
@@ -148,7 +148,8 @@ def start_flink(backend):
         opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in ("lang", "net", "io", "nio", "util")]
         # The heap is about that of a default JobManager and TaskManager. Without a limit, it grows with the machine.
         # The parallel collector needs less CPU time than the default one.
-        java = ["java", "-Xmx1g", "-XX:+UseParallelGC", *opens, "-cp", f"{jars}{os.pathsep}{directory}", "Runner"]
+        heap = f"-Xmx{setting('FLINK_HEAP_MIB', 1024)}m"
+        java = ["java", heap, "-XX:+UseParallelGC", *opens, "-cp", f"{jars}{os.pathsep}{directory}", "Runner"]
         environment = {**os.environ, "FLINK_CONF_DIR": directory}
         with Process(java, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as jvm:
             yield jvm
