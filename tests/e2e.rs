@@ -39,6 +39,7 @@ mod e2e {
     mod honored;
     mod http;
     mod identity;
+    mod impaired;
     mod installed;
     mod isolation;
     mod kafka;

@@ -23,6 +23,7 @@ const CHUNKS_MAX: usize = 256;
 pub struct SlowRelay {
     /// Where it listens.
     pub address: SocketAddr,
+    extra_delay: Arc<Mutex<Duration>>,
     _tasks: JoinSet<()>,
 }
 
@@ -31,20 +32,32 @@ impl SlowRelay {
     pub async fn to(server: SocketAddr, mut rng: Rng) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
+        let extra_delay = Arc::default();
+        let shared_delay = Arc::clone(&extra_delay);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                connections.spawn(delay(client, server, rng.fork()));
+                connections.spawn(delay(client, server, rng.fork(), Arc::clone(&shared_delay)));
             }
         });
-        Self { address, _tasks: tasks }
+        Self { address, extra_delay, _tasks: tasks }
+    }
+
+    /// Delays the following requests by this much more.
+    pub fn set_extra_delay(&self, delay: Duration) {
+        *self.extra_delay.lock().unwrap() = delay;
     }
 }
 
-/// Relays one connection until either side closes it.
-async fn delay(mut client: TcpStream, server: SocketAddr, mut rng: Rng) -> std::io::Result<()> {
+/// Relays one connection until either side closes it. A request arrives even if its client has given up.
+async fn delay(
+    mut client: TcpStream,
+    server: SocketAddr,
+    mut rng: Rng,
+    extra_delay: Arc<Mutex<Duration>>,
+) -> std::io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -55,9 +68,13 @@ async fn delay(mut client: TcpStream, server: SocketAddr, mut rng: Rng) -> std::
     let receive = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
-            let due = Instant::now() + Duration::from_millis(rng.between(20, 50));
+            let due = Instant::now()
+                + Duration::from_millis(rng.between(20, 50))
+                + *extra_delay.lock().unwrap();
             chunks.send((due, buffer[..length].to_vec())).await.unwrap();
         }
+        let extra_delay = *extra_delay.lock().unwrap();
+        pause(extra_delay).await;
     };
     let send = async {
         while let Some((due, chunk)) = waiting.recv().await {

@@ -15,6 +15,7 @@ mod limits;
 mod listeners;
 mod preflight;
 mod private_file;
+mod probes;
 mod raw;
 mod secrets_key;
 mod server;

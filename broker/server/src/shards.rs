@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::{Cluster, Engine, Options, compile_ahead, spawn_logged};
+use logmill_engine::{Cluster, Engine, Observation, Options, compile_ahead, spawn_logged};
 use logmill_model::ShardId;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_service::{Phase, Service, Shard};
@@ -15,10 +15,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use crate::limits;
+use crate::{limits, probes};
 
 /// Delay before retrying a shard that failed to open.
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The time in which an impaired broker may close a shard cleanly. It probably cannot.
+const IMPAIRED_SETTLE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Serves shards until stopped, then hands them off to other brokers.
 pub(crate) struct Shards {
@@ -33,6 +35,12 @@ impl Shards {
         let shards = Arc::new(self);
         shards.report_crashes().await;
         let ahead = spawn_logged("precompilation", compile_ahead(shards.options.clone()));
+        let probes = probes::run(
+            Arc::clone(&shards.service),
+            Arc::clone(&shards.cluster),
+            shards.options.data_dir.clone(),
+        );
+        let probes = AbortOnDropHandle::new(spawn_logged("probes", probes));
         let mut assigned = shards.cluster.assigned();
         let mut tasks = JoinSet::new();
         let mut open: BTreeMap<ShardId, CancellationToken> = BTreeMap::new();
@@ -59,6 +67,7 @@ impl Shards {
             }
         }
         ahead.abort();
+        probes.abort();
         shards.cluster.leave().await;
         open.values().for_each(CancellationToken::cancel);
         while tasks.join_next().await.is_some() {}
@@ -85,6 +94,7 @@ impl Shards {
             warn!(shard = shard.0, %error, "serving the shard failed; retrying");
             self.service.set_shard(shard, None);
             self.service.set_failure(shard, Some(error.to_string()));
+            self.cluster.observe(Observation::OpenFailed(shard));
             sleep(OPEN_RETRY_DELAY).await;
             self.cluster.release(shard).await;
         }
@@ -92,12 +102,23 @@ impl Shards {
 
     /// Opens a shard and serves it until it is closed or its log fails, then releases it.
     async fn serve(&self, shard: ShardId, close: CancellationToken) {
-        let opened = Engine::open(self.shard_options(shard)).await;
+        let overdue = async {
+            close.cancelled().await;
+            sleep(self.settle_deadline()).await;
+        };
+        let opened = tokio::select! {
+            opened = Engine::open(self.shard_options(shard)) => opened,
+            () = overdue => {
+                warn!(shard = shard.0, "the shard moved away before it had opened");
+                return self.cluster.release(shard).await;
+            }
+        };
         self.service.set_failure(shard, opened.as_ref().err().map(logmill_engine::Error::redacted));
         let engine = match opened {
             Ok(engine) => engine,
             Err(error) => {
                 warn!(shard = shard.0, %error, "failed to open the shard; retrying");
+                self.cluster.observe(Observation::OpenFailed(shard));
                 // Returns early if the broker is stopping.
                 let _ = timeout(OPEN_RETRY_DELAY, close.cancelled()).await;
                 return self.cluster.release(shard).await;
@@ -121,18 +142,27 @@ impl Shards {
         if let Some(reason) = failure {
             warn!(shard = shard.0, reason, "shard closed after a failure");
             phase.send_replace(Phase::Settled);
-            self.cluster.release(shard).await;
-            let _ = timeout(limits::SETTLE_DEADLINE, engine.shutdown()).await;
+            let stopping = timeout(limits::SETTLE_DEADLINE, engine.shutdown());
+            // The log has failed, so it cannot be closed cleanly.
+            let _ = tokio::join!(self.cluster.release(shard), stopping);
             return;
         }
         phase.send_replace(Phase::Stopping);
-        match timeout(limits::SETTLE_DEADLINE, engine.shutdown()).await {
+        match timeout(self.settle_deadline(), engine.shutdown()).await {
             Ok(Ok(())) => info!(shard = shard.0, "shard handed off"),
             Ok(Err(error)) => warn!(shard = shard.0, %error, "failed to close the shard cleanly"),
             Err(_) => warn!(shard = shard.0, "the shard did not stop in time"),
         }
         phase.send_replace(Phase::Settled);
         self.cluster.release(shard).await;
+    }
+
+    /// The time for running work to finish once a shard moves away.
+    fn settle_deadline(&self) -> Duration {
+        match self.cluster.impairment() {
+            Some(_) => IMPAIRED_SETTLE_DEADLINE,
+            None => limits::SETTLE_DEADLINE,
+        }
     }
 
     fn shard_options(&self, shard: ShardId) -> Options {

@@ -13,6 +13,7 @@ mod console;
 mod messages;
 mod peers;
 mod placement;
+mod probes;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -314,7 +315,7 @@ impl Service {
                         drop(in_flight);
                         peers::serve(&shard, stream).await
                     }
-                    Err(_) => Ok(()),
+                    Ok(Accepted::Probe) | Err(_) => Ok(()),
                 }
             };
             let served: std::io::Result<()> = served.await;
@@ -326,17 +327,20 @@ impl Service {
 
     async fn accept(self: &Arc<Self>, header: Header) -> Result<Accepted> {
         let Header { shard, protocol, purpose } = header;
-        let Some(shard) = self.shard(shard).filter(|shard| !shard.is_stopping()) else {
-            let moving = || format!("shard {shard} is moving to another broker; try again");
-            let text = self.failure(Some(shard)).unwrap_or_else(moving);
-            return Err(Fault::new(ErrorCode::NotOwner, text));
+        let served_shard = || {
+            self.shard(shard).filter(|shard| !shard.is_stopping()).ok_or_else(|| {
+                let moving = || format!("shard {shard} is moving to another broker; try again");
+                Fault::new(ErrorCode::NotOwner, self.failure(Some(shard)).unwrap_or_else(moving))
+            })
         };
         match purpose {
             Purpose::Call(client) => {
-                Ok(Accepted::Call(client.authenticate(self, protocol, shard).await?))
+                Ok(Accepted::Call(client.authenticate(self, protocol, served_shard()?).await?))
             }
-            Purpose::Peer => Ok(Accepted::Peer(shard)),
+            Purpose::Peer => Ok(Accepted::Peer(served_shard()?)),
+            Purpose::Probe { sender } => self.accept_probe(sender).map(|()| Accepted::Probe),
             Purpose::Tunnel(origin) => {
+                let shard = served_shard()?;
                 let listener = self.forwarding.listener(protocol).ok_or_else(|| {
                     let text =
                         format!("the owner of shard {} serves no {protocol} clients", shard.id());
@@ -370,6 +374,7 @@ enum Accepted {
     Tunnel(mpsc::OwnedPermit<Tunnel>, Origin),
     Call(crate::Caller),
     Peer(Arc<Shard>),
+    Probe,
 }
 
 /// The shard that an error names as the owner of a resource.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use logmill_engine::{BrokerView, Cluster, Engine, Error, StateError, Unavailable};
+use logmill_engine::{BrokerView, Cluster, Engine, Error, Impairment, StateError, Unavailable};
 use logmill_model::{DiskLevel, ShardId, TopicName, as_ms};
 use logmill_wire::{
     BrokerDescription, ClusterDescription, DeadBrokerDescription, ErrorCode, Fault,
@@ -35,6 +35,9 @@ pub enum NotReady {
     /// A shard recently failed to open; see [`Service::failure`].
     #[error("{0}")]
     ShardFailed(String),
+    /// The broker runs, but cannot serve shards.
+    #[error(transparent)]
+    Impaired(#[from] Impairment),
     /// The log is not open yet.
     #[error("the log is being recovered")]
     Recovering,
@@ -300,6 +303,9 @@ impl Service {
         }
         if let Some(reason) = self.failure(None) {
             return Err(NotReady::ShardFailed(reason));
+        }
+        if let Some(impairment) = self.cluster.as_ref().and_then(|cluster| cluster.impairment()) {
+            return Err(impairment.into());
         }
         if self.cluster.is_none() && engines.is_empty() {
             return Err(NotReady::Recovering);

@@ -43,8 +43,8 @@ pub use logmill_history::replay::module_test::{
 pub use logmill_history::trace::Traces;
 pub use logmill_history::trace::timeline::TimelinePart;
 pub use logmill_log::{
-    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, LinkCredential, LogStore,
-    TaskFuture, spawn_logged,
+    BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, Impairment, LinkCredential,
+    LogStore, Observation, TaskFuture, spawn_logged,
 };
 pub use logmill_matching::{InvalidFilterPolicy, check_filter_policy};
 pub use logmill_runtime::Error as RuntimeError;

@@ -29,13 +29,17 @@ pub(super) enum Purpose {
     Call(Client),
     /// A request of another shard.
     Peer,
+    /// Nothing: the broker with this ID checks that the receiver responds. The shard does not matter.
+    Probe {
+        sender: u32,
+    },
 }
 
 impl Purpose {
     pub(super) fn traffic(&self) -> Traffic {
         match self {
             Self::Tunnel(_) | Self::Call(_) => Traffic::Clients,
-            Self::Peer => Traffic::Shards,
+            Self::Peer | Self::Probe { .. } => Traffic::Shards,
         }
     }
 }

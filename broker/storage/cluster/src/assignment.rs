@@ -10,6 +10,7 @@
 //!
 //! A live owner gives a shard away by a *handoff*: it names the next owner in its heartbeat, closes
 //! the log and releases the shard. The handoff stays in the heartbeat until the shard has an owner.
+//! It does so to even out the load, when it is drained or stops, and when it is [impaired](crate::health).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,6 +18,8 @@ use std::time::Duration;
 use logmill_log::BrokerAddress;
 use logmill_model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
+
+use crate::health::ShardStatus;
 
 pub(crate) mod balance;
 
@@ -30,9 +33,9 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
 const DEAD_AFTER: Duration = Duration::from_millis(4000);
 /// Minimum time a shard stays with its owner before it may be rebalanced.
 const REBALANCE_DELAY: Duration = Duration::from_secs(10);
-/// How long an imbalance must last before a shard moves. Views are stale for much less, so two
-/// brokers do not act on the same imbalance.
-const IMBALANCE_DELAY: Duration = Duration::from_secs(5);
+/// How long the reason for a move must last. Views are stale for much less, so two brokers do not
+/// act on the same imbalance, and an impaired one first learns whether its peers have the same fault.
+const MOVE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that a broker publishes in its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +55,15 @@ pub(crate) struct Member {
     /// The next owner of each shard that it gives away.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) handoffs: BTreeMap<ShardId, u32>,
+    /// The shards that it is unable to serve at the moment, whether or not it owns them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) impaired: BTreeSet<ShardId>,
+    /// Whether it is impaired, or was so recently. Otherwise it is healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_on_probation: bool,
+    /// The ID of a peer that does not respond to its probes, although another one does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unreachable_peer: Option<u32>,
 }
 
 /// Version of a shard's contents, ordered by epoch, then by number.
@@ -65,7 +77,8 @@ pub(crate) struct ContentsVersion {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
     pub(crate) member: Member,
-    /// When its heartbeat last changed, by the local monotonic clock.
+    /// When its heartbeat last changed, by the local monotonic clock. It is moved forward by the time
+    /// in which this broker could not observe heartbeats.
     pub(crate) changed: Duration,
 }
 
@@ -88,8 +101,8 @@ pub(crate) struct Plan {
     /// The part of `owns` that former owners have just handed off to this broker.
     pub(crate) received: BTreeSet<ShardId>,
     pub(crate) handoffs: BTreeMap<ShardId, u32>,
-    /// Since when it has been this broker's turn to give a shard away.
-    pub(crate) overloaded_since: Option<Duration>,
+    /// Since when this broker has had a reason to give a shard away: its load or an impairment.
+    pub(crate) move_wanted_since: Option<Duration>,
 }
 
 /// Brokers by ID.
@@ -124,7 +137,7 @@ impl<'a> View<'a> {
     fn takers(self) -> Brokers<'a> {
         let mut takers = self.brokers(|peer| !peer.is_suspect(self.now));
         takers.retain(|_, member| !member.is_leaving);
-        if takers.keys().any(|id| !self.drained.contains(id)) {
+        if prefer_healthy(&takers).keys().any(|id| !self.drained.contains(id)) {
             takers.retain(|id, _| !self.drained.contains(id));
         }
         takers
@@ -151,6 +164,26 @@ impl<'a> View<'a> {
             || !(self.unowned().is_empty() || self.takers().is_empty())
     }
 
+    /// Whether a peer could take the shards of this broker.
+    pub(crate) fn has_healthy_peer(self) -> bool {
+        healthy(&self.takers()).keys().any(|id| *id != self.id)
+    }
+
+    /// Whether two peers cannot reach this broker. With only one, the fault may be on either side.
+    pub(crate) fn is_isolated(self) -> bool {
+        let active = self.brokers(|peer| !peer.is_suspect(self.now));
+        active.values().filter(|member| member.unreachable_peer == Some(self.id)).count() >= 2
+    }
+
+    pub(crate) fn shard_status(self, shard: ShardId) -> ShardStatus {
+        let live = self.brokers(|peer| !peer.is_dead(self.now));
+        match live.iter().find(|(_, member)| member.owns.contains(&shard)) {
+            Some((id, _)) if *id == self.id => ShardStatus::OwnedHere,
+            Some((_, owner)) if !owner.impaired.contains(&shard) => ShardStatus::ServedElsewhere,
+            _ => ShardStatus::NotServed,
+        }
+    }
+
     /// Whether a responsive peer owns a shard.
     pub(crate) fn has_other_owner(self, shard: ShardId) -> bool {
         let mut responsive = self.others.values().filter(|peer| !peer.is_suspect(self.now));
@@ -168,12 +201,25 @@ impl<'a> View<'a> {
     }
 }
 
+/// The brokers that are not on probation.
+fn healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
+    let mut healthy = brokers.clone();
+    healthy.retain(|_, member| !member.is_on_probation);
+    healthy
+}
+
+/// The brokers that are not on probation, or all if each one is.
+fn prefer_healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
+    let healthy = healthy(brokers);
+    if healthy.is_empty() { brokers.clone() } else { healthy }
+}
+
 /// Computes the plan. `since` holds the time at which this broker acquired each shard that it may
-/// hand off. `overloaded_since` is that of the previous plan.
+/// hand off. `move_wanted_since` comes from the previous plan.
 pub(crate) fn plan(
     view: View<'_>,
     since: &BTreeMap<ShardId, Duration>,
-    overloaded_since: Option<Duration>,
+    move_wanted_since: Option<Duration>,
 ) -> Plan {
     let View { id, me, now, .. } = view;
     let active = view.brokers(|peer| !peer.is_suspect(now));
@@ -184,16 +230,25 @@ pub(crate) fn plan(
         let is_taken = active.values().any(|member| member.owns.contains(shard));
         takers.contains_key(to) && (me.owns.contains(shard) || !is_taken)
     });
+
+    let healthy = healthy(&takers);
+    let movable = me.owns.iter().copied().filter(|shard| since.contains_key(shard));
+    let begin = move_wanted_since.unwrap_or(now);
+    let has_waited = now >= begin + MOVE_DELAY;
     if !takers.contains_key(&id) {
-        let shards = me.owns.iter().copied().filter(|shard| since.contains_key(shard));
-        balance::give_away(me, shards, &takers, &mut plan.handoffs);
+        balance::give_away(me, movable, &prefer_healthy(&takers), &mut plan.handoffs);
+    } else if !me.impaired.is_disjoint(&me.owns) && !healthy.is_empty() {
+        plan.move_wanted_since = Some(begin);
+        if has_waited {
+            let impaired = movable.filter(|shard| me.impaired.contains(shard));
+            balance::give_away(me, impaired, &healthy, &mut plan.handoffs);
+        }
     } else if is_at_rest(view, &active, &takers)
-        && let Some(next) = balance::next_move(&takers).filter(|next| next.from == id)
+        && let Some(next) = balance::next_move(&healthy).filter(|next| next.from == id)
     {
-        let begin = overloaded_since.unwrap_or(now);
-        plan.overloaded_since = Some(begin);
+        plan.move_wanted_since = Some(begin);
         let may_move = since.get(&next.shard).is_some_and(|since| now >= *since + REBALANCE_DELAY);
-        if may_move && now >= begin + IMBALANCE_DELAY {
+        if may_move && has_waited {
             plan.handoffs.insert(next.shard, next.to);
         }
     }
@@ -224,7 +279,7 @@ fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> P
             .values()
             .filter_map(|member| member.handoffs.get(&shard).copied())
             .find(|to| takers.contains_key(to));
-        let Some(next) = named.or_else(|| next_owner(shard, &counts)) else { break };
+        let Some(next) = named.or_else(|| next_owner(shard, takers, &counts)) else { break };
         *counts.entry(next).or_default() += 1;
         if next != id {
             continue;
@@ -241,11 +296,15 @@ fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> P
     plan
 }
 
-/// The broker with the fewest shards. Ties are broken by a hash of the shard and broker IDs.
-fn next_owner(shard: ShardId, counts: &BTreeMap<u32, usize>) -> Option<u32> {
+/// Among the healthiest takers, the one with the fewest shards. Ties are broken by a hash of the
+/// shard and broker IDs.
+fn next_owner(shard: ShardId, takers: &Brokers<'_>, counts: &BTreeMap<u32, usize>) -> Option<u32> {
     let mixed =
         |id: u32| (u64::from(id) ^ u64::from(shard.0) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    counts.iter().min_by_key(|(id, count)| (**count, mixed(**id))).map(|(id, _)| *id)
+    let best = takers.iter().min_by_key(|(id, member)| {
+        (member.impaired.contains(&shard), member.is_on_probation, counts.get(id), mixed(**id))
+    });
+    best.map(|(id, _)| *id)
 }
 
 #[cfg(test)]
@@ -418,7 +477,7 @@ mod tests {
                     moves += 1;
                 }
                 next.owns.retain(|shard| !me.handoffs.contains_key(shard));
-                overloaded[at] = next.overloaded_since;
+                overloaded[at] = next.move_wanted_since;
                 members[at] = Member { owns: next.owns, handoffs: next.handoffs, ..me };
             }
             history.push(members.clone());

@@ -5,6 +5,7 @@
 //! | `cluster.json` | the format, the cluster ID and the shard count; creating it bootstraps the cluster |
 //! | `brokers/ID-REVISION.json` | a broker's addresses; rewritten on every heartbeat |
 //! | `brokers/ID.drained` | present while a broker is drained |
+//! | `brokers/ID.probe` | written in place of heartbeats while those keep failing |
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
 //! | `contents/SHARD-EPOCH.json` | what a shard publishes to the others, such as tokens and end offsets |
 //! | `restoring` | names a backup until all shards are restored |
@@ -29,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
+use crate::stalls::Stalls;
 
 /// The marker that keeps all shards closed while a backup is restored.
 pub(crate) const RESTORING: &str = "restoring";
@@ -44,6 +46,7 @@ pub struct Bucket {
     /// `store` behind the disk cache, if there is one.
     cached_store: Arc<dyn ObjectStore>,
     caches: Arc<Caches>,
+    stalls: Arc<Stalls>,
     prefix: Path,
     /// The URL as configured, for error messages.
     url: String,
@@ -93,14 +96,16 @@ impl Bucket {
         Self::open_in(store, prefix, url, is_local, None).await
     }
 
-    async fn open_in(
+    pub(crate) async fn open_in(
         store: Arc<dyn ObjectStore>,
         prefix: Path,
         url: &str,
         is_local: bool,
         asked: Option<u16>,
     ) -> Result<Self, Error> {
-        let store: Arc<dyn ObjectStore> = Arc::new(MeteredStore::new(store, prefix.clone()));
+        let stalls = Arc::default();
+        let store: Arc<dyn ObjectStore> =
+            Arc::new(MeteredStore::new(store, prefix.clone(), Arc::clone(&stalls)));
         let failed = |error| Error::store(url, error);
         let path = prefix.clone().join(CLUSTER_FILE);
         let found = match read(&*store, &path).await.map_err(failed)? {
@@ -140,6 +145,7 @@ impl Bucket {
             store,
             cached_store,
             caches,
+            stalls,
             prefix,
             url,
             cluster,
@@ -196,6 +202,10 @@ impl Bucket {
 
     pub(crate) fn caches(&self) -> &Arc<Caches> {
         &self.caches
+    }
+
+    pub(crate) fn stalls(&self) -> &Stalls {
+        &self.stalls
     }
 
     pub(crate) fn write_interval(&self) -> Duration {

@@ -8,6 +8,7 @@
 mod assignment;
 mod bucket;
 mod error;
+mod health;
 mod join;
 mod log;
 mod members;
@@ -15,6 +16,7 @@ mod metered;
 mod objects;
 mod ownership;
 mod restore;
+mod stalls;
 
 pub use bucket::Bucket;
 pub use error::Error;

@@ -2,6 +2,10 @@
 //!
 //! `brokers/ID-REVISION.json` holds a broker's state. Its body changes on every heartbeat, its name
 //! only with the state, so one list request per second suffices and few reads are needed.
+//!
+//! A broker whose rounds keep failing cannot serve reads, and cannot arrange a handoff. Its writes
+//! may still arrive, though, and make it look alive. It therefore stops its heartbeats until a trial
+//! round succeeds, so that its peers take over as if it had crashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -10,7 +14,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use logmill_log::storage::StorageLock;
-use logmill_log::{BrokerView, Cluster, spawn_logged};
+use logmill_log::{BrokerView, Cluster, Impairment, spawn_logged};
 use logmill_model::ShardId;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _, PutPayload};
@@ -20,13 +24,16 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Error;
-use crate::assignment::{self, HEARTBEAT_INTERVAL, Member};
+use crate::assignment::{self, HEARTBEAT_INTERVAL, Member, READ_LEASE};
 use crate::bucket::{Bucket, read};
+use crate::health::Scope;
 use crate::ownership::boot_ms;
 
 mod contents;
 mod retirement;
 mod shown;
+#[cfg(test)]
+mod simulation;
 mod state;
 
 use contents::Known;
@@ -41,8 +48,12 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REACHABLE: Duration = Duration::from_secs(5);
 /// Number of heartbeats between repeated warnings.
 const WARN_EVERY: u64 = 15;
-/// Timeout of a heartbeat round, after which a fresh round is more useful.
+/// Timeout of a request of a heartbeat round, after which a fresh round is more useful.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
+/// If rounds take longer than this, the read lease expires before the next round renews it.
+const TIMELY_ROUND: Duration = READ_LEASE.checked_div(2).expect("the divisor is not zero");
+/// The number of consecutive failed rounds after which a broker stops its heartbeats.
+const FAILED_ROUNDS_MAX: u32 = 3;
 
 /// This broker's cluster membership.
 #[derive(Debug)]
@@ -105,6 +116,15 @@ async fn delete(bucket: &Bucket, path: &Path) -> Result<(), object_store::Error>
     }
 }
 
+/// Fails a request after [`REQUEST_MAX`].
+async fn limited<T>(
+    request: impl Future<Output = Result<T, object_store::Error>>,
+) -> Result<T, object_store::Error> {
+    timeout(REQUEST_MAX, request).await.unwrap_or_else(|_| {
+        Err(object_store::Error::Generic { store: DIRECTORY, source: "request timed out".into() })
+    })
+}
+
 impl Members {
     /// Creates the membership of broker `id`. `lock` guarantees exclusive use of the ID.
     ///
@@ -152,6 +172,10 @@ impl Members {
         self.bucket.path(&format!("{DIRECTORY}/{id}.drained"))
     }
 
+    fn probe_path(&self, id: u32) -> Path {
+        self.bucket.path(&format!("{DIRECTORY}/{id}.probe"))
+    }
+
     async fn list(&self, directory: &str) -> Result<Vec<ObjectMeta>, object_store::Error> {
         let dir = self.bucket.path(directory);
         self.bucket.store().list(Some(&dir)).try_collect().await
@@ -183,6 +207,7 @@ impl Members {
     async fn run(members: Weak<Self>) {
         let mut beat = 0;
         let mut written = None;
+        let mut failed_rounds = 0;
         if let Some(members) = members.upgrade() {
             // The object of an earlier process.
             written = members.state.lock().revision.checked_sub(1);
@@ -190,8 +215,24 @@ impl Members {
         while let Some(members) = members.upgrade() {
             let begin = Instant::now();
             beat += 1;
-            let is_fast = members.round(beat, &mut written).await
-                && members.state.lock().view(members.id, now()).is_changing();
+            let round = async {
+                if failed_rounds >= FAILED_ROUNDS_MAX {
+                    members.trial_round().await?;
+                }
+                members.round(beat, &mut written).await
+            };
+            let is_fast = match round.await {
+                Ok(()) => {
+                    failed_rounds = 0;
+                    members.state.lock().view(members.id, now()).is_changing()
+                }
+                Err(error) => {
+                    failed_rounds += 1;
+                    members.warn_unreachable(beat, &error);
+                    members.state.lock().health.record(Scope::Broker, Impairment::Store, now());
+                    false
+                }
+            };
             let next = begin + if is_fast { FAST_POLL_INTERVAL } else { HEARTBEAT_INTERVAL };
             tokio::select! {
                 () = sleep_until(next) => {}
@@ -201,35 +242,42 @@ impl Members {
     }
 
     /// Runs one heartbeat round: publishes this broker's state, polls peers and updates the plan.
-    /// Returns whether it succeeded.
-    async fn round(&self, beat: u64, written: &mut Option<u64>) -> bool {
+    /// `written` is the revision of this broker's previous heartbeat object.
+    async fn round(&self, beat: u64, written: &mut Option<u64>) -> Result<(), object_store::Error> {
         let begin = now();
         let (member, revision) = {
             let state = self.state.lock();
             (state.me.clone(), state.revision)
         };
-        let round =
-            async { tokio::try_join!(self.write(beat, &member, revision), self.poll_peers()) };
-        match timeout(REQUEST_MAX, round).await {
-            Ok(Ok(((), (found, drained)))) => {
-                if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
-                    // Nothing waits for this. If it fails, peers still use the newer revision.
-                    let (bucket, path) = (Arc::clone(&self.bucket), self.path(old));
-                    spawn_logged("removal of a heartbeat object", async move {
-                        let deleted = timeout(REQUEST_MAX, delete(&bucket, &path)).await;
-                        if !matches!(deleted, Ok(Ok(()))) {
-                            tracing::warn!(?deleted, "failed to delete an old heartbeat object");
-                        }
-                    });
-                }
-                self.state.lock().drained = drained;
-                self.decide(begin, &member, revision, found);
-                return true;
-            }
-            Ok(Err(error)) => self.warn_unreachable(beat, &error),
-            Err(_) => self.warn_unreachable(beat, &"request timed out"),
+        let writing = limited(self.write(beat, &member, revision));
+        let ((), (found, drained)) = tokio::try_join!(writing, self.poll_peers())?;
+
+        if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
+            self.delete_in_background(self.path(old));
         }
-        false
+        self.state.lock().drained = drained;
+        self.decide(begin, &member, revision, found);
+        Ok(())
+    }
+
+    /// Makes the requests of a round, but writes an object that peers ignore.
+    async fn trial_round(&self) -> Result<(), object_store::Error> {
+        let store = self.bucket.store();
+        let path = self.probe_path(self.id);
+        let writing = limited(store.put(&path, PutPayload::from_static(b"")));
+        tokio::try_join!(writing, self.poll_peers())?;
+        self.delete_in_background(path);
+        Ok(())
+    }
+
+    /// Deletes an object that peers no longer use, so a failure has no consequence.
+    fn delete_in_background(&self, path: Path) {
+        let bucket = Arc::clone(&self.bucket);
+        spawn_logged("removal of a heartbeat object", async move {
+            if let Err(error) = limited(delete(&bucket, &path)).await {
+                tracing::warn!(%error, "failed to delete an old heartbeat object");
+            }
+        });
     }
 
     /// Logs a rate-limited warning that the store is unreachable.
@@ -254,17 +302,20 @@ impl Members {
 
     /// Returns the heartbeats of the peers, and the brokers that are drained.
     async fn poll_peers(&self) -> Result<(Found, BTreeSet<u32>), object_store::Error> {
-        loop {
+        let deadline = Instant::now() + REQUEST_MAX;
+        while Instant::now() < deadline {
             // Retry, since omitting a broker would cause its shards to be taken over.
             if let Some(found) = self.try_poll_peers().await? {
                 return Ok(found);
             }
         }
+        let source = "heartbeats are replaced faster than they can be read".into();
+        Err(object_store::Error::Generic { store: DIRECTORY, source })
     }
 
     /// Returns `None` if an object was replaced between listing and reading it.
     async fn try_poll_peers(&self) -> Result<Option<(Found, BTreeSet<u32>)>, object_store::Error> {
-        let Listing { mut newest, drained } = self.objects().await?;
+        let Listing { mut newest, drained } = limited(self.objects()).await?;
         newest.remove(&self.id);
         let mut found = Found::new();
         let mut reads = Vec::new();
@@ -284,7 +335,7 @@ impl Members {
                 });
             }
         }
-        for (id, object, beat) in try_join_all(reads).await? {
+        for (id, object, beat) in limited(try_join_all(reads)).await? {
             let Some(beat) = beat else { return Ok(None) };
             found.insert(id, (object, Some(beat.member)));
         }
@@ -296,6 +347,9 @@ impl Members {
         let state = &mut *self.state.lock();
         let now = now();
         state.last_heartbeat = begin;
+        if now > begin + TIMELY_ROUND {
+            state.health.record(Scope::Broker, Impairment::Store, now);
+        }
         let has_changes = found.values().any(|(_, member)| member.is_some());
         state.see(found, now);
         if has_changes {
@@ -303,8 +357,9 @@ impl Members {
         }
         state.confirm(self.id, begin, published, now);
         state.measure(now);
+        state.assess_health(self.id, &self.bucket.stalls().take_stalled(), now);
         let view = state.view(self.id, now);
-        let plan = assignment::plan(view, &state.movable(now), state.overloaded_since);
+        let plan = assignment::plan(view, &state.movable(now), state.move_wanted_since);
         state.follow(plan, &self.bucket, now);
         if state.revision != revision || state.is_announcing() {
             self.changed.notify_one();
@@ -333,6 +388,16 @@ impl Members {
         let assigned: BTreeSet<ShardId> = assigned.map(|(shard, _)| *shard).collect();
         replace(&self.brokers, brokers);
         replace(&self.assigned, assigned);
+    }
+
+    /// Stops serving all shards. A broker that is cut off from the store cannot see that peers have
+    /// taken them, and would keep its clients waiting.
+    fn abandon_shards(&self) {
+        for wanted in self.state.lock().shards.values_mut().filter(|wanted| wanted.is_announced) {
+            wanted.ownership.lose();
+            wanted.is_moving = true;
+        }
+        replace(&self.assigned, BTreeSet::new());
     }
 
     /// Waits until a released shard has its next owner, and the end of the handoff is published.

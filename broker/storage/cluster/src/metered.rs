@@ -1,4 +1,5 @@
-//! Counts the requests to the object store and their bytes, which determine its bill.
+//! Counts the requests to the object store and their bytes, which determine its bill. It also
+//! reports the reads and writes of shards to [`Stalls`].
 //!
 //! The retries of the store's HTTP client happen below this layer, and are not counted.
 
@@ -7,12 +8,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use logmill_model::ShardId;
 use metrics::counter;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+    CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+
+use crate::stalls::{Class, Stalls, WatchedRequest};
 
 const REQUESTS: &str = "logmill_store_requests_total";
 const BYTES: &str = "logmill_store_bytes_total";
@@ -25,6 +29,7 @@ pub(crate) struct MeteredStore {
     inner: Arc<dyn ObjectStore>,
     /// The cluster's prefix.
     prefix: Path,
+    stalls: Arc<Stalls>,
 }
 
 /// The value of the label `kind`.
@@ -63,8 +68,18 @@ impl Kind {
 }
 
 impl MeteredStore {
-    pub(crate) fn new(inner: Arc<dyn ObjectStore>, prefix: Path) -> Self {
-        Self { inner, prefix }
+    pub(crate) fn new(inner: Arc<dyn ObjectStore>, prefix: Path, stalls: Arc<Stalls>) -> Self {
+        Self { inner, prefix, stalls }
+    }
+
+    /// Starts to watch a request, if its object belongs to a shard.
+    fn watch(&self, path: &Path, operation: &'static str) -> Option<WatchedRequest> {
+        let mut parts = path.prefix_match(&self.prefix)?;
+        if parts.next()?.as_ref() != "shards" {
+            return None;
+        }
+        let shard = ShardId(parts.next()?.as_ref().parse().ok()?);
+        Some(self.stalls.watch(Class { shard, kind: self.kind(path).0, operation }))
     }
 
     fn kind(&self, path: &Path) -> Kind {
@@ -102,7 +117,14 @@ impl ObjectStore for MeteredStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
+        let watched = self.watch(path, "put");
+        if let Some(watched) = &watched {
+            watched.allow_transfer(payload.content_length() as u64);
+        }
         let result = self.inner.put_opts(path, payload.clone(), options).await;
+        if let Some(watched) = watched {
+            watched.finish(result.as_ref().err());
+        }
         // That was no request: a directory rejects the attributes with which SlateDB tries each write first.
         if !matches!(result, Err(object_store::Error::NotImplemented { .. })) {
             self.kind(path).count_put(&payload);
@@ -124,12 +146,24 @@ impl ObjectStore for MeteredStore {
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         let kind = self.kind(path);
         let is_head = options.head;
-        kind.count_request(if is_head { "head" } else { "get" });
-        let found = self.inner.get_opts(path, options).await?;
-        if !is_head {
-            kind.count_bytes("get", found.range.end - found.range.start);
+        let operation = if is_head { "head" } else { "get" };
+        kind.count_request(operation);
+        let watched = self.watch(path, operation);
+        match self.inner.get_opts(path, options).await {
+            Ok(found) if !is_head => {
+                kind.count_bytes("get", found.range.end - found.range.start);
+                Ok(match watched {
+                    Some(watched) => watch_body(found, watched),
+                    None => found,
+                })
+            }
+            result => {
+                if let Some(watched) = watched {
+                    watched.finish(result.as_ref().err());
+                }
+                result
+            }
         }
-        Ok(found)
     }
 
     fn delete_stream(
@@ -166,6 +200,21 @@ impl ObjectStore for MeteredStore {
         self.kind(to).count_request("put");
         self.inner.copy_opts(from, to, options).await
     }
+}
+
+/// Keeps watching a read until the last byte of its body has arrived.
+fn watch_body(found: GetResult, watched: WatchedRequest) -> GetResult {
+    let GetResultPayload::Stream(body) = found.payload else {
+        watched.finish(None);
+        return found;
+    };
+    let mut missing_bytes = found.range.end - found.range.start;
+    watched.allow_transfer(missing_bytes);
+    let body = body.inspect(move |chunk| match chunk {
+        Ok(bytes) if (bytes.len() as u64) < missing_bytes => missing_bytes -= bytes.len() as u64,
+        last => watched.finish(last.as_ref().err()),
+    });
+    GetResult { payload: GetResultPayload::Stream(body.boxed()), ..found }
 }
 
 /// Each step of a multipart upload is billed like a PUT.

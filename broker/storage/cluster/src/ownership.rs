@@ -16,8 +16,17 @@ use tokio::sync::{Notify, watch};
 const ENTRY_WORK: u64 = 1024;
 
 /// Milliseconds since boot, including time spent suspended.
+#[cfg(not(test))]
 pub(crate) fn boot_ms() -> u64 {
     as_ms(logmill_platform::current().since_boot())
+}
+
+/// Follows Tokio's clock, which the simulation of the brokers advances.
+#[cfg(test)]
+pub(crate) fn boot_ms() -> u64 {
+    static BOOT: std::sync::LazyLock<std::time::Instant> =
+        std::sync::LazyLock::new(|| std::time::Instant::now() - Duration::from_secs(60));
+    as_ms(tokio::time::Instant::now().into_std() - *BOOT)
 }
 
 /// A broker's lease to serve reads for a shard.

@@ -62,12 +62,49 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// Whether the shared store has responded within the last few seconds.
     fn is_reachable(&self) -> bool;
 
+    /// Reports evidence about the health of this broker or a peer that the store cannot provide.
+    fn observe(&self, observation: Observation);
+
+    /// Why this broker cannot serve its shards at the moment; `None` if it can. An impaired broker
+    /// hands its shards off if another one is healthy.
+    fn impairment(&self) -> Option<Impairment>;
+
     /// Announces that this broker no longer owns a shard.
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()>;
 
     /// Announces that this broker is shutting down, and waits until the other brokers know. It
     /// keeps its shards until they are released.
     fn leave(&self) -> TaskFuture<'_, ()>;
+}
+
+/// What a broker has found out about its own health, or about a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Observation {
+    /// This broker failed to open the shard.
+    OpenFailed(ShardId),
+    /// A write to this broker's data directory has failed, or is overdue.
+    DataDirectoryFailed,
+    /// The ID of the peer that did not respond to the latest probe, although another peer did.
+    UnreachablePeer(Option<u32>),
+    /// A peer has responded that it sees no heartbeats of this broker.
+    DeclaredDead,
+}
+
+/// The reason why a running broker cannot serve a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Impairment {
+    /// Heartbeats, or the reads and writes of a shard, are slow or fail.
+    #[error("requests to the cluster's store are slow or fail")]
+    Store,
+    /// The directory of the broker's caches is full, read-only or stalled.
+    #[error("the data directory is not writable")]
+    DataDirectory,
+    /// Peers that reach each other cannot reach this broker.
+    #[error("the other brokers cannot reach this one at its advertised address")]
+    Isolated,
+    /// The last attempt to open a shard has failed.
+    #[error("a shard failed to open")]
+    OpenFailed,
 }
 
 /// The contents of each shard.

@@ -45,7 +45,8 @@ pub use clean::{
     Cleaned, Cleaner, CleanerInputs, Job, KeyCompaction, LagTracker, Report, Throttle,
 };
 pub use cluster::{
-    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, LinkCredential,
+    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, Impairment,
+    LinkCredential, Observation,
 };
 pub use damage::corruption::Corruption;
 pub use damage::inspect::{

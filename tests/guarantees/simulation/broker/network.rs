@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use logmill_engine::{Engine, PeerRequest, PeerResponse, ShardLinks};
 use logmill_log::{
-    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, EssentialTasks, LogStore,
-    TaskFuture,
+    BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, EssentialTasks, Impairment,
+    LogStore, Observation, TaskFuture,
 };
 use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, Offset, ShardId};
@@ -80,6 +80,12 @@ impl Cluster for Directory {
 
     fn contents(&self) -> watch::Receiver<Arc<Contents>> {
         self.contents.subscribe()
+    }
+
+    fn observe(&self, _: Observation) {}
+
+    fn impairment(&self) -> Option<Impairment> {
+        None
     }
 
     fn is_reachable(&self) -> bool {

@@ -120,7 +120,7 @@ impl Members {
         for object in objects {
             let path = object.location;
             let is_old = decode_name(&path).is_some_and(|name| name.0 == id && name.1 <= revision);
-            if is_old || decode_drained(&path) == Some(id) {
+            if is_old || decode_drained(&path) == Some(id) || path == self.probe_path(id) {
                 delete(&self.bucket, &path).await?;
             }
         }

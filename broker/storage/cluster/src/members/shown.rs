@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use logmill_log::{
     BrokerAddress, BrokerView, Cluster, ClusterHealth, Contents, DeadBroker, EssentialTasks,
-    LogStore, TaskFuture,
+    Impairment, LogStore, Observation, TaskFuture,
 };
 use logmill_model::internal::ShardContents;
 use logmill_model::{ClusterId, Epoch, ModuleDigest, ShardId};
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, Wanted, delete, now};
 use crate::assignment::HEARTBEAT_INTERVAL;
+use crate::health::Scope;
 use crate::log::SlateStore;
 use crate::ownership::Ownership;
 
@@ -131,6 +132,33 @@ impl Cluster for Members {
 
     fn is_reachable(&self) -> bool {
         now().saturating_sub(self.state.lock().last_heartbeat) < REACHABLE
+    }
+
+    fn observe(&self, observation: Observation) {
+        let record = |scope, cause| self.state.lock().health.record(scope, cause, now());
+        match observation {
+            Observation::OpenFailed(shard) => record(Scope::Shard(shard), Impairment::OpenFailed),
+            Observation::DataDirectoryFailed => record(Scope::Broker, Impairment::DataDirectory),
+            Observation::UnreachablePeer(peer) => {
+                let mut state = self.state.lock();
+                if state.me.unreachable_peer != peer {
+                    state.me.unreachable_peer = peer;
+                    state.revision += 1;
+                }
+            }
+            // The heartbeats are more precise than a peer's response.
+            Observation::DeclaredDead if self.is_reachable() => {}
+            Observation::DeclaredDead => self.abandon_shards(),
+        }
+    }
+
+    fn impairment(&self) -> Option<Impairment> {
+        let state = self.state.lock();
+        match state.health.impairment()? {
+            // Without its caches, a broker still accepts and delivers records. That is better than no broker.
+            Impairment::DataDirectory if !state.view(self.id, now()).has_healthy_peer() => None,
+            impairment => Some(impairment),
+        }
     }
 
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()> {

@@ -6,20 +6,24 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
+use logmill_log::Impairment;
 use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
 
-use super::{DIRECTORY, Found, Heartbeat, decode_name};
+use super::{DIRECTORY, Found, Heartbeat, TIMELY_ROUND, decode_name};
 use crate::assignment::balance::Meter;
 use crate::assignment::{
     ContentsVersion, HEARTBEAT_INTERVAL, Member, Plan, READ_LEASE, Seen, View,
 };
 use crate::bucket::{Bucket, read};
+use crate::health::{Health, Scope};
 use crate::ownership::Ownership;
 
 /// Interval between measurements of loads. Each published change costs every peer a read.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
+/// How many times longer a broker with symptoms of its own waits before it considers a peer dead.
+const UNSTEADY_PATIENCE: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -39,14 +43,17 @@ pub(super) struct State {
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
     /// Start of the last successful heartbeat, by [`boot_ms`].
     pub(super) last_heartbeat: Duration,
+    /// When the heartbeats of the peers were last observed.
+    pub(super) observed_at: Duration,
+    pub(super) health: Health,
     /// The brokers that are drained.
     pub(super) drained: BTreeSet<u32>,
     /// The ID and the token hash of each retired broker.
     pub(super) retired: BTreeSet<(u32, String)>,
     /// When loads were last measured.
     pub(super) measured: Duration,
-    /// See [`Plan::overloaded_since`].
-    pub(super) overloaded_since: Option<Duration>,
+    /// See [`Plan::move_wanted_since`].
+    pub(super) move_wanted_since: Option<Duration>,
 }
 
 /// A shard that this broker owns or claims.
@@ -143,8 +150,46 @@ impl State {
         self.me.contents.insert(shard, version)
     }
 
+    /// Records the current symptoms of broker `id`, and updates the health that it publishes.
+    /// `stalled` has the shards whose store requests are slow or fail.
+    pub(super) fn assess_health(&mut self, id: u32, stalled: &BTreeSet<ShardId>, now: Duration) {
+        let mut health = std::mem::take(&mut self.health);
+        let view = self.view(id, now);
+        for shard in stalled.intersection(&self.me.owns) {
+            health.record(Scope::Shard(*shard), Impairment::Store, now);
+        }
+        if view.is_isolated() {
+            health.record(Scope::Broker, Impairment::Isolated, now);
+        }
+        health.advance(now, |shard| view.shard_status(shard));
+
+        let shards = (0..self.shard_count).map(ShardId);
+        let impaired: BTreeSet<_> = shards.filter(|shard| health.is_impaired(*shard)).collect();
+        if self.me.impaired != impaired || self.me.is_on_probation != health.is_on_probation() {
+            self.me.impaired = impaired;
+            self.me.is_on_probation = health.is_on_probation();
+            self.revision += 1;
+        }
+        self.health = health;
+    }
+
+    /// Counts a peer's silence only for the time in which this broker was watching. Otherwise, the
+    /// first broker to recover from an outage of the store would consider all others dead.
+    fn excuse_unobserved_time(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.observed_at);
+        let mut observed = elapsed.min(TIMELY_ROUND);
+        if self.health.is_unsteady() {
+            observed /= UNSTEADY_PATIENCE;
+        }
+        for peer in self.others.values_mut() {
+            peer.changed += elapsed - observed;
+        }
+        self.observed_at = now;
+    }
+
     /// Records the peers' heartbeats.
     pub(super) fn see(&mut self, found: Found, now: Duration) {
+        self.excuse_unobserved_time(now);
         // A peer whose object was deleted times out like any other.
         self.others.retain(|id, seen| found.contains_key(id) || !seen.is_dead(now));
         self.objects.retain(|id, _| found.contains_key(id));
@@ -199,9 +244,9 @@ impl State {
 
     /// Applies a plan: takes, claims and hands off its shards.
     pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
-        let Plan { owns, claims, received, handoffs, overloaded_since } = plan;
+        let Plan { owns, claims, received, handoffs, move_wanted_since } = plan;
         let before = self.me.clone();
-        self.overloaded_since = overloaded_since;
+        self.move_wanted_since = move_wanted_since;
         self.shards.retain(|shard, wanted| {
             wanted.since.is_some() || owns.contains(shard) || claims.contains(shard)
         });

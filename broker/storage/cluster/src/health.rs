@@ -1,0 +1,161 @@
+//! Decides whether this broker is able to serve shards.
+//!
+//! Heartbeats prove only that a process runs. A broker may run and still be useless, because its
+//! requests to the store are slow, its disk is full, or its port is blocked. Each sign of such a
+//! fault is a *symptom*. A broker whose symptoms last is *impaired*, and hands the affected shards
+//! to a healthy one.
+//!
+//! A fault may affect all brokers, and a broker that has given its shard away no longer notices
+//! faults of that shard. So that shards do not move back and forth, an impaired broker stays on
+//! *probation* after its symptoms end, for longer each time. On probation, it keeps its shards, but
+//! gets others only if their owner is gone and no healthy broker is left.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use logmill_log::Impairment;
+use logmill_model::ShardId;
+
+/// How long symptoms must recur before the broker is impaired.
+const IMPAIRED_AFTER: Duration = Duration::from_secs(6);
+/// The time without a symptom that ends an episode.
+const RECOVERED_AFTER: Duration = Duration::from_secs(5);
+/// The length of the first probation, the second, and so on. The last one repeats.
+const PROBATION_SECONDS: [u64; 5] = [15, 60, 240, 900, 3600];
+/// The longest probation of a broker that would notice if the fault persisted.
+const OBSERVED_PROBATION_MAX: Duration = Duration::from_secs(60);
+/// How many times longer a probation lasts while the shard does not work elsewhere either.
+const SHARED_FAULT_FACTOR: u32 = 40;
+/// The time without an impairment after which the next probation counts as the first.
+const FORGET_AFTER: Duration = Duration::from_secs(3 * 3600);
+
+/// The shards that a symptom affects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// All shards of this broker.
+    Broker,
+    Shard(ShardId),
+}
+
+/// How a shard fares now, which tells whether an earlier fault with it was this broker's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShardStatus {
+    OwnedHere,
+    ServedElsewhere,
+    /// It has no owner, or an impaired one.
+    NotServed,
+}
+
+/// The symptoms and probations of this broker. All times are measured since boot.
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    histories: BTreeMap<Scope, History>,
+    /// When [`advance`](Self::advance) was last called.
+    advanced_at: Duration,
+}
+
+/// The faults of one scope.
+#[derive(Debug, Default)]
+struct History {
+    episode: Option<Episode>,
+    /// The time that remains of the probation. It does not pass during an episode.
+    probation: Duration,
+    /// The number of recent impairments.
+    impairments: usize,
+    /// When the latest impairment began.
+    impaired_at: Duration,
+}
+
+/// A series of symptoms with gaps of less than [`RECOVERED_AFTER`].
+#[derive(Debug, Clone, Copy)]
+struct Episode {
+    first_symptom: Duration,
+    last_symptom: Duration,
+    /// Set once the symptoms have lasted long enough.
+    impairment: Option<Impairment>,
+}
+
+impl History {
+    fn end_episode_if_quiet(&mut self, now: Duration) {
+        self.episode.take_if(|episode| now >= episode.last_symptom + RECOVERED_AFTER);
+    }
+
+    fn impairment(&self) -> Option<Impairment> {
+        self.episode?.impairment
+    }
+
+    fn begin_probation(&mut self, now: Duration) {
+        if now >= self.impaired_at + FORGET_AFTER {
+            self.impairments = 0;
+        }
+        let step = self.impairments.min(PROBATION_SECONDS.len() - 1);
+        self.probation = Duration::from_secs(PROBATION_SECONDS[step]);
+        self.impairments += 1;
+        self.impaired_at = now;
+    }
+}
+
+impl Health {
+    /// Records a symptom of `cause`.
+    pub(crate) fn record(&mut self, scope: Scope, cause: Impairment, now: Duration) {
+        let history = self.histories.entry(scope).or_default();
+        history.end_episode_if_quiet(now);
+        let new = Episode { first_symptom: now, last_symptom: now, impairment: None };
+        let episode = history.episode.get_or_insert(new);
+        episode.last_symptom = now;
+
+        // A shard that failed to open is not served at all, so there is nothing to wait for.
+        let has_lasted = now >= episode.first_symptom + IMPAIRED_AFTER;
+        if episode.impairment.is_none() && (has_lasted || cause == Impairment::OpenFailed) {
+            tracing::warn!(?scope, %cause, "this broker is impaired; a healthy one will take over");
+            episode.impairment = Some(cause);
+            history.begin_probation(now);
+        }
+    }
+
+    /// Ends the episodes without recent symptoms, and counts down the probations.
+    pub(crate) fn advance(&mut self, now: Duration, status_of: impl Fn(ShardId) -> ShardStatus) {
+        let elapsed = now.saturating_sub(self.advanced_at);
+        self.advanced_at = now;
+        for (scope, history) in &mut self.histories {
+            if history.episode.is_some() {
+                history.end_episode_if_quiet(now);
+                continue;
+            }
+            let status = match scope {
+                Scope::Broker => ShardStatus::OwnedHere,
+                Scope::Shard(shard) => status_of(*shard),
+            };
+            let left = history.probation;
+            history.probation = match status {
+                ShardStatus::OwnedHere => left.min(OBSERVED_PROBATION_MAX).saturating_sub(elapsed),
+                ShardStatus::ServedElsewhere => left.saturating_sub(elapsed),
+                ShardStatus::NotServed => left.saturating_sub(elapsed / SHARED_FAULT_FACTOR),
+            };
+        }
+    }
+
+    /// The cause of an impairment in any scope.
+    pub(crate) fn impairment(&self) -> Option<Impairment> {
+        self.histories.values().find_map(History::impairment)
+    }
+
+    /// Whether the broker is unable to serve this shard.
+    pub(crate) fn is_impaired(&self, shard: ShardId) -> bool {
+        let scopes = [Scope::Broker, Scope::Shard(shard)];
+        let mut histories = scopes.iter().filter_map(|scope| self.histories.get(scope));
+        histories.any(|history| history.impairment().is_some())
+    }
+
+    /// Whether the broker is impaired, or was so recently.
+    pub(crate) fn is_on_probation(&self) -> bool {
+        self.histories.values().any(|history| !history.probation.is_zero())
+    }
+
+    /// Whether the broker as a whole has had recent symptoms. If a peer then misses heartbeats, it
+    /// probably has the same problem, and is not dead.
+    pub(crate) fn is_unsteady(&self) -> bool {
+        let history = self.histories.get(&Scope::Broker);
+        history.is_some_and(|history| history.episode.is_some() || !history.probation.is_zero())
+    }
+}
