@@ -6,8 +6,8 @@ use bytes::Buf as _;
 use logmill_client::{Client, ConsumedRecord, World};
 use logmill_tests::kafka::{Api, Connection, Fields, fields, string};
 use logmill_tests::{
-    Broker, Cluster, DataDir, HttpResponse, ObjectStore, guest, http, metric, read_all, record,
-    text, until, within,
+    Broker, Cluster, DataDir, HttpResponse, ObjectStore, Setup, guest, http, metric, read_all,
+    record, text, until, within,
 };
 use serde_json::Value;
 
@@ -287,4 +287,25 @@ async fn a_broker_starts_after_it_crashed_while_writing_its_identity() {
     assert!(!within("the broker crashes", command.output()).await.unwrap().status.success());
 
     cluster.add(1, &data, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_fails_if_the_store_has_any_other_log() {
+    let standalone = Broker::start(PROGRAM).await;
+    let backups = [DataDir::new(), DataDir::new()];
+    let [older, newer] = backups.each_ref().map(|backup| backup.path().to_str().unwrap());
+    standalone.logmill(&["backup", older]).await.ok();
+    standalone.create_topic("t", 1).await;
+    standalone.logmill(&["backup", newer]).await.ok();
+
+    for flags_of_peer in [&[][..], &["--restore-from", older]] {
+        let mut cluster = Cluster::start(PROGRAM, ObjectStore::directory(), 0).await;
+        cluster.add(0, &DataDir::new(), flags_of_peer).await;
+        cluster.owner().await;
+        let flags =
+            ["--store", &cluster.store.url(), "--restore-from", newer].map(str::to_owned).to_vec();
+        let exit =
+            Broker::try_start(PROGRAM, Setup { flags, ..Setup::default() }).await.unwrap_err();
+        assert!(exit.stderr.contains("was not restored from it"), "{}", exit.stderr);
+    }
 }

@@ -94,7 +94,8 @@ pub struct Config {
     /// `restore_from`, it must be a multiple of the backup's, which is the only way to change it. If
     /// unset, it is that of the existing cluster or the backup, or else 1.
     pub shards: Option<u16>,
-    /// A backup, or a stopped broker's data directory, that seeds `store` if it has no log yet.
+    /// A backup, or a stopped broker's data directory, that seeds an empty `store`. The broker does
+    /// not start if `store` has a log that was not restored from it.
     pub restore_from: Option<PathBuf>,
     /// Whether deploys and Kafka clients create missing topics. If false, a deploy with a missing
     /// source, output or dead-letter topic is rejected.

@@ -9,6 +9,7 @@
 //! | `retired/ID-HASH` | names the token hash of a broker whose heartbeat object was removed |
 //! | `contents/SHARD-EPOCH.json` | what a shard publishes to the others, such as tokens and end offsets |
 //! | `restoring` | names a backup until all shards are restored |
+//! | `restored` | names the backup from which the cluster was restored |
 //! | `shards/N/log/…` | the database of a shard's log |
 //! | `shards/N/objects/…` | its modules |
 
@@ -34,6 +35,8 @@ use crate::stalls::Stalls;
 
 /// The marker that keeps all shards closed while a backup is restored.
 pub(crate) const RESTORING: &str = "restoring";
+/// The object that lets a broker restart with the `--restore-from` that created its cluster.
+pub(crate) const RESTORED: &str = "restored";
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.

@@ -49,6 +49,11 @@ pub enum Error {
     /// A backup can only be restored into an empty location.
     #[error("{url} already contains a cluster's log; use an empty bucket or another prefix")]
     HasLog { url: String },
+    /// The store has a log that does not stem from the backup that should be restored.
+    #[error(
+        "cannot restore {path}: {url} already contains a cluster's log that was not restored from it, perhaps because another broker started first; stop all brokers and restore into an empty prefix, or omit --restore-from to serve the existing log"
+    )]
+    OtherLog { url: String, path: String },
     /// The store failed the self-test.
     #[error(
         "{url} cannot hold a log: {what}; use a store that supports conditional writes (If-None-Match)"

@@ -73,7 +73,8 @@ async fn with_retry<T, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
-/// broker's directory); with `is_backup`, it must have none. Locks `data` until the process exits.
+/// broker's directory). An existing log must stem from that restore; with `is_backup`, there must
+/// be none. Locks `data` until the process exits.
 /// For `write_interval`, see [`Bucket::with_write_interval`]; for `shard_count`, [`Bucket::open`].
 /// A backup with fewer shards is split, which needs `list_imports`.
 /// `data` must have passed [`logmill_log::require_format`].
@@ -120,11 +121,13 @@ pub async fn join(
         return Err(Error::OtherCluster { path, url, known: known.cluster, found: cluster });
     }
     let bucket = Arc::new(bucket.with_disk_cache(&data.join(CACHE)).await.map_err(failed)?);
-    if let Some(restore) = restore {
-        let is_restored = Box::pin(restore.run(&bucket)).await?;
-        if is_backup && !is_restored {
+    if let Some(mut restore) = restore
+        && !Box::pin(restore.run(&bucket)).await?
+    {
+        if is_backup {
             return Err(Error::HasLog { url: url.to_owned() });
         }
+        Box::pin(restore.require_restored(&bucket)).await?;
     }
     require_whole(&bucket).await?;
     Ok(Members::new(bucket, known.broker, Some(lock)).await?)

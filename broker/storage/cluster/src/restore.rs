@@ -14,7 +14,7 @@ use logmill_model::{Offset, PartitionId, ShardId};
 use logmill_state::split::{self, ListImports, Source, Split};
 use object_store::{ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
-use crate::bucket::RESTORING;
+use crate::bucket::{RESTORED, RESTORING, read};
 use crate::{Bucket, Error, Ownership, SlateStore};
 
 fn rejected(from: &Path, cause: &dyn std::fmt::Display) -> Error {
@@ -30,7 +30,8 @@ pub(crate) struct Restore<'a> {
     scratch: &'a Path,
     list_imports: ListImports,
     locks: Vec<Box<dyn StorageLock>>,
-    /// Tells this backup from any other, so that only it can continue its restore. Set by `prepare`.
+    /// Tells this backup from any other, so that only it can continue its restore. For a single log,
+    /// it is empty until that log has been opened.
     name: String,
     logs: Logs,
     copies: Vec<TemporaryCopy>,
@@ -58,7 +59,10 @@ impl<'a> Restore<'a> {
         check_format(from)?;
         let manifest = ClusterBackup::is_in(from).then(|| ClusterBackup::read(from));
         let manifest = manifest.transpose().map_err(|cause| rejected(from, &cause))?;
-        let (locks, name, copies) = Default::default();
+        let name =
+            manifest.as_ref().map(|manifest| manifest.created.to_string()).unwrap_or_default();
+        let locks = Vec::new();
+        let copies = Vec::new();
         let mut restore =
             Self { from, manifest, scratch, list_imports, locks, name, logs: Logs::Closed, copies };
         for shard in (0..restore.shard_count()).map(ShardId) {
@@ -90,9 +94,6 @@ impl<'a> Restore<'a> {
             );
             return Err(rejected(from, &cause));
         }
-        if let Some(manifest) = &self.manifest {
-            self.name = manifest.created.to_string();
-        }
         if !matches!(self.logs, Logs::Closed) || (self.manifest.is_some() && shard_count == found) {
             return Ok(());
         }
@@ -109,8 +110,7 @@ impl<'a> Restore<'a> {
                 let cause = "the log is one shard of a cluster, and shares topics with the others; restore the backup of the whole cluster";
                 return Err(rejected(from, &cause));
             }
-            let Recovered { cluster, last_csn, last_time, .. } = sources[0].recovered;
-            self.name = format!("{cluster}/{last_csn}/{last_time}");
+            self.name = name_of_log(&sources[0]);
         }
         if shard_count == found {
             self.logs = Logs::Single(sources.remove(0));
@@ -125,15 +125,32 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// Fills the bucket. Returns false if a log already exists.
-    pub(crate) async fn run(mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
+    /// Fills the bucket. Returns false, and changes nothing, if a log already exists.
+    pub(crate) async fn run(&mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
         let is_restored = Box::pin(self.restore_all(bucket)).await?;
-        let from = self.from.display().to_string();
-        match is_restored {
-            true => tracing::info!(from, "restored the log"),
-            false => tracing::info!(from, "the cluster already has a log; nothing was restored"),
+        if is_restored {
+            tracing::info!(from = self.from.display().to_string(), "restored the log");
         }
         Ok(is_restored)
+    }
+
+    /// Fails unless the bucket's log is the result of an earlier restore of this backup.
+    pub(crate) async fn require_restored(mut self, bucket: &Bucket) -> Result<(), Error> {
+        require_whole(bucket).await?;
+        let from = self.from.display().to_string();
+        let restored = read(&*bucket.store(), &bucket.path(RESTORED)).await;
+        if let Some(restored) = restored.map_err(|error| Error::store(bucket.url(), error))? {
+            if self.name.is_empty() {
+                let (_copy, source) =
+                    TemporaryCopy::open(self.from, self.scratch, ShardId::CONTROLLER).await?;
+                self.name = name_of_log(&source);
+            }
+            if restored == self.name {
+                tracing::info!(from, "the cluster was already restored from this backup");
+                return Ok(());
+            }
+        }
+        Err(Error::OtherLog { url: bucket.url().to_owned(), path: from })
     }
 
     /// Restores all shards. None can be opened until the last one is complete.
@@ -174,6 +191,10 @@ impl<'a> Restore<'a> {
             }
             tracing::info!(shard = shard.0, "restored a shard");
         }
+        store
+            .put(&bucket.path(RESTORED), PutPayload::from(self.name.clone()))
+            .await
+            .map_err(failed)?;
         store.delete(&mark).await.map_err(failed)?;
         Ok(true)
     }
@@ -193,6 +214,12 @@ impl<'a> Restore<'a> {
         };
         filled.map_err(|error| rejected(self.from, &error))
     }
+}
+
+/// Identifies a single log by its cluster and its last commit.
+fn name_of_log(source: &Source) -> String {
+    let Recovered { cluster, last_csn, last_time, .. } = source.recovered;
+    format!("{cluster}/{last_csn}/{last_time}")
 }
 
 /// Fails if the bucket has only a part of a cluster's backup.
