@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logmill_client::SubscribeOptions;
 use logmill_tests::{
-    Broker, Cluster, DataDir, ObjectStore, Rng, Setup, SlowRelay, get, text, until, within,
+    Broker, Cluster, DataDir, ObjectStore, Rng, Setup, SlowRelay, get, metric, text, until, within,
 };
 
 use crate::PROGRAM;
@@ -71,4 +71,24 @@ async fn owners_with_a_wrong_address_or_a_failed_disk_hand_off_their_shard() {
     assert_not_ready(&cluster.brokers[&0], "cannot reach this one").await;
     assert_not_ready(&cluster.brokers[&1], "data directory").await;
     cluster.brokers[&2].produce("t", &["x"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SeaweedFS and curl"]
+async fn scrapes_respond_and_hold_no_threads_while_the_store_hangs() {
+    let store = ObjectStore::s3().await;
+    let relay = SlowRelay::to(store.address().unwrap(), Rng::new()).await;
+    let broker = start_behind(&relay, &store).await;
+    broker.create_topic("t", 1).await;
+    broker.run("queue create q --on t").await.ok();
+    broker.produce("t", &["waiting"]).await;
+
+    relay.set_extra_delay(Duration::from_secs(3600));
+    until("it notices", async || (get(&broker, "/readyz").await.0 == 503).then_some(())).await;
+    let threads = || std::fs::read_dir(format!("/proc/{}/task", broker.id())).unwrap().count();
+    let before = threads();
+    for _ in 0..100 {
+        assert_eq!(metric(&broker, "logmill_deployment_lag_records{deployment=\"q\"}").await, 1);
+    }
+    assert!(threads() < before + 10);
 }

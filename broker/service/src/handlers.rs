@@ -27,30 +27,38 @@ mod timeline;
 pub(crate) mod topics;
 pub(crate) mod topology;
 
-use logmill_engine::{CatalogError, Error, StateError, WaitReason};
+use std::sync::Arc;
+
+use logmill_engine::{CatalogError, Error, StateError, WaitReason, offload};
 use logmill_model::{DeploymentName, Right};
 use logmill_wire::DeploymentDescription;
 use serde_json::Value;
-use tokio::runtime::Handle;
 
 use crate::caller::Context;
 
 type Result<T> = std::result::Result<T, Error>;
 
 /// Lists all resources of one kind. With millions of partitions this takes seconds and much memory, so it
-/// runs on a blocking thread, one list at a time.
-async fn list<T: Send + 'static>(cx: &Context, list: fn(&Context) -> T) -> Result<T> {
-    let _permit = cx.service().listing.acquire().await;
-    let cx = cx.clone();
-    tokio::task::spawn_blocking(move || list(&cx))
-        .await
-        .map_err(|_| Error::State(StateError::ShuttingDown))
+/// runs on blocking threads, one list at a time.
+async fn list<T, F>(cx: &Context, list: fn(Context) -> F) -> Result<T>
+where
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let permit = Arc::clone(&cx.service().listing).acquire_owned().await;
+    let listing = list(cx.clone());
+    let work = async move {
+        // Held here, since a canceled list still finishes its current computation.
+        let _permit = permit;
+        listing.await
+    };
+    offload(Box::pin(work)).await.ok_or(Error::State(StateError::ShuttingDown))
 }
 
-/// Describes all deployments, including those that the caller may not see. It blocks, so it runs in [`list`].
-fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
+/// Describes all deployments, including those that the caller may not see. Run it in [`list`].
+async fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
     let format = |reason: &WaitReason| cx.format_wait_reason(reason);
-    Handle::current().block_on(cx.engine().reports().report_all(&format))
+    cx.engine().reports().report_all(&format).await
 }
 
 /// Removes the topic's name from a denial: the caller may not know the topics of an earlier version.

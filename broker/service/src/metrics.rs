@@ -4,19 +4,18 @@
 
 pub mod catalog;
 mod groups;
+mod lags;
 mod series;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use logmill_engine::{Budgets, Engine, Lag, Transactions};
-use logmill_model::{BudgetKind, DeploymentName, TopicName};
-use logmill_wire::{BudgetUsage, ErrorCode, Protocol, StreamKind};
+use logmill_engine::{Budgets, Engine, Transactions, offload};
+use logmill_model::{BudgetKind, TopicName};
+use logmill_wire::{BudgetUsage, ErrorCode, Fault, Protocol, StreamKind};
 use metrics::{Counter, Histogram, counter, gauge, histogram};
-use parking_lot::Mutex;
-use tokio::runtime::Handle;
 
+use crate::caller::Caller;
 use crate::service::Service;
 use catalog::{
     ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES,
@@ -24,15 +23,16 @@ use catalog::{
     CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS,
     DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES,
     DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS,
-    FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES, LAG_RECORDS, LAG_SECONDS,
-    LANE_CALL_SECONDS, LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PARKED, PUBLIC_LABELS, READY,
-    RECEIVED_BYTES, RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, RUNS, SENT_BYTES, SENT_FRAMES,
-    SENT_RECORDS, STREAMS, SYNCS, TASK_PANICS, TIMER_LAG, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES,
-    TRANSACTIONS, UNOWNED_SHARDS, UNROUTED_RECORDS, WATERMARK_LAG,
+    FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES, LAG_SECONDS, LANE_CALL_SECONDS,
+    LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PUBLIC_LABELS, READY, RECEIVED_BYTES,
+    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS,
+    SYNCS, TASK_PANICS, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS,
+    UNROUTED_RECORDS,
 };
+use groups::GroupLags;
 use series::Series;
 
-pub use groups::render_group_lags;
+pub(crate) use lags::LagMeter;
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -82,43 +82,28 @@ fn new_registry() -> Registry {
     Registry { series, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
 
-/// Updates the lag of deployments. Waits for the disk, so it runs on a blocking thread.
-pub fn poll_lags(service: &Service) {
-    let engines = service.engines();
-    let parts =
-        engines.iter().flat_map(|engine| Handle::current().block_on(engine.reports().lags()));
-    let mut lags = BTreeMap::<DeploymentName, Lag>::new();
-    for part in parts {
-        lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);
-    }
-    static KNOWN: Mutex<BTreeSet<(&str, DeploymentName)>> = Mutex::new(BTreeSet::new());
-    let mut known = KNOWN.lock();
-    // The gauges that no longer apply are reset.
-    let mut outdated = std::mem::take(&mut *known);
-    let seconds = |ms: Option<u64>| ms.map(|ms| ms as f64 / 1000.0);
-    for (name, lag) in lags {
-        for (metric, value) in [
-            (RUNS, Some(f64::from(u8::from(lag.runs)))),
-            (LAG_RECORDS, Some(lag.records as f64)),
-            (PARKED, Some(lag.parked as f64)),
-            (LAG_SECONDS, seconds(lag.age_ms)),
-            (WATERMARK_LAG, seconds(lag.watermark_ms)),
-            (TIMER_LAG, seconds(lag.timers_ms)),
-        ] {
-            let series = (metric, name.clone());
-            // An age that cannot be read now keeps its last value.
-            if value.is_some() || metric == LAG_SECONDS {
-                outdated.remove(&series);
-                known.insert(series);
-            }
-            if let Some(value) = value {
-                gauge!(metric, "deployment" => name.to_string()).set(value);
-            }
+/// Updates and renders all metrics in the Prometheus text format. Series with names need a `caller`
+/// that may monitor the broker. It responds even if the disk or the store does not.
+///
+/// # Errors
+/// Shutting down.
+pub async fn scrape(
+    service: Option<Arc<Service>>,
+    caller: Option<Caller>,
+) -> crate::Result<String> {
+    let scraping = async move {
+        let mut group_lags = Arc::<GroupLags>::default();
+        if let Some(service) = &service {
+            poll(service);
+            group_lags = service.lag_meter.update(service).await;
         }
-    }
-    for (metric, name) in outdated {
-        gauge!(metric, "deployment" => name.to_string()).set(0.0);
-    }
+        let text = render();
+        match caller {
+            Some(caller) => text + &group_lags.render(&caller),
+            None => without_names(&text),
+        }
+    };
+    offload(Box::pin(scraping)).await.ok_or_else(Fault::shutting_down)
 }
 
 /// Removes the series of deleted deployments.
@@ -152,7 +137,7 @@ pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
 }
 
 /// Copies the logs' own counters, for all engines together, before the metrics are read.
-pub fn poll(service: &Service) {
+fn poll(service: &Service) {
     let health = service.cluster.as_ref().map(|cluster| cluster.health()).unwrap_or_default();
     gauge!(LIVE_BROKERS).set(service.brokers().len() as f64);
     gauge!(DEAD_BROKERS).set(health.dead.len() as f64);

@@ -18,6 +18,7 @@ use crate::batch_validator::BatchValidator;
 use crate::denials::DenialLimiter;
 use crate::forwarding::Forwarding;
 use crate::memory::Memory;
+use crate::metrics::LagMeter;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
 use crate::token::TokenHash;
@@ -56,7 +57,8 @@ pub struct Service {
     /// Permits for [`Cost::Slow`](crate::Cost::Slow) operations.
     pub(crate) slow_requests: Arc<Semaphore>,
     /// The permit to list all topics or deployments.
-    pub(crate) listing: Semaphore,
+    pub(crate) listing: Arc<Semaphore>,
+    pub(crate) lag_meter: LagMeter,
     pub(crate) denials: DenialLimiter,
     pub(crate) throttles: Throttles,
     pub(crate) cluster: Option<Arc<dyn Cluster>>,
@@ -89,7 +91,8 @@ impl Service {
             validator: BatchValidator::default(),
             compiling: Semaphore::new(limits::COMPILING_MAX),
             slow_requests: Arc::new(Semaphore::new(limits::SLOW_REQUESTS_MAX)),
-            listing: Semaphore::new(1),
+            listing: Arc::new(Semaphore::new(1)),
+            lag_meter: LagMeter::default(),
             denials: DenialLimiter::default(),
             throttles: Throttles::default(),
             cluster,

@@ -366,12 +366,21 @@ impl Groups {
         name: &GroupName,
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<CommittedOffset>, Error> {
-        if let Some(why) = self.db.quarantine.groups() {
-            return Err(StateError::Quarantined(why.to_owned()).into());
-        }
         self.wait_for_commits(name).await?;
         // A Kafka member that has just joined resolves its position next.
         self.db.wait_for_removal().await;
+        self.durable_offsets(name, partitions)
+    }
+
+    /// Like [`committed_offsets`](Self::committed_offsets), without the commits in flight.
+    fn durable_offsets(
+        &self,
+        name: &GroupName,
+        partitions: Option<&[TopicPartition]>,
+    ) -> Result<Vec<CommittedOffset>, Error> {
+        if let Some(why) = self.db.quarantine.groups() {
+            return Err(StateError::Quarantined(why.to_owned()).into());
+        }
         let catalog = self.db.views.catalog();
         let ids: Option<Vec<PartitionId>> = partitions
             .map(|all| all.iter().filter_map(|partition| self.find_partition(partition)).collect());

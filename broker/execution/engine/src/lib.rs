@@ -44,7 +44,7 @@ pub use logmill_history::trace::Traces;
 pub use logmill_history::trace::timeline::TimelinePart;
 pub use logmill_log::{
     BrokerAddress, BrokerView, Cluster, Contents, EssentialTasks, Impairment, LinkCredential,
-    LogStore, Observation, TaskFuture, spawn_logged,
+    LogStore, Observation, TaskFuture, offload, spawn_logged,
 };
 pub use logmill_matching::{InvalidFilterPolicy, check_filter_policy};
 pub use logmill_runtime::Error as RuntimeError;
@@ -61,6 +61,7 @@ pub use logmill_runtime::spans::{Span, Tracer, Work};
 pub use logmill_runtime::supervisor::connections::OwnerConnection;
 pub use logmill_state::budget::Budgets;
 pub use logmill_state::corrupt::CorruptRange;
+pub use logmill_state::database::backlog::Lookup;
 pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};
 pub use logmill_state::database::{Discard, Extent, Isolation};
 pub use logmill_state::internal::{

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use logmill_model::DiskLevel;
-use logmill_service::{Caller, Fault, NotReady, Permission, Phase, Unavailable, metrics};
+use logmill_service::{Caller, NotReady, Permission, Phase, Unavailable, metrics};
 use utoipa::openapi::path::OperationBuilder;
 use utoipa::openapi::{ResponseBuilder, SecurityRequirement};
 
@@ -85,17 +85,8 @@ async fn render(
 ) -> Result<String, Failure> {
     let caller = authorize(&endpoint, request).await?;
     metrics::ready(ready(&endpoint).is_ok());
-    let render = move || {
-        if let Some(started) = endpoint.started.get() {
-            metrics::poll(&started.service);
-            metrics::poll_lags(&started.service);
-        }
-        let text = metrics::render();
-        let Some(caller) = caller else { return metrics::without_names(&text) };
-        text + &tokio::runtime::Handle::current().block_on(metrics::render_group_lags(&caller))
-    };
-    // May read from disk. Fails only during shutdown.
-    Ok(tokio::task::spawn_blocking(render).await.map_err(|_| Fault::shutting_down())?)
+    let service = endpoint.started.get().map(|started| Arc::clone(&started.service));
+    Ok(metrics::scrape(service, caller).await?)
 }
 
 /// Returns the caller if it may read the series with names. It takes no connection slot, so that a

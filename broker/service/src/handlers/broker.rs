@@ -4,7 +4,6 @@ use logmill_engine::{Command, Error, NewToken, Principal, StateError, WaitReason
 use logmill_model::{Rights, Secret, TokenName};
 use logmill_wire::{Mode, ops};
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
 
 use super::{Result, list, parameters};
 use crate::authentication::UNAUTHENTICATED;
@@ -26,9 +25,9 @@ impl Handler for ops::Status {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let mut status = list(cx, |cx| {
+        let mut status = list(cx, |cx| async move {
             let format = |reason: &WaitReason| cx.format_locations(reason);
-            let mut status = Handle::current().block_on(cx.engine().status_with(&format));
+            let mut status = cx.engine().status_with(&format).await;
             cx.redact_status(&mut status);
             status
         })

@@ -133,8 +133,8 @@ impl Handler for ops::ModuleLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        list(cx, |cx| {
-            let mut deployments = report_all(cx);
+        list(cx, |cx| async move {
+            let mut deployments = report_all(&cx).await;
             deployments.retain(|deployment| cx.allows(Permission::Deployment(&deployment.name)));
             deployments
         })

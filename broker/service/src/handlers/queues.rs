@@ -92,9 +92,9 @@ impl Handler for ops::QueueLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        list(cx, |cx| {
-            let all = report_all(cx).into_iter();
-            all.filter_map(|deployment| visible_queue(cx, deployment)).collect::<Vec<_>>()
+        list(cx, |cx| async move {
+            let all = report_all(&cx).await.into_iter();
+            all.filter_map(|deployment| visible_queue(&cx, deployment)).collect::<Vec<_>>()
         })
         .await
     }

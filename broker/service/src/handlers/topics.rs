@@ -116,7 +116,7 @@ impl Handler for ops::TopicLs {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        list(cx, |cx| {
+        list(cx, |cx| async move {
             let mut topics = cx.engine().topics().list();
             topics.retain(|topic| cx.principal().sees(&topic.name));
             topics

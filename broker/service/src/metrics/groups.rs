@@ -2,33 +2,46 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{ResourceKind, Right, ShardId};
+use logmill_engine::Lookup;
+use logmill_model::{GroupName, ResourceKind, Right, ShardId, TopicName};
 
 use super::catalog::{GROUP_LAG, Metric};
 use super::{catalog, series};
-use crate::caller::Caller;
+use crate::{Caller, Service};
 
-/// Renders the lag of a caller's consumer groups in Prometheus's text format. It bypasses the registry,
-/// which would keep the series of deleted groups forever.
-pub async fn render_group_lags(caller: &Caller) -> String {
-    let Metric { name: metric, kind, help, .. } =
-        catalog::find(GROUP_LAG).expect("the catalog defines the name");
-    let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
-    let Some(coordinator) = caller.peer().service.shard(ShardId::CONTROLLER) else { return text };
-    for name in coordinator.engine.groups().names() {
-        if !caller.principal().allows_name(Right::Consume, ResourceKind::Group, name.as_str()) {
-            continue;
+/// The lag of each group in each of its topics, in records. It bypasses the registry, which would
+/// keep the series of deleted groups forever.
+#[derive(Default)]
+pub(super) struct GroupLags(BTreeMap<(GroupName, TopicName), u64>);
+
+impl GroupLags {
+    /// The result is empty unless this broker has the controller shard.
+    pub(super) async fn measure(service: &Service, lookup: Lookup) -> Self {
+        let mut lags = Self::default();
+        let Some(coordinator) = service.shard(ShardId::CONTROLLER) else { return lags };
+        let groups = coordinator.engine.groups();
+        for name in groups.names() {
+            // Fails if the group was deleted concurrently, or the shard has stopped.
+            let described = coordinator.unless_stopping(groups.describe_in(lookup, &name)).await;
+            let Ok(Ok(group)) = described else { continue };
+            for partition in group.partitions {
+                *lags.0.entry((name.clone(), partition.topic)).or_default() += partition.lag;
+            }
         }
-        // Fails if the group was deleted concurrently.
-        let Ok(group) = coordinator.engine.groups().describe(&name).await else { continue };
-        let mut lags = BTreeMap::<_, u64>::new();
-        for partition in group.partitions {
-            *lags.entry(partition.topic).or_default() += partition.lag;
-        }
-        let group = series::escape(name.as_str());
-        text.extend(lags.iter().map(|(topic, lag)| {
-            format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n")
-        }));
+        lags
     }
-    text
+
+    /// Renders the groups that the caller may use, in Prometheus's text format.
+    pub(super) fn render(&self, caller: &Caller) -> String {
+        let Metric { name: metric, kind, help, .. } =
+            catalog::find(GROUP_LAG).expect("the catalog defines the name");
+        let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
+        for ((group, topic), lag) in &self.0 {
+            if caller.principal().allows_name(Right::Consume, ResourceKind::Group, group.as_str()) {
+                let group = series::escape(group.as_str());
+                text += &format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n");
+            }
+        }
+        text
+    }
 }

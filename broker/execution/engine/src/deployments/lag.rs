@@ -6,7 +6,7 @@ use logmill_model::{
     Counts, DeploymentName, DeploymentSpec, DesiredState, Offset, PartitionId, RecordBatch, expiry,
 };
 use logmill_runtime::rules::wait::WaitReason;
-use logmill_state::database::backlog::Backlog;
+use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_wire::{DeploymentDescription, DeploymentStatus, LaneDescription};
 
 use crate::deployments::Reports;
@@ -147,8 +147,8 @@ impl Reports {
         }
     }
 
-    /// The lag of each consumer, except temporary queues. May read from disk for each lane.
-    pub async fn lags(&self) -> Vec<Lag> {
+    /// The lag of each consumer, except temporary queues.
+    pub async fn lags(&self, lookup: Lookup) -> Vec<Lag> {
         let db = &self.db;
         let mut lags = Vec::new();
         let catalog = db.views.catalog();
@@ -179,7 +179,7 @@ impl Reports {
             for (lane, cursor) in db.views.lanes_of(record.id) {
                 lag.parked += cursor.parked();
                 // Exclude redriven records, whose age does not indicate lag.
-                let backlog = db.backlog(lane.source, cursor.low_watermark()).await;
+                let backlog = db.backlog_in(lookup, lane.source, cursor.low_watermark()).await;
                 if backlog == Backlog::Empty {
                     lag.records += cursor.lag(0);
                 } else {
@@ -187,6 +187,14 @@ impl Reports {
                     let counts = &cursor.record.counts;
                     let from = cursor.low_watermark();
                     let delay_ms = match catalog.active_version(name) {
+                        // The intended delay may need a read, and the age means nothing without it.
+                        Some(version)
+                            if lookup == Lookup::Memory
+                                && delays_records(&version.settings, counts) =>
+                        {
+                            lag.age_ms = None;
+                            continue;
+                        }
                         Some(version) => {
                             self.intended_delay_ms(&version.settings, counts, lane.source, from)
                                 .await

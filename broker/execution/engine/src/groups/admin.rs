@@ -7,7 +7,7 @@ use logmill_catalog::planner::processed_losses;
 use logmill_model::{
     GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
 };
-use logmill_state::database::backlog::Backlog;
+use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_wire::{
     GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, Impact, ImpactKind,
@@ -83,8 +83,21 @@ impl Groups {
     /// # Errors
     /// [`Error::UnknownGroup`], [`StateError::Quarantined`].
     pub async fn describe(&self, name: &GroupName) -> Result<GroupDescription, Error> {
+        self.describe_in(Lookup::Storage, name).await
+    }
+
+    /// Like [`describe`](Self::describe). With [`Lookup::Memory`], it neither reads from disk nor
+    /// waits for offsets that are being committed.
+    pub async fn describe_in(
+        &self,
+        lookup: Lookup,
+        name: &GroupName,
+    ) -> Result<GroupDescription, Error> {
         let (state, members) = self.describe_members(name)?;
-        let committed = self.committed_offsets(name, None).await?;
+        let committed = match lookup {
+            Lookup::Memory => self.durable_offsets(name, None)?,
+            Lookup::Storage => self.committed_offsets(name, None).await?,
+        };
         let topics = self.stored_topics(name);
         if members.is_empty() && topics.is_empty() {
             return Err(Error::UnknownGroup(name.clone()));
@@ -103,7 +116,7 @@ impl Groups {
         partitions.extend(committed.into_iter().map(|entry| (entry.partition, entry.offset)));
         let mut described = Vec::new();
         for (partition, committed) in partitions {
-            described.extend(self.describe_partition(partition, committed).await);
+            described.extend(self.describe_partition(lookup, partition, committed).await);
         }
         Ok(GroupDescription { group: name.clone(), state, members, partitions: described })
     }
@@ -148,6 +161,7 @@ impl Groups {
     /// None if its topic was deleted.
     async fn describe_partition(
         &self,
+        lookup: Lookup,
         TopicPartition { topic, partition }: TopicPartition,
         committed: Option<Offset>,
     ) -> Option<GroupPartition> {
@@ -185,7 +199,8 @@ impl Groups {
         let next = committed.unwrap_or_default().max(start);
         let removed = removed_before(db.views.removed_end(id));
         let offsets = db.log.count_outside_losses(id, next..end);
-        let backlog = if offsets > 0 { db.backlog(id, next).await } else { Backlog::Empty };
+        let backlog =
+            if offsets > 0 { db.backlog_in(lookup, id, next).await } else { Backlog::Empty };
         let lag = if backlog == Backlog::Empty { 0 } else { offsets };
         let lag_ms = backlog.age_ms(db.clock.now());
         Some(GroupPartition { topic, partition, committed, end, lag, removed, lag_ms, shard: None })

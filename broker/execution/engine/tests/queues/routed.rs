@@ -115,7 +115,7 @@ async fn assert_backlog(bench: &Bench, records: u64, is_reported: bool) {
     let described = bench.engine.reports().report(&queue(), &WaitReason::to_string).await;
     let problems = described.unwrap().problems();
     assert_eq!(!problems.is_empty(), is_reported, "{problems:?}");
-    let lag = bench.engine.reports().lags().await.remove(0);
+    let lag = bench.engine.reports().lags(logmill_engine::Lookup::Storage).await.remove(0);
     assert_eq!((lag.records, lag.age_ms.unwrap() > 0), (records, is_reported));
 }
 

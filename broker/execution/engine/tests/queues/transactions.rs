@@ -100,7 +100,7 @@ async fn a_paused_queue_has_no_lag_if_only_aborted_records_remain() {
         bench.engine.reports().report(&queue(), &WaitReason::to_string).await.unwrap().lag(),
         0
     );
-    let lag = bench.engine.reports().lags().await.remove(0);
+    let lag = bench.engine.reports().lags(logmill_engine::Lookup::Storage).await.remove(0);
     assert_eq!((lag.records, lag.age_ms), (0, Some(0)));
     bench.engine.shutdown().await.unwrap();
 }

@@ -11,6 +11,15 @@ use super::Database;
 const READS_MAX: usize = 16;
 const READ_BYTES_MAX: usize = 1 << 20;
 
+/// Where a measurement of lag may look for the oldest record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lookup {
+    /// Only in the cache of the newest batches, so it never waits. Older records count as unreadable.
+    Memory,
+    /// Also on the disk or in the store.
+    Storage,
+}
+
 /// The records of a partition from an offset on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backlog {
@@ -35,7 +44,17 @@ impl Backlog {
 
 impl Database {
     /// The backlog of a reader whose next offset is `from`. May read from disk.
-    pub async fn backlog(&self, partition: PartitionId, mut from: Offset) -> Backlog {
+    pub async fn backlog(&self, partition: PartitionId, from: Offset) -> Backlog {
+        self.backlog_in(Lookup::Storage, partition, from).await
+    }
+
+    /// Like [`backlog`](Self::backlog), with a choice of whether to read from disk.
+    pub async fn backlog_in(
+        &self,
+        lookup: Lookup,
+        partition: PartitionId,
+        mut from: Offset,
+    ) -> Backlog {
         let empty = self.views.removed_empty(partition);
         if empty.contains(&from) {
             from = empty.end;
@@ -50,6 +69,7 @@ impl Database {
         for _ in 0..READS_MAX {
             let batches = match self.log.read_tail(partition, from, bytes_max) {
                 Some(batches) => Ok(batches),
+                None if lookup == Lookup::Memory => return Backlog::Unreadable,
                 None => self.log.read(partition, from, bytes_max).await,
             };
             let Ok(batches) = batches else { return Backlog::Unreadable };

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use logmill_log::Objects;
+use logmill_log::{Objects, offload};
 use logmill_model::ClusterId;
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
@@ -44,11 +43,9 @@ impl SnapshotTask {
     /// Writes a snapshot of the current state; returns its size in bytes, if it was written.
     pub async fn save(&self) -> Option<u64> {
         let task = self.clone();
-        let runtime = Handle::current();
         // Encoding millions of records would block other tasks.
-        let save =
-            move || runtime.block_on(task.db.catch_panic("snapshots", None, task.save_now()));
-        tokio::task::spawn_blocking(save).await.ok()?.ok()?
+        let save = async move { task.db.catch_panic("snapshots", None, task.save_now()).await };
+        offload(Box::pin(save)).await?.ok()?
     }
 
     async fn save_now(&self) -> Option<u64> {

@@ -1,0 +1,107 @@
+//! Measures the lag of deployments and groups for a scrape.
+//!
+//! The age of a backlog may need a read from the disk or the store, which can hang. Such reads
+//! therefore run in one background task that all scrapes share. A scrape uses its result only if it
+//! comes at once, and otherwise counts from memory. Unknown ages then keep their last values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_engine::{Lag, Lookup, offload, spawn_logged};
+use logmill_model::DeploymentName;
+use metrics::gauge;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::catalog::{LAG_RECORDS, LAG_SECONDS, PARKED, RUNS, TIMER_LAG, WATERMARK_LAG};
+use super::groups::GroupLags;
+use crate::Service;
+
+/// How long after its start a measurement is still worth waiting for.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// The latest measurement that may read from storage.
+#[derive(Default)]
+pub(crate) struct LagMeter(Mutex<Option<Measurement>>);
+
+#[derive(Clone)]
+struct Measurement {
+    started: Instant,
+    /// Gets its value, and is closed, when the measurement ends.
+    result: watch::Receiver<Arc<GroupLags>>,
+}
+
+impl LagMeter {
+    /// Sets the gauges of deployments, and returns the lag of groups.
+    pub(super) async fn update(&self, service: &Arc<Service>) -> Arc<GroupLags> {
+        let Measurement { started, mut result } = self.join_or_start(service);
+        match timeout_at(started + GRACE, result.changed()).await {
+            Ok(Ok(())) => Arc::clone(&result.borrow()),
+            _ => Arc::new(measure(service, Lookup::Memory).await),
+        }
+    }
+
+    fn join_or_start(&self, service: &Arc<Service>) -> Measurement {
+        let mut latest = self.0.lock();
+        if let Some(running) =
+            latest.as_ref().filter(|latest| matches!(latest.result.has_changed(), Ok(false)))
+        {
+            return running.clone();
+        }
+        let (sender, result) = watch::channel(Arc::default());
+        let service = Arc::clone(service);
+        spawn_logged("measurement of lag", async move {
+            let measuring = async move { measure(&service, Lookup::Storage).await };
+            if let Some(group_lags) = offload(Box::pin(measuring)).await {
+                sender.send_replace(Arc::new(group_lags));
+            }
+        });
+        latest.insert(Measurement { started: Instant::now(), result }).clone()
+    }
+}
+
+/// Sets the gauges of deployments, and returns the lag of groups. It omits shards that stop meanwhile.
+async fn measure(service: &Service, lookup: Lookup) -> GroupLags {
+    let mut lags = BTreeMap::<DeploymentName, Lag>::new();
+    for shard in service.local_shards() {
+        let parts = shard.unless_stopping(shard.engine.reports().lags(lookup)).await;
+        for part in parts.unwrap_or_default() {
+            lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);
+        }
+    }
+    set_gauges(lags);
+    GroupLags::measure(service, lookup).await
+}
+
+fn set_gauges(lags: BTreeMap<DeploymentName, Lag>) {
+    static KNOWN: Mutex<BTreeSet<(&str, DeploymentName)>> = Mutex::new(BTreeSet::new());
+    let mut known = KNOWN.lock();
+    // The gauges that no longer apply are reset.
+    let mut outdated = std::mem::take(&mut *known);
+    let seconds = |ms: Option<u64>| ms.map(|ms| ms as f64 / 1000.0);
+    for (name, lag) in lags {
+        for (metric, value) in [
+            (RUNS, Some(f64::from(u8::from(lag.runs)))),
+            (LAG_RECORDS, Some(lag.records as f64)),
+            (PARKED, Some(lag.parked as f64)),
+            (LAG_SECONDS, seconds(lag.age_ms)),
+            (WATERMARK_LAG, seconds(lag.watermark_ms)),
+            (TIMER_LAG, seconds(lag.timers_ms)),
+        ] {
+            let series = (metric, name.clone());
+            // An age that cannot be read now keeps its last value.
+            if value.is_some() || metric == LAG_SECONDS {
+                outdated.remove(&series);
+                known.insert(series);
+            }
+            if let Some(value) = value {
+                gauge!(metric, "deployment" => name.to_string()).set(value);
+            }
+        }
+    }
+    for (metric, name) in outdated {
+        gauge!(metric, "deployment" => name.to_string()).set(0.0);
+    }
+}
