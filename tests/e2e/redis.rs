@@ -273,6 +273,29 @@ async fn readers_that_need_more_than_the_memory_for_responses_take_turns() {
 }
 
 #[tokio::test]
+async fn clients_that_never_read_do_not_delay_another_token_at_their_address() {
+    let (broker, mut redis) = start().await;
+    redis.pipeline(&vec![format!("XADD large * f {}", "v".repeat(100_000)); 9]).await;
+    redis.call("XADD small * f v").await;
+    let hog = broker.with_token("hog", "--allow consume").await;
+    let mut stalled = Vec::new();
+    for _ in 0..100 {
+        stalled.push(Connection::open(&hog).await);
+    }
+    for connection in &mut stalled {
+        connection.send(encode("XRANGE large - +").repeat(30).as_bytes()).await;
+    }
+    let evictions = || broker.stderr().matches("timed out").count();
+    until("their memory is used up", async || (evictions() > 0).then_some(())).await;
+
+    // Each read would otherwise have to wait until some of them are disconnected.
+    for _ in 0..20 {
+        assert_eq!(ids(&redis.call("XRANGE small - +").await).len(), 1);
+    }
+    assert!(evictions() < 20, "{}", evictions());
+}
+
+#[tokio::test]
 async fn a_connection_can_be_reset_any_number_of_times() {
     let (broker, mut redis) = start().await;
     let login = format!("AUTH {}", broker.token());

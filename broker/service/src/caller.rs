@@ -43,7 +43,6 @@ struct Identity {
     credential: Credential,
     principal: Principal,
     account: Account,
-    requests: MemoryBudget,
     throttle: Option<Arc<Throttle>>,
 }
 
@@ -52,14 +51,12 @@ impl Caller {
         let principal = credential.principal();
         let throttle = peer.service.throttles.get(&principal);
         let account = credential.account();
-        let requests = peer.requests.for_account(&account);
         let identity = Identity {
-            peer: peer.clone(),
+            peer: peer.assign_to(&account),
             home: Arc::clone(home),
             credential,
             principal,
             account,
-            requests,
             throttle,
         };
         Self {
@@ -99,7 +96,7 @@ impl Caller {
 
     /// The memory budget for its requests.
     pub fn requests(&self) -> &MemoryBudget {
-        &self.identity.requests
+        &self.identity.peer.requests
     }
 
     pub(crate) fn proof(&self) -> Proof {

@@ -67,8 +67,10 @@ pub const COMPILING_MAX: usize = 2;
 pub const SLOW_REQUESTS_MAX: usize = 2;
 /// The niceness of their threads.
 pub const SLOW_REQUEST_NICENESS: i32 = 10;
-/// Maximum bytes of large responses that clients have not received, of all clients.
+/// Maximum bytes of large responses that the clients of one token have not received.
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The memory for the responses of all clients, of which a token leaves a fifth.
+pub const RESPONSE_MEMORY_BYTES: usize = RESPONSE_BYTES_MAX + RESPONSE_BYTES_MAX / SHARE_WEIGHT;
 /// Time for a Kafka or AMQP client to authenticate, and for an HTTP client to send a signed body.
 pub const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum bytes of all HTTP bodies whose signature is not verified yet.

@@ -35,7 +35,8 @@ pub(crate) struct Memory(Arc<Shared>);
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     memory: Memory,
-    client: ClientId,
+    /// Shared by its clones, since a connection learns its account only when it authenticates.
+    client: Arc<Mutex<ClientId>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -45,13 +46,15 @@ struct ClientId {
     account: AccountKey,
 }
 
-/// The keyed hash of an [`Account`]; None in a pool that is not divided among accounts.
+/// The keyed hash of an [`Account`]; None until the client has authenticated.
 type AccountKey = Option<u64>;
 
 /// Memory that is freed when this is dropped.
 #[derive(Debug)]
 pub struct MemoryPermit {
     budget: MemoryBudget,
+    /// The client that `bytes` are charged to.
+    client: ClientId,
     bytes: usize,
     /// The frame's ID, while it is incomplete or waiting.
     frame: Option<u64>,
@@ -84,8 +87,8 @@ struct Ledger {
     by_address: HashMap<(AccountKey, IpAddr), usize>,
     /// The frames that wait for their sender.
     arriving: BTreeMap<u64, Incoming>,
-    /// The missing bytes of the frames that wait for memory.
-    waiting: BTreeMap<u64, usize>,
+    /// The account and the missing bytes of each frame that waits for memory.
+    waiting: BTreeMap<u64, (AccountKey, usize)>,
     /// Whether a frame has grown beyond the budget.
     is_reserve_taken: bool,
     last: u64,
@@ -115,7 +118,7 @@ impl Memory {
     /// Creates the budget of a new client at this address.
     pub(crate) fn new_budget(&self, address: IpAddr) -> MemoryBudget {
         let client = ClientId { number: self.ledger().next_number(), address, account: None };
-        MemoryBudget { memory: self.clone(), client }
+        MemoryBudget { memory: self.clone(), client: Arc::new(Mutex::new(client)) }
     }
 
     fn notify_freed(&self) {
@@ -129,10 +132,12 @@ impl Memory {
 }
 
 impl MemoryBudget {
-    /// The same client's budget, within the quota of an account.
-    pub(crate) fn for_account(&self, account: &Account) -> Self {
-        let account = Some(self.memory.0.hasher.hash_one(account));
-        Self { memory: self.memory.clone(), client: ClientId { account, ..self.client } }
+    /// Charges this budget's future permits to an account. Returns a budget that keeps that account,
+    /// even if a later request of the connection has another.
+    pub(crate) fn assign_to(&self, account: &Account) -> Self {
+        let mut client = self.client.lock();
+        client.account = Some(self.memory.0.hasher.hash_one(account));
+        Self { memory: self.memory.clone(), client: Arc::new(Mutex::new(*client)) }
     }
 
     /// Reports a stalled client. Resolves when it must be disconnected because others wait for memory.
@@ -146,6 +151,7 @@ impl MemoryBudget {
     pub fn permit(&self) -> MemoryPermit {
         MemoryPermit {
             budget: self.clone(),
+            client: *self.client.lock(),
             bytes: 0,
             frame: None,
             has_reserve: false,
@@ -155,6 +161,14 @@ impl MemoryBudget {
 }
 
 impl MemoryPermit {
+    /// The client to charge. An empty permit follows its budget to another account.
+    fn current_client(&mut self) -> ClientId {
+        if self.bytes == 0 {
+            self.client = *self.budget.client.lock();
+        }
+        self.client
+    }
+
     /// Grows the permit to the `bytes` that have arrived of a frame, with `missing` bytes still to
     /// come. Waits for free memory, and returns whether it had to wait.
     pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
@@ -175,7 +189,7 @@ impl MemoryPermit {
             if timeout_at(until, freed).await.is_err() {
                 deadline = None;
                 is_overdue = true;
-                memory.ledger().evict_slowest(self.budget.client.account, Instant::now());
+                memory.ledger().evict_slowest(self.client.account, Instant::now());
             }
         }
         if is_overdue {
@@ -188,7 +202,7 @@ impl MemoryPermit {
     /// Like [`grow`](Self::grow), but does not wait. Returns whether it succeeded.
     pub fn try_grow(&mut self, bytes: usize, missing: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
-        let client = self.budget.client;
+        let client = self.current_client();
         let mut ledger = self.budget.memory.ledger();
         // Otherwise every large record would need the reserve, which one blocked client can hold indefinitely.
         let is_alone = ledger.held.get(&client.number).is_none_or(|held| *held == self.bytes);
@@ -196,7 +210,7 @@ impl MemoryPermit {
         if !self.has_reserve && !ledger.take_within(client, more, max) {
             let frame = *self.frame.get_or_insert_with(|| ledger.next_number());
             ledger.arriving.remove(&frame);
-            ledger.waiting.insert(frame, missing);
+            ledger.waiting.insert(frame, (client.account, missing));
             self.has_reserve = ledger.take_reserve(frame);
             if !self.has_reserve {
                 return false;
@@ -216,7 +230,8 @@ impl MemoryPermit {
 
     /// Adds `bytes` for optional work, only if they are free now. Returns whether they were.
     pub fn try_add(&mut self, bytes: usize) -> bool {
-        let is_added = self.budget.memory.ledger().take(self.budget.client, bytes);
+        let client = self.current_client();
+        let is_added = self.budget.memory.ledger().take(client, bytes);
         if is_added {
             self.bytes += bytes;
         }
@@ -228,7 +243,7 @@ impl MemoryPermit {
         let less = self.bytes.saturating_sub(bytes);
         if less > 0 {
             self.bytes -= less;
-            self.budget.memory.ledger().release(self.budget.client, less);
+            self.budget.memory.ledger().release(self.client, less);
             self.budget.memory.notify_freed();
         }
     }
@@ -242,7 +257,7 @@ impl MemoryPermit {
 impl Drop for MemoryPermit {
     fn drop(&mut self) {
         let mut ledger = self.budget.memory.ledger();
-        ledger.release(self.budget.client, self.bytes);
+        ledger.release(self.client, self.bytes);
         if let Some(frame) = self.frame {
             ledger.forget(frame);
         }
@@ -313,12 +328,15 @@ impl Ledger {
         self.waiting.remove(&frame);
     }
 
-    /// Lets a waiting frame exceed the budget, if no other is closer to completion.
+    /// Lets a waiting frame exceed the budget, if its account holds the least, and it is the closest to completion there.
     fn take_reserve(&mut self, frame: u64) -> bool {
         if self.is_reserve_taken {
             return false;
         }
-        let next = self.waiting.iter().min_by_key(|(_, missing)| **missing);
+        let next = self
+            .waiting
+            .iter()
+            .min_by_key(|(_, (account, missing))| (self.held_by(*account), *missing));
         self.is_reserve_taken = next.is_some_and(|(next, _)| *next == frame);
         self.is_reserve_taken
     }
@@ -355,7 +373,8 @@ mod tests {
     #[test]
     fn the_clients_of_one_address_leave_a_fifth_to_the_others() {
         let memory = Memory::new(1000 * KIB, 600 * KIB);
-        let clients: Vec<_> = (0..1000).map(|_| memory.new_budget(address(1)).client).collect();
+        let clients: Vec<_> =
+            (0..1000).map(|_| memory.new_budget(address(1)).permit().client).collect();
         let mut ledger = memory.ledger();
         for client in clients {
             while ledger.take(client, KIB) {}
@@ -385,7 +404,7 @@ mod tests {
             let memory = Memory::new(1000 * KIB, 600 * KIB);
             let permit = |token: &str, last| {
                 let account = Account::Token(token.parse().unwrap());
-                memory.new_budget(address(last)).for_account(&account).permit()
+                memory.new_budget(address(last)).assign_to(&account).permit()
             };
             let hosts = (0..addresses).cycle().take(2000);
             let mut blocked: Vec<_> = hosts.map(|last| permit("blocked", last)).collect();
@@ -396,9 +415,25 @@ mod tests {
             let mut other = permit("other", 0);
             assert!(other.try_grow(100 * KIB, KIB), "{addresses}");
             let later = Instant::now() + EVICTION_DELAY;
-            memory.ledger().evict_slowest(blocked[0].budget.client.account, later);
+            memory.ledger().evict_slowest(blocked[0].client.account, later);
             assert!(other.evicted().now_or_never().is_none());
         }
+    }
+
+    #[test]
+    fn the_token_that_holds_the_least_exceeds_the_budget_first() {
+        let memory = Memory::new(100 * KIB, 100 * KIB);
+        let [mut held, mut beyond, mut waiting, mut other] = ["a", "a", "a", "b"].map(|token| {
+            let budget = memory.new_budget(address(1));
+            let before_authentication = budget.permit();
+            budget.assign_to(&Account::Token(token.parse().unwrap()));
+            before_authentication
+        });
+        assert!(held.try_grow(60 * KIB, 0) && beyond.try_grow(60 * KIB, 0));
+        assert!(!waiting.try_grow(60 * KIB, 0) && !other.try_grow(60 * KIB, 0));
+        drop(beyond);
+        assert!(!waiting.try_grow(60 * KIB, 0));
+        assert!(other.try_grow(60 * KIB, 0));
     }
 
     #[tokio::test]
@@ -412,7 +447,7 @@ mod tests {
             loop {
                 let mut permit = budget.permit();
                 // Bypass the permit, which could take the reserve.
-                if !memory.ledger().take(budget.client, 10 * KIB) {
+                if !memory.ledger().take(permit.client, 10 * KIB) {
                     break;
                 }
                 permit.bytes = 10 * KIB;

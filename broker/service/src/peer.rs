@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use logmill_wire::Protocol;
 
-use crate::admission;
+use crate::admission::{self, Account};
 use crate::memory::MemoryBudget;
 use crate::service::Service;
 
@@ -18,7 +18,7 @@ pub struct Peer {
     pub protocol: Protocol,
     /// The remote address.
     pub address: SocketAddr,
-    /// The memory budget for requests, before it is [charged to an account](crate::Caller::requests).
+    /// The memory budget for requests. Protocols get it from [`Caller::requests`](crate::Caller::requests).
     pub(crate) requests: MemoryBudget,
     /// The memory budget for unsent responses.
     pub responses: MemoryBudget,
@@ -26,6 +26,19 @@ pub struct Peer {
     pub uploads: MemoryBudget,
     /// The memory for a body whose signature is not verified yet.
     pub unverified: MemoryBudget,
+}
+
+impl Peer {
+    /// Charges the connection's memory to the account that it has authenticated as. The returned
+    /// copy keeps that account.
+    pub(crate) fn assign_to(&self, account: &Account) -> Self {
+        Self {
+            requests: self.requests.assign_to(account),
+            responses: self.responses.assign_to(account),
+            uploads: self.uploads.assign_to(account),
+            ..self.clone()
+        }
+    }
 }
 
 impl Service {

@@ -99,7 +99,7 @@ impl Service {
             forwarding: Forwarding::default(),
             request_memory: Memory::new(request_bytes, limits::PRODUCE_CLIENT_BYTES_MAX),
             upload_memory: Memory::new(limits::UPLOAD_BYTES_MAX, limits::UPLOAD_BYTES_MAX),
-            response_memory: Memory::new(limits::RESPONSE_BYTES_MAX, limits::RESPONSE_BYTES_MAX),
+            response_memory: Memory::new(limits::RESPONSE_MEMORY_BYTES, limits::RESPONSE_BYTES_MAX),
             unverified_memory: Memory::new(
                 limits::UNAUTHENTICATED_BYTES_MAX,
                 limits::SQS_REQUEST_BYTES_MAX,

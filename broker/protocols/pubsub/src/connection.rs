@@ -160,13 +160,15 @@ impl Connection {
         let Shared { credits, waiting_calls } = &self.shared;
         let mut requests =
             Requests::new(body, caller.requests().clone(), Arc::clone(waiting_calls));
+        // Behind a proxy, concurrent calls of one connection may have different tokens.
+        let encoder = &Encoder { budget: caller.peer().responses.clone(), ..self.encoder.clone() };
         let path = head.uri.path();
         let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
         let bytes_max = match method {
             "Subscriber/Acknowledge" | "Subscriber/ModifyAckDeadline" => limits::REQUEST_BYTES_MAX,
             _ => limits::SETTINGS_BYTES_MAX,
         };
-        let mut call = Unary { requests: &mut requests, encoder: &self.encoder, bytes_max };
+        let mut call = Unary { requests: &mut requests, encoder, bytes_max };
         let response = match method {
             "Publisher/CreateTopic" => call.run(|request| topics::create(caller, request)).await,
             "Publisher/GetTopic" => call.run(|request| topics::get(caller, request)).await,
@@ -180,7 +182,7 @@ impl Connection {
                 let (request, memory) = requests.first_encoded(limits::PUBLISH_BYTES_MAX).await?;
                 let published = Box::pin(publish::publish(caller, request)).await?;
                 drop(memory);
-                Ok(self.encoder.encode(published).await)
+                Ok(encoder.encode(published).await)
             }
             "Subscriber/CreateSubscription" => {
                 call.run(|request| subscriptions::create(caller, request)).await
@@ -210,13 +212,10 @@ impl Connection {
             "Subscriber/Pull" => {
                 let (request, deadline) =
                     (requests.first().await?, grpc::parse_timeout(&head.headers));
-                Ok(self
-                    .encoder
-                    .encode(Box::pin(pull::pull(caller, request, deadline)).await?)
-                    .await)
+                Ok(encoder.encode(Box::pin(pull::pull(caller, request, deadline)).await?).await)
             }
             "Subscriber/StreamingPull" => {
-                return Box::pin(pull::stream(caller, credits, requests, &self.encoder)).await;
+                return Box::pin(pull::stream(caller, credits, requests, encoder)).await;
             }
             // Every list is an empty message.
             "Publisher/ListTopicSnapshots"
