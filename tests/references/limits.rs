@@ -58,12 +58,12 @@ fn budget(kind: BudgetKind) -> [String; 4] {
             "SQS keeps deduplication IDs for 5 minutes",
         ],
         BudgetKind::Delivery => [
-            "1/16 of the memory, at least 512 MiB",
+            "1/16 of the memory",
             "Leased, parked and delayed records, and the ranges of aborted transactions",
             "SQS allows about 120,000 messages in flight per queue. RabbitMQ blocks all publishers at 60% of the memory",
         ],
         BudgetKind::Clients => [
-            "1/64 of the memory, at least 256 MiB",
+            "256 MiB, but from 1/64 to 1/32 of the memory",
             "The members of consumer groups: 8 KiB each, and large metadata",
             "Kafka has no limit but its heap",
         ],

@@ -129,6 +129,7 @@ const EDGES: [(&str, &[&str]); 28] = [
     (
         "logmill-server",
         &[
+            "logmill-platform",
             "logmill-model",
             "logmill-wire",
             "logmill-engine",

@@ -20,6 +20,7 @@ use logmill_http::ConsoleMode;
 use logmill_kafka::split_host;
 use logmill_model::limits::{PARTITIONS_MAX, SHARDS_MAX};
 use logmill_model::{BudgetKind, as_ms, format_duration, parse_duration};
+use logmill_platform::MemoryUse;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_with::{DeserializeFromStr, SerializeDisplay};
@@ -125,9 +126,10 @@ pub struct Config {
     pub connections_max: Option<u32>,
     /// The memory for data in flight to and from clients. Half is for batches waiting to become
     /// durable, half for flow-control windows. More memory gives more clients large windows, which
-    /// improves throughput over long distances.
+    /// improves throughput over long distances. If unset, it is 1/16 of the memory of the machine or
+    /// container, up to 512 MiB.
     #[schemars(schema_with = "size_schema")]
-    pub network_memory: ByteSize,
+    pub network_memory: Option<ByteSize>,
     /// How often retention removes records, in milliseconds; at least 1.
     pub retention_interval_ms: u64,
     /// How long the history of module state is kept for replays, unless a deployment sets its own `state_history`. Within
@@ -136,7 +138,7 @@ pub struct Config {
     pub state_history: Period,
     /// The memory for the state of all modules; at least 1 KiB. State beyond it is read from a cache
     /// in the data directory. More memory makes modules with large state faster. If unset, it is 1/32
-    /// of the memory of the machine or container, from 128 MiB to 2 GiB.
+    /// of the memory of the machine or container, up to 2 GiB.
     #[schemars(schema_with = "size_schema")]
     pub state_cache_bytes: Option<ByteSize>,
     /// The memory for idempotency keys: 28 bytes for each key within a dedupe window, and for each
@@ -147,13 +149,13 @@ pub struct Config {
     pub key_memory: Option<ByteSize>,
     /// The memory for tracking records that are leased, parked or delayed, or that belong to aborted
     /// transactions; at least 1 KiB. The records themselves stay on disk. It is shared like `key_memory`.
-    /// If unset, it is 1/16 of the memory of the machine or container, and at least 512 MiB.
+    /// If unset, it is 1/16 of the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub delivery_memory: Option<ByteSize>,
     /// The memory for the members of consumer groups; at least 1 KiB. One token may use four fifths
     /// of what the others leave. In addition, each shard keeps a quarter of this size for idempotent
-    /// producers, and a quarter for transactional IDs. If unset, it is 1/64 of the memory of the
-    /// machine or container, and at least 256 MiB.
+    /// producers, and a quarter for transactional IDs. If unset, it is 256 MiB, but from 1/64 to 1/32
+    /// of the memory of the machine or container.
     #[schemars(schema_with = "size_schema")]
     pub client_memory: Option<ByteSize>,
     /// A checkpoint of a module's state is written when the changes since the last one exceed both
@@ -234,7 +236,7 @@ impl Config {
             token_file: None,
             secrets_key: None,
             connections_max: None,
-            network_memory: ByteSize::mib(512),
+            network_memory: None,
             retention_interval_ms: 1000,
             state_history: Period(Duration::from_hours(7 * 24)),
             state_cache_bytes: None,
@@ -345,9 +347,14 @@ impl Config {
         configured.unwrap_or_else(|| ByteSize::b(Budgets::default_bytes(kind)))
     }
 
+    /// The memory for data in flight to and from clients on this machine.
+    fn network_bytes(&self) -> ByteSize {
+        self.network_memory.unwrap_or_else(|| ByteSize::b(MemoryUse::Network.default_bytes()))
+    }
+
     /// Half of the network memory: as much for waiting batches as for the transport's windows.
     pub(crate) fn half_memory(&self) -> usize {
-        usize::try_from(self.network_memory.as_u64() / 2).unwrap_or(usize::MAX)
+        usize::try_from(self.network_bytes().as_u64() / 2).unwrap_or(usize::MAX)
     }
 }
 
@@ -488,7 +495,7 @@ impl Settings {
         let budgets = BudgetKind::ALL
             .map(|kind| (kind.as_str(), config.budget(kind), (limits::BUDGET_BYTES_MIN, max)));
         let sizes = [
-            ("network_memory", config.network_memory, (min, max)),
+            ("network_memory", config.network_bytes(), (min, max)),
             ("state_cache_bytes", config.state_cache(), limits::STATE_BYTES),
             ("state_checkpoint_bytes", config.state_checkpoint_bytes, limits::STATE_BYTES),
             ("journal_file_bytes", config.journal_file_bytes, limits::JOURNAL_FILE_BYTES),

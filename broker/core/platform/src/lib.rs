@@ -11,6 +11,7 @@
 mod counters;
 #[cfg(target_os = "linux")]
 mod linux;
+mod memory;
 mod portable;
 mod resources;
 
@@ -23,6 +24,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 pub use counters::{CpuTicks, OomKills};
+pub use memory::MemoryUse;
 pub use resources::ProcessLimits;
 
 use portable::Portable;

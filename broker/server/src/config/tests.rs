@@ -49,7 +49,7 @@ fn the_defaults_are_the_documented_ones() {
     assert_eq!(settings.http.to_string(), "127.0.0.1:7461");
     assert!(settings.create_topics);
     assert_eq!(settings.connections_max, None);
-    assert_eq!(settings.half_memory(), 256 << 20);
+    assert_eq!(settings.half_memory() as u64, MemoryUse::Network.default_bytes() / 2);
     let journal = (settings.journal_file_bytes, settings.reserve_bytes);
     assert_eq!(journal, (ByteSize::mib(128), ByteSize::mib(128)));
     assert_eq!(settings.segment_bytes, ByteSize::mib(512));

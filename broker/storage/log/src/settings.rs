@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use logmill_platform::MemoryUse;
+
 use crate::Error;
 
 /// Called once, with the failure that stopped the journal.
@@ -62,12 +64,11 @@ impl Default for Settings {
         Self {
             journal_file_bytes: 128 * 1024 * 1024,
             reserve_bytes: 128 * 1024 * 1024,
-            tail_bytes: 64 * 1024 * 1024,
+            tail_bytes: MemoryUse::NewestBatches.default_bytes().min(64 << 20) as usize,
             points_cache_bytes: 16 * 1024 * 1024,
             segment_bytes: 512 * 1024 * 1024,
             cleaner_bytes_per_second: 64 * 1024 * 1024,
-            compaction_bytes: (logmill_platform::current().memory_bytes() / 32)
-                .clamp(64 << 20, 2 << 30) as usize,
+            compaction_bytes: MemoryUse::Compaction.default_bytes() as usize,
             tombstones_kept: Duration::from_secs(24 * 3600),
             scrub_bytes_per_second: 8 * 1024 * 1024,
             checkpoint_after: Duration::from_millis(25),

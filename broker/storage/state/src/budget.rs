@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use logmill_catalog::{Catalog, Principal, Token};
 use logmill_model::{BudgetKind, DeploymentName, Right, TokenName, TopicName};
+use logmill_platform::MemoryUse;
 use logmill_wire::BudgetUsage;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -58,12 +59,12 @@ impl Budgets {
 
     /// The default size of a budget, from the memory that the process may use.
     pub fn default_bytes(kind: BudgetKind) -> u64 {
-        let memory = logmill_platform::current().memory_bytes();
-        match kind {
-            BudgetKind::Keys => memory / 4,
-            BudgetKind::Delivery => (memory / 16).max(512 << 20),
-            BudgetKind::Clients => (memory / 64).max(256 << 20),
-        }
+        let usage = match kind {
+            BudgetKind::Keys => MemoryUse::Keys,
+            BudgetKind::Delivery => MemoryUse::Delivery,
+            BudgetKind::Clients => MemoryUse::Clients,
+        };
+        usage.default_bytes()
     }
 
     /// Opens an empty account. The accounts of one holder, such as those of its lanes, count together.

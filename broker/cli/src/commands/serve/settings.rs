@@ -123,7 +123,7 @@ pub(super) struct Flags {
     /// of memory, up to 16000]
     #[arg(long, value_name = "N")]
     connections_max: Option<u32>,
-    /// Memory for data in flight to and from clients [default: 512MiB]
+    /// Memory for data in flight to and from clients [default: 1/16 of the memory, up to 512MiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     network_memory: Option<u64>,
     /// How often retention removes records, in milliseconds [default: 1000]
@@ -132,16 +132,16 @@ pub(super) struct Flags {
     /// How long superseded values of module state are kept for replays [default: 7d]
     #[arg(long, value_name = "D")]
     state_history: Option<Period>,
-    /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, 128MiB to 2GiB]
+    /// Memory for the state of all modules; the rest is read from disk [default: 1/32 of the memory, up to 2GiB]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     state_cache_bytes: Option<u64>,
     /// Memory for the keys of dedupe windows and for claims, at 28 bytes each [default: 1/4 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     key_memory: Option<u64>,
-    /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory, at least 512MiB]
+    /// Memory for tracking leased, parked and delayed records [default: 1/16 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     delivery_memory: Option<u64>,
-    /// Memory for the members of consumer groups [default: 1/64 of the memory, at least 256MiB]
+    /// Memory for the members of consumer groups [default: 256MiB, but from 1/64 to 1/32 of the memory]
     #[arg(long, value_name = "B", value_parser = parse_bytes)]
     client_memory: Option<u64>,
     /// Minimum changes of a module's state between two checkpoints [default: 64MiB]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
+use logmill_platform::MemoryUse;
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
@@ -14,14 +15,6 @@ use slatedb::db_cache::{CachedEntry, CachedKey, DbCache};
 use super::Shared;
 use super::read_ahead::ReadAhead;
 
-/// Memory for the blocks, indexes and filters of tables.
-const BLOCKS_BYTES: u64 = 64 << 20;
-/// Memory for batches that were read ahead of consumers.
-const READ_AHEAD_BYTES: usize = 64 << 20;
-/// Memory for the newest batches, divided equally among the logs.
-const TAILS_BYTES: usize = 128 << 20;
-/// Memory for rows that are only in the WAL, divided equally among the logs.
-pub(super) const UNFLUSHED_BYTES: usize = 512 << 20;
 /// Disk space for parts of tables.
 const DISK_BYTES: usize = 1 << 30;
 /// The unit in which tables are fetched and cached on disk. Larger parts need fewer requests, but
@@ -37,6 +30,10 @@ const ENTRY_BYTES: u64 = 256;
 pub(crate) struct Caches {
     pub(super) blocks: Arc<dyn DbCache>,
     pub(super) read_ahead: ReadAhead,
+    /// Memory for the newest batches, divided equally among the logs.
+    tails_bytes: usize,
+    /// Memory for rows that are only in the WAL, divided equally among the logs.
+    unflushed_bytes: usize,
     logs: Mutex<Vec<Weak<Shared>>>,
     /// The number of logs among which the budgets are divided; at least 1.
     shares: AtomicUsize,
@@ -45,9 +42,12 @@ pub(crate) struct Caches {
 
 impl Default for Caches {
     fn default() -> Self {
+        let cache_bytes = MemoryUse::StoreCaches.default_bytes() / 2;
         Self {
-            blocks: Arc::new(BlockCache::new()),
-            read_ahead: ReadAhead::new(READ_AHEAD_BYTES),
+            blocks: Arc::new(BlockCache::new(cache_bytes)),
+            read_ahead: ReadAhead::new(cache_bytes as usize),
+            tails_bytes: MemoryUse::NewestBatches.default_bytes() as usize,
+            unflushed_bytes: MemoryUse::Unflushed.default_bytes() as usize,
             logs: Mutex::default(),
             shares: AtomicUsize::new(1),
             next_id: AtomicU64::new(0),
@@ -80,12 +80,12 @@ impl Caches {
 
     /// The size of the tail cache of each log.
     pub(super) fn tail_bytes(&self) -> usize {
-        TAILS_BYTES / self.shares.load(Ordering::Relaxed)
+        self.tails_bytes / self.shares.load(Ordering::Relaxed)
     }
 
     /// The size of the unflushed rows of each log.
     pub(super) fn unflushed_bytes(&self) -> u64 {
-        (UNFLUSHED_BYTES / self.shares.load(Ordering::Relaxed)) as u64
+        (self.unflushed_bytes / self.shares.load(Ordering::Relaxed)) as u64
     }
 }
 
@@ -122,12 +122,12 @@ impl Weighter<CachedKey, CachedEntry> for BySize {
 }
 
 impl BlockCache {
-    fn new() -> Self {
+    fn new(bytes: u64) -> Self {
         let options = OptionsBuilder::new()
             // An entry must fit into one shard, and the index of a table takes megabytes.
             .shards(2)
             .estimated_items_capacity(16 << 10)
-            .weight_capacity(BLOCKS_BYTES)
+            .weight_capacity(bytes)
             .build()
             .expect("both capacities are set");
         let hasher = DefaultHashBuilder::default();

@@ -18,6 +18,7 @@ use logmill_log::{
     MaintenanceTask, NotCommitted,
 };
 use logmill_model::{Csn, Offset, PartitionId};
+use logmill_platform::MemoryUse;
 use parking_lot::RwLock;
 use slatedb::manifest::{Segment, SortedRun, SsTableView};
 use tokio::sync::watch;
@@ -202,7 +203,8 @@ impl SlateMaintenance {
         let shared = &self.log.0;
         let appended = shared.partitions.appended_bytes(Slice::COMPACTED);
         // A broker may own several shards.
-        let bytes_max = (logmill_platform::current().memory_bytes() / 128).clamp(64 << 20, 1 << 30);
+        let all_shards = MemoryUse::Compaction.default_bytes();
+        let bytes_max = (all_shards / 4).max(64 << 20).min(all_shards);
         let mut keys = KeyCompaction::new(host, &shared.times, bytes_max as usize, TOMBSTONES_KEPT);
         // A backup that starts after this check includes all entries that `keys` accepts.
         if shared.is_copying.load(Ordering::Acquire) {

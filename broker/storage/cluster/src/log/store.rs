@@ -21,7 +21,6 @@ use slatedb::{
 };
 use tokio::sync::watch;
 
-use super::caches::UNFLUSHED_BYTES;
 use super::checkpoint::FixedLog;
 use super::clock::{DatabaseClock, last_write_time};
 use super::export::{Source, export};
@@ -127,7 +126,7 @@ impl SlateStore {
             flush_interval: None,
             manifest_poll_interval: POLL_EVERY,
             l0_sst_size_bytes: MEMTABLE_BYTES_MAX,
-            max_unflushed_bytes: UNFLUSHED_BYTES,
+            max_unflushed_bytes: 4 * MEMTABLE_BYTES_MAX,
             l0_max_ssts: 64,
             l0_max_ssts_per_key: 64,
             garbage_collector_options: Some(GarbageCollectorOptions {

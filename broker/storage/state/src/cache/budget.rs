@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use logmill_platform::MemoryUse;
 use tokio::sync::watch;
 
 use super::hot::Hot;
@@ -36,9 +37,9 @@ impl StateBudget {
     /// The default of `checkpoint_bytes`.
     pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
-    /// The default of `memory_bytes`: 1/32 of the memory that the process may use, from 128 MiB to 2 GiB.
+    /// The default of `memory_bytes` on this machine.
     pub fn default_memory_bytes() -> u64 {
-        (logmill_platform::current().memory_bytes() / 32).clamp(128 << 20, 2 << 30)
+        MemoryUse::ModuleState.default_bytes()
     }
 
     /// State beyond `memory_bytes` is written to disk. A deployment's checkpoint is written when its
