@@ -154,6 +154,26 @@ async fn a_pull_does_not_combine_messages_beyond_what_a_client_accepts() {
 }
 
 #[tokio::test]
+async fn subscriptions_that_pull_a_large_message_from_disk_do_not_each_keep_a_copy() {
+    const BYTES: usize = 9_000_000;
+    let (broker, client) = start().await;
+    let names: Vec<_> = (0..120).map(|number| format!("sub{number}")).collect();
+    for name in &names {
+        client.subscribe(name, "top", Subscription::default()).await;
+    }
+    client.publish("top", vec![message(vec![7; BYTES], &[])]).await.unwrap();
+    let (_, _, data_dir) = broker.terminate().await;
+    let broker = Broker::start_with(PROGRAM, Setup::on(&data_dir).with_pubsub_and_redis()).await;
+
+    let client = &Client::open(&broker).await;
+    let before = broker.peak_memory();
+    let pull = |name| async move { assert_eq!(data(&client.pull(name, 1).await)[0].len(), BYTES) };
+    futures_util::future::join_all(names.iter().map(|name| pull(name))).await;
+    let copies = (broker.peak_memory() - before) / BYTES as u64;
+    assert!(copies < 50, "{copies}");
+}
+
+#[tokio::test]
 async fn with_exactly_once_only_the_current_ack_id_counts() {
     let (_broker, client) = start().await;
     let settings = Subscription { enable_exactly_once_delivery: true, ..Default::default() };

@@ -172,17 +172,35 @@ impl MemoryPermit {
     /// Grows the permit to the `bytes` that have arrived of a frame, with `missing` bytes still to
     /// come. Waits for free memory, and returns whether it had to wait.
     pub async fn grow(&mut self, bytes: usize, missing: usize) -> bool {
+        self.wait_until(|permit| permit.try_grow(bytes, missing)).await
+    }
+
+    /// Grows the permit to `bytes`, for records that have yet to be read.
+    ///
+    /// An empty permit waits for room within the budget. Its read may have to wait until responses
+    /// with large records are sent, and those may need to exceed the budget.
+    pub async fn grow_for_read(&mut self, bytes: usize) {
+        if self.bytes == 0 && !self.has_reserve {
+            self.wait_until(|permit| permit.try_add(bytes)).await;
+        } else {
+            self.grow(bytes, 0).await;
+        }
+    }
+
+    /// Repeats `attempt` whenever memory is freed, and evicts others if that takes long. Returns
+    /// whether it had to wait.
+    async fn wait_until(&mut self, attempt: impl Fn(&mut Self) -> bool) -> bool {
         let mut has_waited = false;
         let mut is_overdue = false;
         // Not restarted when memory is freed: under load, some always is.
         let mut deadline = None;
-        while !self.try_grow(bytes, missing) {
+        while !attempt(self) {
             has_waited = true;
             let memory = self.budget.memory.clone();
             let freed = if is_overdue { &memory.0.freed_for_overdue } else { &memory.0.freed };
             let freed = freed.notified();
             // It may have been freed in between.
-            if self.try_grow(bytes, missing) {
+            if attempt(self) {
                 break;
             }
             let until = *deadline.get_or_insert_with(|| Instant::now() + EVICTION_DELAY);

@@ -71,6 +71,22 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
+/// Makes `guard` live as long as `bytes` or any slice of them.
+fn attach<G: Send + 'static>(bytes: Bytes, guard: G) -> Bytes {
+    struct Guarded<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
+
+    impl<G> AsRef<[u8]> for Guarded<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+
+    Bytes::from_owner(Guarded { bytes, _guard: guard })
+}
+
 /// A batch as it is sent, stored and served. Its checksum and header are checked, and so are its
 /// records unless they are compressed. [`decompressed`](Self::decompressed) returns its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,7 +179,22 @@ impl RecordBatch {
             .decompress(&self.bytes[HEADER_BYTES..], self.records_bytes())
             .ok_or_else(|| malformed("its records do not decompress to the size in its header"))?;
         plain::check_records(&records, self.record_count(), self.last_delta())?;
+        if self.is_large() {
+            // A memory reservation of the batch also covers its decompressed record.
+            return Ok(self.with_plain(attach(records.into(), self.bytes.clone())));
+        }
         Ok(self.with_plain(records.into()))
+    }
+
+    /// Whether it has one record that exceeds [`limits::SHARED_BATCH_BYTES_MAX`].
+    pub fn is_large(&self) -> bool {
+        self.records_bytes() > limits::SHARED_BATCH_BYTES_MAX
+    }
+
+    /// Returns a clone that keeps `guard` alive for as long as any of its bytes are in use.
+    #[must_use]
+    pub fn with_guard(&self, guard: impl Send + 'static) -> Self {
+        Self { bytes: attach(self.bytes.clone(), guard), crc: self.crc }
     }
 
     /// The records of a plain batch; None for a compressed one.

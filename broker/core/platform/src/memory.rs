@@ -46,7 +46,7 @@ impl MemoryUse {
             Self::Clients => (memory / 32).min(256 * MIB).max(memory / 64),
             Self::Network | Self::Unflushed => (memory / 16).min(512 * MIB),
             Self::ModuleState | Self::Compaction => (memory / 32).min(2048 * MIB),
-            Self::Reads => (memory / 8).min(2048 * MIB),
+            Self::Reads => (memory / 8).min(1024 * MIB),
             Self::NewestBatches | Self::StoreCaches => (memory / 32).min(128 * MIB),
         }
     }

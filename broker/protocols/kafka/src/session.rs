@@ -119,6 +119,21 @@ impl Session {
         }
     }
 
+    /// Like [`reserve`](Self::reserve), for a response whose records have yet to be read.
+    pub(crate) async fn reserve_for_read(&mut self, response_bytes: usize) {
+        let bytes = self.request_bytes + response_bytes;
+        if bytes > UNCHARGED_BYTES_MAX {
+            if self.request_bytes <= UNCHARGED_BYTES_MAX {
+                // An earlier attempt of this request may have left a permit beyond the budget.
+                self.reserved = None;
+            }
+            self.reserved
+                .get_or_insert_with(|| self.peer.responses.permit())
+                .grow_for_read(bytes)
+                .await;
+        }
+    }
+
     /// Keeps only the memory of the current request.
     pub(crate) async fn release_response(&mut self) {
         self.reserved = None;

@@ -236,6 +236,7 @@ impl Connection {
             (Ok(command), None) => Box::pin(self.run_alone(command)).await,
             (Err(error), None) => Err(error),
         };
+        self.session.output.cover_reply().await;
         self.session.output.push(reply);
         // A long pipeline of commands that never wait would keep the thread from other clients.
         tokio::task::yield_now().await;

@@ -155,6 +155,14 @@ impl Output {
     pub(crate) async fn reserve(&mut self) {
         if self.used >= self.reserved && self.used < REPLY_BYTES_MAX {
             self.reserved = self.used + READ_BYTES;
+            self.memory.grow_for_read(self.reserved).await;
+        }
+    }
+
+    /// Waits for the memory to encode the next reply. Its last entry may exceed what was reserved.
+    pub(crate) async fn cover_reply(&mut self) {
+        if self.used > self.reserved + UNRESERVED_BYTES {
+            self.reserved = self.used;
             self.memory.grow(self.reserved, 0).await;
         }
     }

@@ -201,7 +201,7 @@ impl TopicReader {
         self.wait(caller.ready_to_read()).await?;
         // A batch as it is stored, and decompressed.
         let mut memory = caller.peer().responses.permit();
-        memory.grow(2 * SHARED_BATCH_BYTES_MAX, 0).await;
+        memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
         let quota = caller.scan_quota();
         let page = self.cx.engine().topics().search(&self.topic, search, &quota).await;
         self.cx.verify()?;

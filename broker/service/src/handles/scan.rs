@@ -49,7 +49,7 @@ impl Scan {
             // Keep the read small if few records are needed.
             let few = self.records_max.saturating_sub(self.records).saturating_mul(1024);
             let bytes = left.min(few.max(CHUNK_BYTES_MIN));
-            memory.grow(self.bytes + bytes, 0).await;
+            memory.grow_for_read(self.bytes + bytes).await;
             let chunk = reader.read(partition, self.next, bytes).await?;
             (self.start, self.end) = (chunk.start, chunk.stable_end);
             if chunk.batches.is_empty() {

@@ -86,7 +86,7 @@ impl TopicReader {
             }
             // A batch as it is stored, and decompressed.
             let mut memory = caller.peer().responses.permit();
-            memory.grow(2 * SHARED_BATCH_BYTES_MAX, 0).await;
+            memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
             let chunk = match self.read(partition, from, READ_BYTES).await {
                 Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
                     start = self.offset(partition, StartPosition::Earliest).await?;

@@ -16,6 +16,7 @@ use logmill_platform::MemoryUse;
 use logmill_wire::BudgetUsage;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::read_memory::ReadMemory;
 use crate::views::tokens::Tokens;
 
 /// A holder, and all holders of a tenant, may use this many times the free bytes.
@@ -33,9 +34,12 @@ pub enum Holder {
     Token(String),
 }
 
-/// One budget of each [kind](BudgetKind). Clones share them.
+/// One budget of each [kind](BudgetKind), and the memory for reads. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Budgets([Arc<Mutex<Ledger>>; BudgetKind::ALL.len()]);
+pub struct Budgets {
+    ledgers: [Arc<Mutex<Ledger>>; BudgetKind::ALL.len()],
+    pub(crate) reads: Arc<ReadMemory>,
+}
 
 impl Default for Budgets {
     fn default() -> Self {
@@ -54,7 +58,10 @@ impl Budgets {
             };
             Ledger { max_bytes: max_bytes(kind), rights, ..Ledger::default() }
         };
-        Self(BudgetKind::ALL.map(|kind| Arc::new(Mutex::new(ledger(kind)))))
+        Self {
+            ledgers: BudgetKind::ALL.map(|kind| Arc::new(Mutex::new(ledger(kind)))),
+            reads: Arc::new(ReadMemory::new(MemoryUse::Reads.default_bytes() as usize)),
+        }
     }
 
     /// The default size of a budget, from the memory that the process may use.
@@ -75,17 +82,17 @@ impl Budgets {
             Holder::Token(_) => None,
         };
         let topic = topic.cloned();
-        Account { ledger: Arc::clone(&self.0[kind as usize]), holder, topic, bytes: 0 }
+        Account { ledger: Arc::clone(&self.ledgers[kind as usize]), holder, topic, bytes: 0 }
     }
 
     /// Updates the tokens, whose rights determine the holders that count together.
     pub fn set_tokens(&self, tokens: &Tokens) {
-        self.0.iter().for_each(|ledger| ledger.lock().set_tokens(tokens));
+        self.ledgers.iter().for_each(|ledger| ledger.lock().set_tokens(tokens));
     }
 
     /// The bytes of a budget that are in use, and its size.
     pub fn total(&self, kind: BudgetKind) -> (u64, u64) {
-        let ledger = self.0[kind as usize].lock();
+        let ledger = self.ledgers[kind as usize].lock();
         (ledger.used_bytes, ledger.max_bytes)
     }
 
@@ -97,7 +104,7 @@ impl Budgets {
 
     /// The usage of each holder and each tenant of a budget, in no order.
     pub fn usage(&self, kind: BudgetKind) -> Vec<BudgetUsage> {
-        let ledger = self.0[kind as usize].lock();
+        let ledger = self.ledgers[kind as usize].lock();
         let shares = ledger.shares.iter();
         let shares = shares.map(|(holder, share)| (holder.to_string(), share.bytes, HOLDER_ALPHA));
         let tenants = ledger.tenants.iter();
@@ -289,7 +296,7 @@ mod tests {
         assert_eq!(account(&budgets, "b").room(), 160_000);
         drop(first);
         assert_eq!(budgets.total(BudgetKind::Keys), (0, MAX));
-        assert!(budgets.0[0].lock().shares.is_empty());
+        assert!(budgets.ledgers[0].lock().shares.is_empty());
     }
 
     #[test]

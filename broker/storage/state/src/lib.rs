@@ -21,6 +21,7 @@ pub mod keys;
 pub mod limits;
 pub mod maintenance;
 pub mod module_objects;
+mod read_memory;
 pub mod recovery;
 pub mod schedule_ids;
 pub mod secrets_key;

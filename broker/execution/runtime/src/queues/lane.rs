@@ -198,6 +198,7 @@ impl QueueLane {
         let LaneDriver { delivery, status, .. } = &self.driver;
         let records = delivery.open_records();
         status.set_limit(delivery.describe_limit().map(|reason| ReachedLimit { records, reason }));
+        self.release_batches();
         let event = self.next_event().await;
         if self.driver.delivery.has_leases() {
             // The queue is in use until its last lease ends.

@@ -165,12 +165,12 @@ pub(crate) async fn fetch(
         // Subscribe before reading, so that no record is missed.
         let mut ends = watch_ends(&wanted);
         if wanted.iter().any(Wanted::has_records) {
-            session.reserve(bytes_max.min(bytes_wanted)).await;
+            session.reserve_for_read(bytes_max.min(bytes_wanted)).await;
         }
         let mut tally = Tally { is_ready, left: bytes_max, ..Tally::default() };
         let mut served = Vec::new();
         for one in &wanted {
-            let result = read(one.source, one.partition, &mut tally).await;
+            let result = read(session, one.source, one.partition, &mut tally).await;
             served
                 .push(result.unwrap_or_else(|code| (partition_error(one.partition, code), false)));
         }
@@ -272,6 +272,7 @@ async fn any_changed(ends: &mut [watch::Receiver<Offset>]) {
 
 /// Reads as much of a partition as the response has room for.
 async fn read(
+    session: &mut Session,
     source: &Source,
     partition: &FetchPartition,
     tally: &mut Tally,
@@ -295,6 +296,9 @@ async fn read(
             break;
         }
         chunk = following;
+    }
+    if let Some(large) = chunk.batches.iter().find(|stored| stored.batch.is_large()) {
+        session.reserve(before.sent + before.left + large.batch.records_bytes()).await;
     }
     let PartitionChunk { start, end, stable_end, .. } = chunk;
     let cost: usize = chunk.batches.iter().map(|stored| format.cost(&stored.batch)).sum();

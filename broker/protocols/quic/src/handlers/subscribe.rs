@@ -2,6 +2,7 @@
 //! credit nothing is read**, and no more than the credit is sent, except a single larger batch.
 
 use logmill_model::Offset;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_wire::{
     Accepts, Credit, Data, Fault, Frame, Message, Progress, SubscribeOpen, SubscribeOpened,
     Unevaluated,
@@ -100,6 +101,17 @@ async fn feed(
         let chunk = subscription.next(bytes_max).await?;
         let sizes = chunk.batches.iter().map(|stored| stored.batch.bytes().len());
         let bytes = sizes.chain(chunk.unevaluated.iter().map(Unevaluated::body_bytes)).sum();
+        let is_large = bytes > SHARED_BATCH_BYTES_MAX;
+        if is_large && !account.credit.allows(bytes as u64) {
+            // Other readers need the memory of a large record while the application is busy.
+            drop(chunk);
+            subscription.rewind(from);
+            reserved = None;
+            if account.wait_for(bytes as u64).await.is_none() {
+                return Ok(());
+            }
+            continue;
+        }
         _held = reserved.take().or_else(|| unsent.hold(bytes));
         if _held.is_none() {
             // Over the read-ahead limit: read it again later.

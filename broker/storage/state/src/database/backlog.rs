@@ -70,7 +70,10 @@ impl Database {
             let batches = match self.log.read_tail(partition, from, bytes_max) {
                 Some(batches) => Ok(batches),
                 None if lookup == Lookup::Memory => return Backlog::Unreadable,
-                None => self.log.read(partition, from, bytes_max).await,
+                None => {
+                    let _load = self.budgets.reads.begin_load().await;
+                    self.log.read(partition, from, bytes_max).await
+                }
             };
             let Ok(batches) = batches else { return Backlog::Unreadable };
             if let Some(oldest) = batches.iter().find(|stored| self.has_records(partition, stored))

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::Database;
 use crate::Error;
 use crate::limits::READ_TRIES_MAX;
+use crate::read_memory::Source;
 
 /// Which records of transactions a reader gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,8 @@ pub enum Isolation {
 
 impl Database {
     /// Reads batches starting at `from`, from memory if they are cached. Returns at least one if `from` is
-    /// before the [stable end](crate::views::Views::stable_end).
+    /// before the [stable end](crate::views::Views::stable_end). May wait for the memory of a large record,
+    /// so drop any earlier one first.
     ///
     /// # Errors
     /// [`Error::ReadInterrupted`], which is retryable; those of the log.
@@ -35,17 +37,7 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        for _ in 0..READ_TRIES_MAX {
-            let removed = self.removed_ranges();
-            let batches = match self.log.read_tail(partition, from, bytes_max) {
-                Some(batches) => batches,
-                None => self.read_disk(partition, from, bytes_max).await?,
-            };
-            if let Some(batches) = self.committed(partition, from, batches, removed)? {
-                return Ok(batches);
-            }
-        }
-        Err(Error::ReadInterrupted)
+        Ok(self.read_with(None, Isolation::Committed, partition, from, bytes_max).await?.0)
     }
 
     /// Like [`read`](Self::read), for clients: waits for one of these permits before it reads from disk, and
@@ -58,24 +50,49 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<(Vec<StoredBatch>, Option<SemaphorePermit<'a>>), Error> {
+        self.read_with(Some(permits), isolation, partition, from, bytes_max).await
+    }
+
+    /// `client_permits` is set for [`read_limited`](Self::read_limited).
+    async fn read_with<'a>(
+        &self,
+        client_permits: Option<&'a Semaphore>,
+        isolation: Isolation,
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<(Vec<StoredBatch>, Option<SemaphorePermit<'a>>), Error> {
+        let memory = &self.budgets.reads;
+        let mut reserved = None;
         for _ in 0..READ_TRIES_MAX {
             let mut removed = self.removed_ranges();
-            let (batches, permit) = match self.log.read_tail(partition, from, bytes_max) {
-                Some(batches) => (batches, None),
-                None => {
-                    let permit = permits.acquire().await.map_err(|_| Error::ShuttingDown)?;
-                    // A removal during the wait does not affect the read.
-                    removed = self.removed_ranges();
-                    let from = self.log.after_accepted(partition, from);
-                    (self.read_disk(partition, from, bytes_max).await?, Some(permit))
+            let mut permit = None;
+            let admitted = if let Some(batches) = self.log.read_tail(partition, from, bytes_max) {
+                memory.admit(batches, Source::Cache, reserved.take())
+            } else {
+                let mut from = from;
+                if let Some(permits) = client_permits {
+                    permit = Some(permits.acquire().await.map_err(|_| Error::ShuttingDown)?);
+                    from = self.log.after_accepted(partition, from);
                 }
+                let _load = memory.begin_load().await;
+                // A removal during the wait does not affect the read.
+                removed = self.removed_ranges();
+                let batches = self.read_disk(partition, from, bytes_max).await?;
+                memory.admit(batches, Source::Storage, reserved.take())
             };
-            let batches = match isolation {
-                Isolation::Committed => self.committed(partition, from, batches, removed)?,
-                Isolation::Uncommitted => Some(batches),
-            };
-            if let Some(batches) = batches {
-                return Ok((batches, permit));
+
+            match admitted {
+                Ok(batches) if isolation == Isolation::Uncommitted => return Ok((batches, permit)),
+                Ok(batches) => {
+                    if let Some(batches) = self.committed(partition, from, batches, removed)? {
+                        return Ok((batches, permit));
+                    }
+                }
+                Err(no_room) => {
+                    drop(permit);
+                    reserved = Some(Box::pin(memory.wait_for(no_room)).await);
+                }
             }
         }
         Err(Error::ReadInterrupted)

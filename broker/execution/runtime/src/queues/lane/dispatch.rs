@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow::Continue;
 
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_state::internal::Lessee;
 use tokio::time::Instant;
 
-use super::QueueLane;
+use super::{QueueLane, lease};
 use crate::limits::QUEUE_DISPATCH_WAIT;
 use crate::queues::{Leased, Receive};
 
@@ -204,9 +205,13 @@ impl QueueLane {
                 assignment.position = self.dispatcher.next_position();
             }
             assignment.is_full =
-                !fits || assignment.leased.records.len() >= assignment.wanted.records_max;
+                !fits || lease::is_full(&assignment.wanted, &assignment.leased, assignment.bytes);
             if !assignment.is_full {
                 rotation.push_back(at);
+            }
+            if assignment.bytes > SHARED_BATCH_BYTES_MAX {
+                // Send a large record before reading another, which may have to wait for its memory.
+                break;
             }
         }
         assignments

@@ -6,6 +6,7 @@ use logmill_model::{Offset, Timestamp};
 use logmill_state::delivery::NextOfKey;
 
 use super::QueueLane;
+use super::lease::is_full;
 use crate::limits::{QUEUE_PASSED_OVER_MAX, QUEUE_SCAN_MAX};
 use crate::queues::{Leased, QueuedRecord, Receive};
 
@@ -29,7 +30,7 @@ impl QueueLane {
         let mut bytes = 0;
         // The first record of the current run.
         let mut run = None;
-        while leased.records.len() < wanted.records_max && filling.scanned < QUEUE_SCAN_MAX {
+        while !is_full(wanted, leased, bytes) && filling.scanned < QUEUE_SCAN_MAX {
             let next = match run {
                 Some(first) => self.continue_run(&mut filling, first).await,
                 None => self.begin_run(&mut filling).await,

@@ -20,6 +20,11 @@ use crate::queues::{
     Leased, Leasing, LesseeKind, QueuedRecord, Receive, ReceiveMode, takes_default_delay,
 };
 
+/// Whether a lease with records of this many `bytes` can take no other, so that none must be read.
+pub(super) fn is_full(wanted: &Receive, leased: &Leased, bytes: usize) -> bool {
+    leased.records.len() >= wanted.records_max || bytes > wanted.bytes_max
+}
+
 impl QueueLane {
     /// Skips the records that were removed. Returns `false` if nothing may be leased now.
     pub(super) fn prepare_lease(&mut self) -> bool {
@@ -79,8 +84,22 @@ impl QueueLane {
                 self.fill_probe(wanted, &mut leased, now).await;
             }
         }
+        if let Some(lease_ms) = lease_ms {
+            self.restart_if_delayed(&mut leased, lease_ms);
+        }
         self.note_leased();
         leased
+    }
+
+    /// Gives a new lease its whole duration if reading its records has taken a tenth of that.
+    fn restart_if_delayed(&mut self, leased: &mut Leased, lease_ms: u64) {
+        let now = self.driver.db.clock.now();
+        if lease_ms > 0 && leased.since.ms_until(now) > lease_ms / 10 {
+            leased.until = now.plus_ms(lease_ms);
+            for record in &leased.records {
+                self.driver.delivery.extend(leased.id, record.offset, leased.until);
+            }
+        }
     }
 
     /// Clears a report of corruption, unless a read has just failed again.
@@ -115,7 +134,7 @@ impl QueueLane {
     ) {
         let mut bytes = 0;
         for _ in 0..due.len() + QUEUE_SCAN_MAX {
-            if leased.records.len() >= wanted.records_max {
+            if is_full(wanted, leased, bytes) {
                 break;
             }
             let Continue(next) = self.next_to_lease(&mut due, now).await else { break };

@@ -14,6 +14,8 @@ pub(super) struct DecodedBatch {
     partition: PartitionId,
     pub(super) envelope: Envelope,
     pub(super) records: Vec<(Offset, Record)>,
+    /// See [`RecordBatch::is_large`](logmill_model::RecordBatch::is_large).
+    is_large: bool,
 }
 
 /// A record as it is in the log.
@@ -51,6 +53,14 @@ impl DecodedBatch {
 }
 
 impl QueueLane {
+    /// Drops the batches that the lane has finished, and large ones, whose memory other readers may need.
+    pub(super) fn release_batches(&mut self) {
+        let delivery = &self.driver.delivery;
+        let next = delivery.cursor().next;
+        self.new_batch.take_if(|batch| batch.is_large || batch.envelope.end_offset() <= next);
+        self.old_batch.take_if(|batch| batch.is_large || delivery.open_records() == 0);
+    }
+
     /// Returns up to `max` new records from the batch of the next one, without reading.
     pub(super) fn upcoming(&self, max: usize) -> Vec<QueuedRecord> {
         let next = self.driver.delivery.cursor().next;
@@ -86,6 +96,7 @@ impl QueueLane {
                 self.driver.delivery.skip_lost(lost);
                 continue;
             }
+            self.release_batches();
             let Some(batch) = self.read(position).await? else { return Ok(None) };
             self.driver.delivery.skip_to(batch.envelope.base_offset);
             self.new_batch = Some(batch);
@@ -155,6 +166,7 @@ impl QueueLane {
         let has_record = |batch: &&DecodedBatch| covers(batch.partition, &batch.envelope, position);
         if ![&self.new_batch, &self.old_batch].into_iter().flatten().any(|batch| has_record(&batch))
         {
+            self.release_batches();
             self.old_batch = self.read(position).await?;
         }
         let batch = [&self.new_batch, &self.old_batch].into_iter().flatten().find(has_record);
@@ -183,6 +195,11 @@ impl QueueLane {
     ) -> Result<Option<DecodedBatch>, Error> {
         let Some(stored) = self.driver.source.batch_at(position).await? else { return Ok(None) };
         let StoredBatch { partition, envelope, .. } = stored;
-        Ok(Some(DecodedBatch { partition, envelope, records: decode(&stored)? }))
+        Ok(Some(DecodedBatch {
+            partition,
+            envelope,
+            records: decode(&stored)?,
+            is_large: stored.batch.is_large(),
+        }))
     }
 }
