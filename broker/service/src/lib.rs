@@ -35,6 +35,7 @@ mod spread;
 pub mod tcp;
 mod time_index;
 mod token;
+mod transfer;
 
 pub use authentication::AccessKey;
 pub use batches::{Batches, Published, Stored};
@@ -77,6 +78,7 @@ pub use scram::{ScramExchange, ScramHash};
 pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};
 pub use token::{TokenHash, hash_token, random_token};
+pub use transfer::TransferDeadline;
 
 /// The control operations, and those that only uploads and other protocols offer.
 pub mod ops {

@@ -16,10 +16,15 @@ pub const LISTING_WAIT: Duration = Duration::from_secs(2);
 pub const TOKEN_WAIT: Duration = Duration::from_millis(2500);
 /// How long a failure to open a shard is reported. Longer than the retry interval.
 pub const FAILURE_SHOWN: Duration = Duration::from_secs(15);
-/// Time for a frame or request, from its header to its last byte.
+/// How long a client may pause within a frame or request; see [`TransferDeadline`](crate::TransferDeadline).
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(30);
-/// Time for a client to receive a response.
+/// How long a client may pause while it receives a response.
 pub const REPLY_DEADLINE: Duration = Duration::from_secs(30);
+/// A transfer that is at least this fast never times out: 32 kbit/s.
+pub const TRANSFER_BYTES_PER_SECOND_MIN: u32 = 4 * 1024;
+/// Maximum bytes that wait in the kernel for a TCP client, besides those in flight. With the default
+/// of megabytes, the progress of a slow client would show only once in minutes.
+pub const UNSENT_SOCKET_BYTES_MAX: u32 = 128 * 1024;
 /// Part of the shutdown for sending the last responses.
 pub const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// Part of the shutdown for closing connections. A client that misses it learns from the next start
@@ -71,7 +76,7 @@ pub const SLOW_REQUEST_NICENESS: i32 = 10;
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The memory for the responses of all clients, of which a token leaves a fifth.
 pub const RESPONSE_MEMORY_BYTES: usize = RESPONSE_BYTES_MAX + RESPONSE_BYTES_MAX / SHARE_WEIGHT;
-/// Time for a Kafka or AMQP client to authenticate, and for an HTTP client to send a signed body.
+/// Time for a Kafka or AMQP client to authenticate, and the longest pause within a signed HTTP body.
 pub const AUTHENTICATION_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum bytes of all HTTP bodies whose signature is not verified yet.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 32 * 1024 * 1024;

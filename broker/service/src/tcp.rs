@@ -9,6 +9,7 @@ mod relay;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{Instrument as _, debug_span, info};
 
 use crate::admission::{self, Account, ConnectionLimit, ConnectionPermit, Handshake, Handshakes};
-use crate::{LinkStream, MemoryBudget, Origin, Service, Tunnel, limits};
+use crate::{LinkStream, MemoryBudget, Origin, Service, TransferDeadline, Tunnel, limits};
 
 pub use relay::serve_at_controller;
 
@@ -302,7 +303,12 @@ impl Acceptor {
         let permit = permit.expect("the semaphore is never closed");
         loop {
             match self.listener.accept().await {
-                Ok((stream, peer)) => return (stream, peer, permit),
+                Ok((stream, peer)) => {
+                    // Without the option, a very slow client may count as stalled.
+                    let _ = logmill_platform::current()
+                        .limit_unsent_bytes(stream.as_fd(), limits::UNSENT_SOCKET_BYTES_MAX);
+                    return (stream, peer, permit);
+                }
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection of the {} listener", self.name);
@@ -313,30 +319,48 @@ impl Acceptor {
     }
 }
 
-/// Sends a response.
+/// Sends a response. While `may_pause` returns true, the client may stop reading for any time, as
+/// long as no other client needs its memory.
 ///
 /// # Errors
-/// Those of the stream; [`ErrorKind::TimedOut`] if the client stalls while others wait for memory.
+/// Those of the stream; [`ErrorKind::TimedOut`] if the client stalls.
 pub async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
     mut response: &[u8],
     memory: &MemoryBudget,
+    may_pause: impl Fn() -> bool,
 ) -> io::Result<()> {
-    while !response.is_empty() {
-        let stalled = async {
+    let mut deadline = TransferDeadline::new(limits::REPLY_DEADLINE);
+    loop {
+        let evicted = async {
             sleep(STALL_TIME).await;
             memory.stalled().await;
         };
-        let written = tokio::select! {
-            biased;
-            written = writer.write_buf(&mut response) => written?,
-            () = stalled => return Err(ErrorKind::TimedOut.into()),
+        let step = async {
+            if response.is_empty() {
+                writer.flush().await.map(|()| 0)
+            } else {
+                writer.write(response).await
+            }
         };
-        if written == 0 {
-            return Err(ErrorKind::WriteZero.into());
+        let result = tokio::select! {
+            biased;
+            result = deadline.wait(step) => result,
+            () = evicted => return Err(ErrorKind::TimedOut.into()),
+        };
+        if result.is_err() && may_pause() {
+            deadline = TransferDeadline::new(limits::REPLY_DEADLINE);
+            continue;
+        }
+        match result?? {
+            0 if response.is_empty() => return Ok(()),
+            0 => return Err(ErrorKind::WriteZero.into()),
+            written => {
+                deadline.advance(written);
+                response = &response[written..];
+            }
         }
     }
-    writer.flush().await
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod resources;
 
 use std::fs::File;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -98,6 +99,13 @@ pub trait Platform: Sync {
     /// # Errors
     /// [`io::ErrorKind::StorageFull`], or any other file system error.
     fn preallocate(&self, file: &File, end: u64) -> io::Result<()>;
+
+    /// Makes writes to a TCP socket wait while this many bytes are not yet sent (`TCP_NOTSENT_LOWAT`).
+    /// The fallback does nothing.
+    ///
+    /// # Errors
+    /// If the system rejects the option.
+    fn limit_unsent_bytes(&self, socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()>;
 
     /// Adds `niceness` (0 to 19) to that of the calling thread, and of no other. The fallback does
     /// nothing.

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -59,6 +60,10 @@ impl Platform for Linux {
             Err(Errno::OPNOTSUPP) => Portable.preallocate(file, end),
             other => Ok(other?),
         }
+    }
+
+    fn limit_unsent_bytes(&self, socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()> {
+        socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes)
     }
 
     fn lower_thread_priority(&self, niceness: i32) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -46,6 +47,10 @@ impl Platform for Portable {
 
     fn preallocate(&self, file: &File, end: u64) -> io::Result<()> {
         if file.metadata()?.len() < end { file.set_len(end) } else { Ok(()) }
+    }
+
+    fn limit_unsent_bytes(&self, _: BorrowedFd<'_>, _: u32) -> io::Result<()> {
+        Ok(())
     }
 
     fn lower_thread_priority(&self, _niceness: i32) -> io::Result<()> {

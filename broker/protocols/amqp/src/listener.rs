@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk};
@@ -103,8 +104,8 @@ async fn serve_here(
     tokio::select! {
         result = &mut handling => {
             send_buffer.close();
-            // A `close-ok` may be behind many deliveries.
-            let wait = if result.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
+            // A `close-ok` may be behind many deliveries. Writing ends if the client stalls.
+            let wait = if result.is_ok() { Duration::MAX } else { limits::GOODBYE_DEADLINE };
             // Fails if the client has left.
             let _ = timeout(wait, writing).await;
             result

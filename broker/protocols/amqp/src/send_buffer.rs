@@ -110,9 +110,11 @@ impl SendBuffer {
                 taken.is_closed = unsent.is_closed;
                 std::mem::swap(unsent, &mut taken);
             });
-            tcp::send(&mut writer, &taken.bytes, memory).await.inspect_err(|_| self.close())?;
+            tcp::send(&mut writer, &taken.bytes, memory, || !self.is_closed())
+                .await
+                .inspect_err(|_| self.close())?;
             if taken.is_closed {
-                return writer.shutdown().await;
+                return timeout(limits::REPLY_DEADLINE, writer.shutdown()).await?;
             }
         }
     }

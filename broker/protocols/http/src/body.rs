@@ -1,25 +1,36 @@
 //! Reads request bodies, enforcing size, time and memory limits, and charges response bodies.
 
 use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use logmill_wire::{ErrorCode, Fault};
-use tokio::time::timeout;
 
 use super::Failure;
 use super::client::Visitor;
 use crate::limits;
-use logmill_service::{Caller, MemoryBudget, MemoryPermit};
+use logmill_service::{Caller, MemoryBudget, MemoryPermit, TransferDeadline};
 
 /// Receives a body of at most `max` bytes, charging it to the client's memory budget as it arrives.
 ///
 /// # Errors
 /// If the body is too large, too slow or incomplete.
 pub(crate) async fn receive(
+    body: Body,
+    max: usize,
+    memory: &MemoryBudget,
+) -> Result<(Bytes, MemoryPermit), Failure> {
+    receive_within(body, max, memory, limits::FRAME_DEADLINE).await
+}
+
+/// Like [`receive`], for a body that may pause for `grace`.
+async fn receive_within(
     mut body: Body,
     max: usize,
     memory: &MemoryBudget,
+    grace: Duration,
 ) -> Result<(Bytes, MemoryPermit), Failure> {
     let announced = body.size_hint().upper();
     if announced.is_some_and(|bytes| bytes > max as u64) {
@@ -28,8 +39,8 @@ pub(crate) async fn receive(
     // Without a content length, assume the maximum.
     let expected = announced.map_or(max, |bytes| usize::try_from(bytes).unwrap_or(max));
     let mut permit = memory.permit();
-    let arrived = timeout(limits::FRAME_DEADLINE, collect(&mut body, expected, max, &mut permit));
-    let bytes = arrived.await.map_err(|_| slow())??;
+    let bytes =
+        collect(&mut body, expected, max, &mut permit, TransferDeadline::new(grace)).await?;
     Ok((bytes, permit))
 }
 
@@ -44,9 +55,10 @@ pub(super) async fn receive_signed<T, E: From<Failure>>(
     visitor: &Visitor,
     verify: impl FnOnce(&[u8]) -> Result<(Caller, T), E>,
 ) -> Result<(Caller, T, (Bytes, MemoryPermit)), E> {
+    let _extension = visitor.connection.extend_visit();
     let budget = &visitor.peer.unverified;
-    let received = timeout(limits::AUTHENTICATION_DEADLINE, receive(body, max, budget)).await;
-    let (bytes, _unverified) = received.map_err(|_| slow())??;
+    let (bytes, _unverified) =
+        receive_within(body, max, budget, limits::AUTHENTICATION_DEADLINE).await?;
     let (caller, verified) = verify(&bytes)?;
     visitor.admit(caller.account())?;
     let mut permit = caller.requests().permit();
@@ -59,13 +71,15 @@ async fn collect(
     expected: usize,
     max: usize,
     permit: &mut MemoryPermit,
+    mut deadline: TransferDeadline,
 ) -> Result<Bytes, Failure> {
     let mut first = Bytes::new();
     let mut blocks = Blocks::default();
     let mut bytes = 0;
     loop {
+        let next_frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
         let frame = tokio::select! {
-            frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame,
+            frame = deadline.wait(next_frame) => frame.map_err(|_| slow())?,
             () = permit.evicted() => return Err(slow()),
         };
         let Some(frame) = frame else { break };
@@ -76,7 +90,12 @@ async fn collect(
         if bytes > max {
             return Err(too_large(max));
         }
-        permit.grow(bytes, expected.saturating_sub(bytes)).await;
+        deadline.advance(data.len());
+        // A client that gets no memory is told to retry.
+        deadline
+            .wait(permit.grow(bytes, expected.saturating_sub(bytes)))
+            .await
+            .map_err(|_| slow())?;
         // Most bodies arrive in one piece, and need no copy.
         if bytes == data.len() {
             first = data;

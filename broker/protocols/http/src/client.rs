@@ -17,7 +17,7 @@ pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forward
 #[derive(Clone)]
 pub(crate) struct Visitor {
     pub(crate) peer: Peer,
-    connection: Arc<Connection>,
+    pub(super) connection: Arc<Connection>,
     exposure: Exposure,
 }
 

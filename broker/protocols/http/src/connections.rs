@@ -28,7 +28,7 @@ use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, SetOnce, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -42,8 +42,16 @@ use crate::limits;
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Set when a connection becomes a client.
-pub(super) type Slot = Arc<SetOnce<ConnectionPermit>>;
+/// What decides whether a connection may stay open.
+#[derive(Default)]
+pub(super) struct Standing {
+    /// Set when the connection becomes a client.
+    permit: SetOnce<ConnectionPermit>,
+    /// Has a receiver while a body arrives that can only be authenticated at its end.
+    unverified_bodies: watch::Sender<()>,
+}
+
+pub(super) type Slot = Arc<Standing>;
 
 /// The state of a client connection.
 pub(crate) struct Connection {
@@ -64,11 +72,13 @@ impl Connection {
 
     /// Promotes the connection from visitor to client, or renews the slot that it has of this account.
     pub(super) fn admit(&self, service: &Service, account: &Account) -> Result<(), Failure> {
-        match self.slot.get() {
+        match self.slot.permit.get() {
             Some(permit) if permit.account() != account => return Ok(()),
             Some(_) => {}
             // Fails if a concurrent request has already set the slot.
-            None => drop(self.slot.set(service.admission.admit(account).map_err(Fault::from)?)),
+            None => {
+                drop(self.slot.permit.set(service.admission.admit(account).map_err(Fault::from)?))
+            }
         }
         *self.renewed.lock() = Instant::now();
         Ok(())
@@ -80,6 +90,11 @@ impl Connection {
         if now - *self.renewed.lock() > limits::HTTP_IDLE_TIMEOUT {
             response.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+    }
+
+    /// Keeps the connection from timing out as a visitor, until the result is dropped.
+    pub(super) fn extend_visit(&self) -> watch::Receiver<()> {
+        self.slot.unverified_bodies.subscribe()
     }
 
     pub(super) fn peer(&self, service: &Arc<Service>) -> &Peer {
@@ -132,10 +147,16 @@ async fn visit(
     slot: Slot,
     max: Duration,
 ) {
+    let timed_out = async {
+        tokio::time::sleep(max).await;
+        // Such a body has a deadline of its own.
+        slot.unverified_bodies.closed().await;
+    };
     tokio::select! {
         biased;
-        _ = slot.wait() => {}
-        _ = timeout(max, handshake.displaced()) => return,
+        _ = slot.permit.wait() => {}
+        () = handshake.displaced() => return,
+        () = timed_out => return,
     }
     drop((handshake, socket));
     std::future::pending().await

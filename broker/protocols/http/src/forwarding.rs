@@ -81,6 +81,7 @@ pub(super) async fn forward(
 ) -> Result<Response, Fault> {
     // This broker sends `100 Continue` when it reads the body.
     request.headers_mut().remove(EXPECT);
+    let _extension = visitor.connection.extend_visit();
     let client = visitor.clone();
     hyper::ext::on_informational(&mut request, move |response| {
         let account = response.headers().get(ACCOUNT);

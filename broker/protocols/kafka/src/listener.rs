@@ -8,7 +8,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol, Visitor};
 use logmill_service::{
-    Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, Tunnel,
+    Caller, Fault, MemoryBudget, MemoryPermit, Peer, Resource, Route, Service, TransferDeadline,
+    Tunnel,
 };
 use logmill_wire::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -17,7 +18,7 @@ use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::Rejected;
-use crate::limits::{self, FRAME_DEADLINE, REPLY_DEADLINE};
+use crate::limits::{self, FRAME_DEADLINE};
 use crate::session::{ResponseFuture, Session, split_host};
 
 /// How much of a frame is read at once.
@@ -217,8 +218,7 @@ async fn read(
         }
         let permit = caller.borrow().as_ref().map(|caller| caller.requests().permit());
         let permit = permit.expect("an admitted client has authenticated");
-        let frame = timeout(FRAME_DEADLINE, read_frame(&mut reader, length, permit)).await;
-        let Some(frame) = frame.map_err(|_| Closed::ReadTimeout)?? else {
+        let Some(frame) = read_frame(&mut reader, length, permit).await? else {
             return Ok(());
         };
         // Fails if the handler stopped on a malformed request.
@@ -235,15 +235,17 @@ async fn read_frame(
     mut permit: MemoryPermit,
 ) -> Result<Option<Frame>, Closed> {
     let mut bytes = BytesMut::new();
+    let mut deadline = TransferDeadline::new(FRAME_DEADLINE);
     while bytes.len() < length {
         let next = (bytes.len() + CHUNK_BYTES).min(length);
         permit.grow(next, length - next).await;
         bytes.reserve(next - bytes.len());
         let mut part = (&mut *reader).take((next - bytes.len()) as u64);
         tokio::select! {
-            read = part.read_buf(&mut bytes) => match read {
-                Ok(0) | Err(_) => return Ok(None),
-                Ok(_) => {}
+            read = deadline.wait(part.read_buf(&mut bytes)) => match read {
+                Ok(Ok(0) | Err(_)) => return Ok(None),
+                Ok(Ok(read)) => deadline.advance(read),
+                Err(_) => return Err(Closed::ReadTimeout),
             },
             () = permit.evicted() => return Err(Closed::Evicted),
         }
@@ -284,8 +286,7 @@ async fn write(
     while let Some((response, permit)) = responses.recv().await {
         let Some(response) = response.await else { continue };
         drop(permit);
-        let sent = timeout(REPLY_DEADLINE, tcp::send(&mut writer, &response.bytes, memory)).await;
-        match sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        match tcp::send(&mut writer, &response.bytes, memory, || false).await {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 return Err(Closed::Stalled);

@@ -58,8 +58,6 @@ pub(crate) const LARGE_RESPONSE_BYTES: usize = 64 * 1024;
 pub(crate) const LARGE_REQUEST_BYTES: usize = logmill_wire::limits::REQUEST_BYTES_MAX + 1;
 /// The memory that one byte of a request can take once it is decoded, roughly.
 pub(crate) const DECODED_BYTES_PER_BYTE: usize = 32;
-/// Time limit of an upload.
-pub(crate) const UPLOAD_DEADLINE: Duration = Duration::from_secs(600);
 
 /// Time without a packet after which a link between brokers fails, with the requests in flight on it.
 /// A broker that is silent for this long has also lost its shards.

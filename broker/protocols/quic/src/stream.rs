@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
-use logmill_service::{MemoryBudget, MemoryPermit, metrics};
+use logmill_service::{MemoryBudget, MemoryPermit, TransferDeadline, metrics};
 use logmill_wire::limits::REPLY_BYTES_MAX;
 use logmill_wire::{Accepts, Decoded, Decoder, ErrorCode, Fault, Frame, FrameBuffer, Message};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::limits;
 
@@ -22,7 +22,7 @@ pub(crate) enum ReadEnd {
     #[error("the stream ended in the middle of a frame")]
     Truncated,
     /// A frame did not arrive in time.
-    #[error("a frame did not arrive within {} s", limits::FRAME_DEADLINE.as_secs())]
+    #[error("a frame stalled for {} s, or arrived too slowly", limits::FRAME_DEADLINE.as_secs())]
     TimedOut,
     /// The memory of an incomplete frame was reclaimed for other clients.
     #[error(
@@ -40,8 +40,8 @@ pub(crate) struct FrameReader {
     decoder: Decoder,
     /// Received, but not decoded yet.
     rest: Bytes,
-    /// The deadline of the current frame.
-    deadline: Option<Instant>,
+    /// The deadline of the current frame or upload.
+    deadline: Option<TransferDeadline>,
 }
 
 impl FrameReader {
@@ -94,9 +94,8 @@ impl FrameReader {
                 return Ok(Some((frame, memory)));
             }
             let (bytes, missing) = self.decoder.incomplete();
-            if bytes >= uncharged && memory.grow(bytes, missing).await {
-                // Waiting for memory does not count against the client's deadline.
-                self.deadline = None;
+            if bytes >= uncharged {
+                memory.grow(bytes, missing).await;
             }
             tokio::select! {
                 biased;
@@ -145,21 +144,23 @@ impl FrameReader {
 
     /// Waits for more of the current frame.
     async fn fetch_more(&mut self) -> Result<(), ReadEnd> {
-        let start = || Instant::now() + limits::FRAME_DEADLINE;
-        let deadline = *self.deadline.get_or_insert_with(start);
-        match timeout_at(deadline, self.fetch()).await.map_err(|_| ReadEnd::TimedOut)?? {
-            true => Ok(()),
-            false => Err(ReadEnd::Truncated),
-        }
+        if self.fetch_in_time().await? { Ok(()) } else { Err(ReadEnd::Truncated) }
+    }
+
+    /// Like [`fetch`](Self::fetch), but fails if the current frame or upload has stalled.
+    async fn fetch_in_time(&mut self) -> Result<bool, ReadEnd> {
+        let mut deadline =
+            self.deadline.clone().unwrap_or_else(|| TransferDeadline::new(limits::FRAME_DEADLINE));
+        let is_open = deadline.wait(self.fetch()).await.map_err(|_| ReadEnd::TimedOut)??;
+        deadline.advance(self.rest.len());
+        self.deadline = Some(deadline);
+        Ok(is_open)
     }
 
     /// The raw bytes after the last frame, in chunks as received; None at the end of the stream.
     pub(crate) async fn raw(&mut self) -> Result<Option<Bytes>, ReadEnd> {
-        if self.rest.is_empty() {
-            let more = timeout(limits::FRAME_DEADLINE, self.fetch()).await;
-            if !more.map_err(|_| ReadEnd::TimedOut)?? {
-                return Ok(None);
-            }
+        if self.rest.is_empty() && !self.fetch_in_time().await? {
+            return Ok(None);
         }
         Ok(Some(std::mem::take(&mut self.rest)))
     }
@@ -211,6 +212,22 @@ impl FrameWriter {
         Ok(())
     }
 
+    /// Like [`flush`](Self::flush), but resets the stream and fails if the client stalls.
+    pub(crate) async fn flush_in_time(&mut self) -> Result<(), WriteError> {
+        let mut deadline = TransferDeadline::new(limits::REPLY_DEADLINE);
+        let chunks = self.queue.chunks();
+        while !chunks.is_empty() {
+            let Ok(written) = deadline.wait(self.stream.write_chunks(chunks)).await else {
+                self.stream.reset(VarInt::from_u32(ErrorCode::Overloaded.number().into()))?;
+                return Err(WriteError::ClosedStream);
+            };
+            let written = written?;
+            deadline.advance(written.bytes);
+            chunks.retain(|chunk| !chunk.is_empty());
+        }
+        Ok(())
+    }
+
     /// Waits until the client stops receiving or disconnects.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + use<> {
         let stopped = self.stream.stopped();
@@ -244,8 +261,8 @@ impl FrameWriter {
             let is_last = bytes.len() <= REPLY_BYTES_MAX;
             let page = bytes.split_to(bytes.len().min(REPLY_BYTES_MAX));
             let frame = if is_last { Frame::Reply(page) } else { Frame::Page(page) };
-            let sent = timeout(limits::REPLY_DEADLINE, self.send(&frame)).await;
-            sent.map_err(|_| WriteError::ClosedStream)??;
+            self.push(&frame);
+            self.flush_in_time().await?;
             if is_last {
                 return Ok(());
             }

@@ -5,6 +5,7 @@
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol};
@@ -65,7 +66,8 @@ async fn serve_client(
     tokio::select! {
         biased;
         result = &mut running => {
-            let wait = if result.is_ok() { limits::REPLY_DEADLINE } else { limits::GOODBYE_DEADLINE };
+            // Sending ends if the client stalls.
+            let wait = if result.is_ok() { Duration::MAX } else { limits::GOODBYE_DEADLINE };
             // Fails if the client has left.
             let _ = timeout(wait, sending).await;
             result

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use crate::error::{Closed, Result};
 use crate::limits::{
-    CHUNK_BYTES_MIN, FRAME_DEADLINE, READ_BYTES, REPLY_BYTES_MAX, RESPONSE_BYTES_MAX,
-    UNRESERVED_BYTES,
+    CHUNK_BYTES_MIN, FRAME_DEADLINE, READ_BYTES, REPLY_BYTES_MAX, REPLY_DEADLINE,
+    RESPONSE_BYTES_MAX, UNRESERVED_BYTES,
 };
 use crate::resp::{Parser, Reply, Request, Version};
 
@@ -119,9 +119,9 @@ impl Output {
             Self { version, encoded, chunks, budget: budget.clone(), memory, reserved, used };
         let sending = async move {
             while let Some((bytes, _memory)) = queued.recv().await {
-                tcp::send(&mut writer, &bytes, &budget).await?;
+                tcp::send(&mut writer, &bytes, &budget, || !queued.is_closed()).await?;
             }
-            writer.shutdown().await
+            timeout(REPLY_DEADLINE, writer.shutdown()).await?
         };
         (output, sending)
     }

@@ -60,7 +60,7 @@ async fn admitted_client_is_not_evicted() {
     let slot = Slot::default();
     let mut client = Box::pin(visit(handshake(&all, 1), None, Arc::clone(&slot), MOMENT));
     let permit = Admission::new(2).admit(&Account::Operator([0; 32])).unwrap();
-    slot.set(permit).unwrap();
+    slot.permit.set(permit).unwrap();
     assert!(timeout(2 * MOMENT, &mut client).await.is_err());
     visit(handshake(&all, 1), None, Slot::default(), MOMENT).await;
     assert!(timeout(MOMENT, &mut client).await.is_err());

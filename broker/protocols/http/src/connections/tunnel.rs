@@ -31,10 +31,10 @@ pub(super) async fn serve(tunnel: Tunnel, slot: Slot, routes: Router, stop: Canc
     let sending = async {
         let mut unsent = BufReader::with_capacity(limits::HTTP_BUFFER_BYTES, unsent);
         tokio::select! {
-            _ = slot.wait() => {}
+            _ = slot.permit.wait() => {}
             first = unsent.fill_buf() => drop(first?),
         }
-        if let Some(permit) = slot.get() {
+        if let Some(permit) = slot.permit.get() {
             let account = permit.account().encode();
             let admitted = format!("HTTP/1.1 102 Processing\r\n{ACCOUNT}: {account}\r\n\r\n");
             responses.write_all(admitted.as_bytes()).await?;

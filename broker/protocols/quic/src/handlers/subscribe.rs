@@ -142,6 +142,9 @@ async fn feed(
         if is_empty || chunk.next == chunk.end {
             writer.push(&progress(chunk.next, chunk.end));
         }
+        if is_large {
+            writer.flush_in_time().await.map_err(|_| StreamError::Disconnected)?;
+        }
     }
 }
 

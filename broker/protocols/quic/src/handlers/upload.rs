@@ -6,12 +6,10 @@ use logmill_model::Right;
 use logmill_model::limits::{MODULE_BYTES_MAX, VALUE_BYTES_MAX};
 use logmill_service::{MemoryPermit, Permission, ops};
 use logmill_wire::{ErrorCode, Fault, Message, Operation as _, Response, Upload};
-use tokio::time::timeout;
 use tracing::debug;
 
 use crate::client::Client;
 use crate::error::StreamError;
-use crate::limits;
 use crate::stream::{FrameReader, FrameWriter, ReadEnd};
 
 pub(crate) async fn upload(
@@ -61,12 +59,8 @@ async fn receive_upload(
     }
     caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
     let length = check_length(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRejected)?;
-    let module =
-        timeout(limits::UPLOAD_DEADLINE, receive(reader, length, caller.peer().uploads.permit()));
-    let (module, _memory) = shard.unless_stopping(module).await?.map_err(|_| {
-        let seconds = limits::UPLOAD_DEADLINE.as_secs();
-        bad(format!("the upload timed out after {seconds} s"))
-    })??;
+    let module = receive(reader, length, caller.peer().uploads.permit());
+    let (module, _memory) = shard.unless_stopping(module).await??;
     let description = caller.call(ops::ModuleUpload { component: module }).await?;
     debug!(digest = %description.digest, "module uploaded");
     Ok(Response::Module(description))
