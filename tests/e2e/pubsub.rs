@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use logmill_tests::pubsub::api::{self, ReceivedMessage, Subscription};
 use logmill_tests::pubsub::{Call, Client, Code, frame, message, subscription, topic};
-use logmill_tests::{Broker, Connector, Setup};
+use logmill_tests::{Broker, Connector, LockstepRelay, Setup};
 use tonic_types::StatusExt as _;
 
 use crate::PROGRAM;
@@ -171,6 +171,20 @@ async fn subscriptions_that_pull_a_large_message_from_disk_do_not_each_keep_a_co
     futures_util::future::join_all(names.iter().map(|name| pull(name))).await;
     let copies = (broker.peak_memory() - before) / BYTES as u64;
     assert!(copies < 50, "{copies}");
+}
+
+#[tokio::test]
+async fn a_large_publish_takes_few_round_trips() {
+    let (broker, _) = start().await;
+    let relay = LockstepRelay::to(broker.connection().pubsub.as_deref().unwrap()).await;
+    let client = Client::open_at(&broker, &relay.address.to_string()).await;
+    publish(&client, &["completes the handshake"]).await;
+    assert!(relay.take_round_trips() > 0);
+
+    client.publish("top", vec![message(vec![7; 4_000_000], &[])]).await.unwrap();
+    let round_trips = relay.take_round_trips();
+    eprintln!("4 MB took {round_trips} round trips");
+    assert!(round_trips <= 8);
 }
 
 #[tokio::test]

@@ -66,7 +66,7 @@ pub use program::{COMMAND_DEADLINE, CommandResult, PORTABLE_PROGRAM_NAME, Progra
 pub use raw::{RawConnection, RawStream, encoded};
 pub use receiver::{Ledger, Received, Receiver, Reply};
 pub use records::{read_all, record, text};
-pub use relays::{PeerRelay, SlowRelay};
+pub use relays::{LockstepRelay, PeerRelay, SlowRelay};
 pub use rng::{Rng, rounds, soak, soaks};
 pub use terminal::Terminal;
 pub use tools::{remove_cargo_variables, require, require_python, require_python_in, search_path};

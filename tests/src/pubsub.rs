@@ -97,6 +97,11 @@ impl Client {
     pub async fn open(broker: &Connector) -> Self {
         let address =
             broker.connection().pubsub.as_deref().expect("the broker has a Pub/Sub listener");
+        Self::open_at(broker, address).await
+    }
+
+    /// Like [`open`](Self::open), through a relay at this address.
+    pub async fn open_at(broker: &Connector, address: &str) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let (sender, connection) =

@@ -92,6 +92,57 @@ async fn delay(
     Ok(())
 }
 
+/// A TCP relay for one connection that counts its round trips, whatever the speed of the machine:
+/// it passes on what the server sends only once neither side sends more.
+#[derive(Debug)]
+pub struct LockstepRelay {
+    /// Where it listens.
+    pub address: SocketAddr,
+    round_trips: Arc<AtomicU64>,
+    _tasks: JoinSet<std::io::Result<()>>,
+}
+
+impl LockstepRelay {
+    /// The silence that ends a round trip.
+    const SILENCE: Duration = Duration::from_millis(300);
+
+    /// Starts a relay to a server.
+    pub async fn to(server: &str) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut server = TcpStream::connect(server).await.unwrap();
+        let round_trips = Arc::<AtomicU64>::default();
+        let counter = Arc::clone(&round_trips);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let (mut client, _) = listener.accept().await?;
+            let mut request = vec![0; BUFFER_BYTES];
+            let mut responses = Vec::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    read = client.read(&mut request) => match read? {
+                        0 => return Ok(()),
+                        length => server.write_all(&request[..length]).await?,
+                    },
+                    Ok(1..) = server.read_buf(&mut responses) => {}
+                    () = pause(Self::SILENCE), if !responses.is_empty() => {
+                        counter.fetch_add(1, Ordering::Relaxed);
+                        client.write_all(&std::mem::take(&mut responses)).await?;
+                    }
+                }
+            }
+        });
+        Self { address, round_trips, _tasks: tasks }
+    }
+
+    /// The round trips since the last call.
+    #[must_use]
+    pub fn take_round_trips(&self) -> u64 {
+        self.round_trips.swap(0, Ordering::Relaxed)
+    }
+}
+
 /// A UDP relay at the address that a broker advertises, until it is dropped.
 #[derive(Debug)]
 pub struct PeerRelay {

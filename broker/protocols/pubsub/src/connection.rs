@@ -42,7 +42,7 @@ enum Closed {
 #[derive(Clone)]
 struct Shared {
     credits: Arc<Credits>,
-    waiting_calls: Arc<Semaphore>,
+    waiting_bytes: Arc<Semaphore>,
 }
 
 /// Accepts connections until the process stops.
@@ -57,8 +57,8 @@ pub fn serve(
         tls_hint: "set the client's API endpoint instead of PUBSUB_EMULATOR_HOST",
         alpn: Some(b"h2"),
     };
-    let waiting_calls = Arc::new(Semaphore::new(limits::WAITING_CALLS_MAX));
-    let shared = Shared { credits: Arc::default(), waiting_calls };
+    let waiting_bytes = Arc::new(Semaphore::new(limits::WAITING_BYTES_MAX as usize));
+    let shared = Shared { credits: Arc::default(), waiting_bytes };
     Box::pin(tcp::listen(service, protocol, listener, tls, |client| {
         tcp::serve_at_controller(client, Protocol::PubSub, |client, shard| {
             Box::pin(serve_client(shared, client, shard))
@@ -77,7 +77,11 @@ struct Connection {
 async fn serve_client(shared: Shared, client: TcpClient, shard: Arc<Shard>) -> Result<(), Closed> {
     let TcpClient { service, stream, origin, visitor, .. } = client;
     let peer = service.peer(Protocol::PubSub, origin.address);
-    let encoder = Encoder { budget: peer.responses.clone(), stalled: Arc::default() };
+    let encoder = Encoder {
+        budget: peer.responses.clone(),
+        stalled: Arc::default(),
+        progress: Arc::default(),
+    };
     let connection = Arc::new(Connection { shared, peer, shard, visitor, encoder });
     let calls = service_fn(|request| {
         let connection = Arc::clone(&connection);
@@ -157,9 +161,8 @@ impl Connection {
     async fn call(&self, request: Request<Incoming>) -> Result<Response> {
         let (head, body) = request.into_parts();
         let caller = &self.authenticate(&head.headers).await?;
-        let Shared { credits, waiting_calls } = &self.shared;
-        let mut requests =
-            Requests::new(body, caller.requests().clone(), Arc::clone(waiting_calls));
+        let Shared { credits, waiting_bytes } = &self.shared;
+        let requests = Requests::new(body, caller.requests().clone(), Arc::clone(waiting_bytes));
         // Behind a proxy, concurrent calls of one connection may have different tokens.
         let encoder = &Encoder { budget: caller.peer().responses.clone(), ..self.encoder.clone() };
         let path = head.uri.path();
@@ -168,7 +171,7 @@ impl Connection {
             "Subscriber/Acknowledge" | "Subscriber/ModifyAckDeadline" => limits::REQUEST_BYTES_MAX,
             _ => limits::SETTINGS_BYTES_MAX,
         };
-        let mut call = Unary { requests: &mut requests, encoder, bytes_max };
+        let call = Unary { requests, encoder, bytes_max };
         let response = match method {
             "Publisher/CreateTopic" => call.run(|request| topics::create(caller, request)).await,
             "Publisher/GetTopic" => call.run(|request| topics::get(caller, request)).await,
@@ -179,7 +182,7 @@ impl Connection {
                 call.run(|request| subscriptions::list_of_topic(caller, request)).await
             }
             "Publisher/Publish" => {
-                let (request, memory) = requests.first_encoded(limits::PUBLISH_BYTES_MAX).await?;
+                let (request, memory) = call.requests.into_only(limits::PUBLISH_BYTES_MAX).await?;
                 let published = Box::pin(publish::publish(caller, request)).await?;
                 drop(memory);
                 Ok(encoder.encode(published).await)
@@ -210,12 +213,13 @@ impl Connection {
                 call.run(|request| settle::modify_deadline(caller, credits, request)).await
             }
             "Subscriber/Pull" => {
-                let (request, deadline) =
-                    (requests.first().await?, grpc::parse_timeout(&head.headers));
+                // A pull may wait for long, so it keeps no memory for requests.
+                let request = grpc::decode(call.requests.into_only(bytes_max).await?.0)?;
+                let deadline = grpc::parse_timeout(&head.headers);
                 Ok(encoder.encode(Box::pin(pull::pull(caller, request, deadline)).await?).await)
             }
             "Subscriber/StreamingPull" => {
-                return Box::pin(pull::stream(caller, credits, requests, encoder)).await;
+                return Box::pin(pull::stream(caller, credits, call.requests, encoder)).await;
             }
             // Every list is an empty message.
             "Publisher/ListTopicSnapshots"
@@ -231,17 +235,17 @@ impl Connection {
 
 /// A call with one request and one response.
 struct Unary<'a> {
-    requests: &'a mut Requests,
+    requests: Requests,
     encoder: &'a Encoder,
     bytes_max: usize,
 }
 
 impl Unary<'_> {
     async fn run<M: Message + Default, F: Future<Output = Result<impl Message>>>(
-        &mut self,
+        self,
         method: impl FnOnce(M) -> F,
-    ) -> Result<Bytes> {
-        let (request, memory) = self.requests.first_encoded(self.bytes_max).await?;
+    ) -> Result<Vec<Bytes>> {
+        let (request, memory) = self.requests.into_only(self.bytes_max).await?;
         let response = Box::pin(method(grpc::decode(request)?)).await?;
         drop(memory);
         Ok(self.encoder.encode(response).await)

@@ -4,11 +4,12 @@
 //! charged as its bytes arrive, and a response until they are sent.**
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -17,18 +18,22 @@ use hyper::body::{Frame, Incoming};
 use logmill_service::{MemoryBudget, MemoryPermit};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
-use crate::limits::{FIELDS_MAX, FRAME_DEADLINE, REQUEST_BYTES_MAX};
+use crate::limits::{
+    FIELDS_MAX, FRAME_DEADLINE, READ_AHEAD_BYTES, REQUEST_BYTES_MAX, STREAM_WINDOW_BYTES,
+};
 
 /// Whether the message is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
-/// A client that reads more slowly than this counts as stalled.
-const STALL_BYTES_PER_MS: usize = 1024;
+/// A response is sent in chunks of this size, which show its progress.
+const CHUNK_BYTES: usize = 32 * 1024;
+/// A connection that takes no chunk for this long counts as stalled.
+const STALL_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
 
@@ -37,7 +42,7 @@ pub(crate) struct Requests {
     body: Incoming,
     buffer: BytesMut,
     budget: MemoryBudget,
-    /// The calls of all connections that may wait for memory.
+    /// Has a permit for each byte that the waiting calls of all connections may buffer.
     waiting: Arc<Semaphore>,
 }
 
@@ -46,13 +51,44 @@ impl Requests {
         Self { body, buffer: BytesMut::new(), budget, waiting }
     }
 
-    /// The only or first request. Its memory is not reserved, so use it for small ones.
+    /// The first request of a stream. Its memory is not reserved, so use it for small ones.
     pub(crate) async fn first<M: Message + Default>(&mut self) -> Result<M> {
         decode(self.first_encoded(REQUEST_BYTES_MAX).await?.0)
     }
 
+    /// The request of a unary call, with its memory. Whatever follows it is discarded unbuffered.
+    pub(crate) async fn into_only(mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
+        self.first_encoded(max).await
+    }
+
+    /// Awaits `work`, during which no request is handled. If the client sends much meanwhile, the
+    /// call's window is charged.
+    ///
+    /// # Errors
+    /// Unavailable, if too many calls wait already; canceled.
+    pub(crate) async fn pause_for<T>(&mut self, work: impl Future<Output = T>) -> Result<T> {
+        let mut work = pin!(work);
+        while self.buffer.len() < READ_AHEAD_BYTES as usize {
+            let is_open = tokio::select! {
+                biased;
+                done = &mut work => return Ok(done),
+                is_open = self.read() => is_open?,
+            };
+            if !is_open {
+                return Ok(work.await);
+            }
+        }
+        let _window = self.charge_waiting(STREAM_WINDOW_BYTES)?;
+        Ok(work.await)
+    }
+
+    fn charge_waiting(&self, bytes: u32) -> Result<OwnedSemaphorePermit> {
+        let charged = Arc::clone(&self.waiting).try_acquire_many_owned(bytes);
+        charged.map_err(|_| Error::new(Code::Unavailable, "the broker has no memory for requests"))
+    }
+
     /// The only or first request, with its memory.
-    pub(crate) async fn first_encoded(&mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
+    async fn first_encoded(&mut self, max: usize) -> Result<(Bytes, MemoryPermit)> {
         timeout(FRAME_DEADLINE, self.read()).await.map_err(|_| too_slow())??;
         self.next(max).await?.ok_or_else(|| Error::invalid("the call has no request"))
     }
@@ -77,10 +113,10 @@ impl Requests {
             let arrived = self.buffer.len().min(PREFIX_BYTES + length);
             let missing = PREFIX_BYTES + length - arrived;
             if !memory.try_grow(arrived, missing) {
-                let busy =
-                    |_| Error::new(Code::Unavailable, "the broker has no memory for requests");
-                let _waiting = self.waiting.try_acquire().map_err(busy)?;
-                memory.grow(arrived, missing).await;
+                let _waiting = self.charge_waiting(READ_AHEAD_BYTES)?;
+                self.pause_for(memory.grow(arrived, missing)).await?;
+                // More may have arrived meanwhile.
+                continue;
             }
             if missing == 0 {
                 let mut message = self.buffer.split_to(arrived).freeze();
@@ -158,6 +194,8 @@ pub(crate) struct Encoder {
     pub(crate) budget: MemoryBudget,
     /// Notified when the client does not read a response, while others wait for its memory.
     pub(crate) stalled: Arc<Notify>,
+    /// Notified whenever the connection has sent a full chunk of any response.
+    pub(crate) progress: Arc<Notify>,
 }
 
 /// A response that HTTP/2 has not sent yet.
@@ -179,9 +217,27 @@ impl Drop for Unsent {
     }
 }
 
+/// A part of a response. HTTP/2 drops it once it is sent.
+struct Chunk {
+    bytes: Bytes,
+    progress: Arc<Notify>,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.progress.notify_waiters();
+    }
+}
+
 impl Encoder {
-    /// Waits for memory, and encodes a message with its prefix.
-    pub(crate) async fn encode(&self, message: impl Message) -> Bytes {
+    /// Waits for memory, and encodes a message with its prefix. Returns its chunks.
+    pub(crate) async fn encode(&self, message: impl Message) -> Vec<Bytes> {
         let length = message.encoded_len();
         let mut memory = self.budget.permit();
         memory.grow(PREFIX_BYTES + length, 0).await;
@@ -189,33 +245,50 @@ impl Encoder {
         bytes.put_u8(0);
         bytes.put_u32(u32::try_from(length).expect("responses are bounded"));
         message.encode(&mut bytes).expect("a vector grows");
-        let Self { budget, stalled } = self.clone();
-        let watchdog = tokio::spawn(async move {
-            sleep(Duration::from_millis((1000 + length / STALL_BYTES_PER_MS) as u64)).await;
-            budget.stalled().await;
-            stalled.notify_one();
-        });
-        Bytes::from_owner(Unsent { bytes, _memory: memory, watchdog: watchdog.abort_handle() })
+
+        let watchdog = tokio::spawn(self.clone().report_stall()).abort_handle();
+        let mut rest = Bytes::from_owner(Unsent { bytes, _memory: memory, watchdog });
+        let mut chunks = Vec::new();
+        while rest.len() > CHUNK_BYTES {
+            let progress = Arc::clone(&self.progress);
+            chunks.push(Bytes::from_owner(Chunk { bytes: rest.split_to(CHUNK_BYTES), progress }));
+        }
+        chunks.push(rest);
+        chunks
+    }
+
+    /// Waits until the connection makes no progress while others need its memory, and reports that.
+    async fn report_stall(self) {
+        loop {
+            let progress = self.progress.notified();
+            sleep(STALL_TIME).await;
+            tokio::select! {
+                biased;
+                () = progress => {}
+                () = self.budget.stalled() => return self.stalled.notify_one(),
+            }
+        }
     }
 }
 
 /// The next part of a call's response.
 pub(crate) enum Part {
     /// From [`Encoder::encode`].
-    Message(Bytes),
+    Message(Vec<Bytes>),
     End(Result<()>),
 }
 
 pub(crate) fn respond(parts: impl Stream<Item = Part> + Send + 'static) -> Response {
     let frames = parts.map(|part| match part {
-        Part::Message(bytes) => Ok(Frame::data(bytes)),
+        Part::Message(chunks) => chunks.into_iter().map(Frame::data).collect(),
         Part::End(result) => {
             let status = result.map_or_else(|error| error.0, |()| Status::ok(""));
             let mut trailers = HeaderMap::new();
             status.add_header(&mut trailers).expect("a status is encoded as text");
-            Ok(Frame::trailers(trailers))
+            vec![Frame::trailers(trailers)]
         }
     });
+    let frames = frames.flat_map(stream::iter).map(Ok);
     let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response

@@ -9,10 +9,14 @@ const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Maximum concurrent calls of a connection.
 pub(crate) const STREAMS_MAX: u32 = 128;
-/// The flow-control window of a call: what it buffers while it waits for memory.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
-/// Maximum calls of all connections that wait for memory. Further ones fail, and their clients retry.
-pub(crate) const WAITING_CALLS_MAX: usize = 1024;
+/// The flow-control window of a call: what its client may send per round trip, and so what HTTP/2
+/// buffers while the call is not read.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+/// What a call may receive while it is busy, before its window counts toward [`WAITING_BYTES_MAX`].
+pub(crate) const READ_AHEAD_BYTES: u32 = 64 * 1024;
+/// Maximum bytes that the waiting calls of all connections buffer: enough for all calls of one
+/// connection. Further calls fail, and their clients retry.
+pub(crate) const WAITING_BYTES_MAX: u32 = STREAMS_MAX * (STREAM_WINDOW_BYTES + READ_AHEAD_BYTES);
 /// Maximum size of the headers of a call.
 pub(crate) const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// The interval of the pings that detect a dead client, and how long it has to respond.

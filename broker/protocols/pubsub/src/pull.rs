@@ -186,7 +186,7 @@ impl PullStream {
         first: StreamingPullRequest,
         requests: &mut Requests,
     ) -> Result<()> {
-        self.handle(first).await?;
+        requests.pause_for(Box::pin(self.handle(first))).await??;
         while let Some((bytes, memory)) = requests.next(REQUEST_BYTES_MAX).await? {
             let request: StreamingPullRequest = grpc::decode(bytes)?;
             drop(memory);
@@ -195,7 +195,7 @@ impl PullStream {
                     "only the first request of a stream sets its flow control",
                 ));
             }
-            self.handle(request).await?;
+            requests.pause_for(Box::pin(self.handle(request))).await??;
         }
         Ok(())
     }
