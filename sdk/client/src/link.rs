@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use logmill_wire::{Accepts, BrokerName, ErrorCode, Fault, Hello, StreamKind, Welcome};
 use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use rustls::AlertDescription;
@@ -16,6 +18,8 @@ use crate::{ConnectOptions, Error, Trust, liveness, stream, transport};
 /// Timeout for a broker's first response to a reconnect. After that, a new handshake finds the
 /// broker sooner than waiting would, because QUIC doubles its retransmission interval.
 pub(crate) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The head start of one address of a host over the next (RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Polling interval while a shard has no owner.
 const NO_OWNER_WAIT: Duration = Duration::from_millis(50);
 
@@ -98,15 +102,58 @@ impl Link {
     }
 }
 
-/// Completes the TLS handshake.
+/// Completes the TLS handshake with any address of the broker's host.
 pub(crate) async fn handshake(
     options: &ConnectOptions,
     response_timeout: Duration,
 ) -> Result<(Endpoint, Connection), Error> {
-    let remote = resolve(options).await?;
+    let found = tokio::net::lookup_host(&options.address).await;
+    let found = found.map_err(|error| failed(options, error.to_string()))?;
+    race(options, in_order_of_attempts(found.collect()), response_timeout).await
+}
+
+/// Starts a handshake with each address in turn, and returns the first to succeed, as in
+/// [Happy Eyeballs](https://www.rfc-editor.org/rfc/rfc8305).
+async fn race(
+    options: &ConnectOptions,
+    addresses: Vec<SocketAddr>,
+    response_timeout: Duration,
+) -> Result<(Endpoint, Connection), Error> {
+    let mut attempts = FuturesUnordered::new();
+    for (position, remote) in (0..).zip(addresses) {
+        attempts.push(async move {
+            if position > 0 {
+                sleep(ATTEMPT_DELAY * position).await;
+            }
+            handshake_with(options, remote, response_timeout).await
+        });
+    }
+
+    let mut failure = failed(options, "the host name has no address".to_owned());
+    let mut wait = Duration::MAX;
+    while let Ok(Some(attempt)) = timeout(wait, attempts.next()).await {
+        match attempt {
+            Ok(connected) => return Ok(connected),
+            // A rejection explains more than the silence of another address.
+            Err(error) if failure.is_retryable() => failure = error,
+            Err(_) => {}
+        }
+        if !failure.is_retryable() {
+            wait = FIRST_RESPONSE_TIMEOUT;
+        }
+    }
+    Err(failure)
+}
+
+async fn handshake_with(
+    options: &ConnectOptions,
+    remote: SocketAddr,
+    response_timeout: Duration,
+) -> Result<(Endpoint, Connection), Error> {
     let rejected = Rejected::default();
     let tls = tls::client_config(&options.trust, &rejected)?;
-    let endpoint = transport::endpoint(remote)?;
+    let endpoint =
+        transport::endpoint(remote).map_err(|error| failed(options, error.to_string()))?;
     let config = transport::client_config(tls, remote)?;
     let name = options.server_name.as_deref().unwrap_or_else(|| host_of(&options.address));
     let mut connecting = endpoint
@@ -121,15 +168,18 @@ pub(crate) async fn handshake(
     Ok((endpoint, connection))
 }
 
-async fn resolve(options: &ConnectOptions) -> Result<SocketAddr, Error> {
-    let found: Vec<_> = tokio::net::lookup_host(&options.address)
-        .await
-        .map_err(|error| failed(options, error.to_string()))?
-        .collect();
+/// Alternates between IPv6 and IPv4, and otherwise keeps the resolver's order (RFC 8305, section 4).
+fn in_order_of_attempts(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     // `localhost` often resolves to ::1 first, but brokers listen on 127.0.0.1 by default.
-    let local = found.iter().find(|address| address.is_ipv4() && address.ip().is_loopback());
-    let chosen = local.or_else(|| found.first()).copied();
-    chosen.ok_or_else(|| failed(options, "the host name has no address".to_owned()))
+    addresses.sort_by_key(|address| !(address.is_ipv4() && address.ip().is_loopback()));
+    for index in 1..addresses.len() {
+        let follows_ipv4 = addresses[index - 1].is_ipv4();
+        let rest = &mut addresses[index..];
+        if let Some(other_family) = rest.iter().position(|next| next.is_ipv4() != follows_ipv4) {
+            rest[..=other_family].rotate_right(1);
+        }
+    }
+    addresses
 }
 
 /// The host of `HOST:PORT`, without the brackets of an IPv6 address.
@@ -219,4 +269,34 @@ async fn hello(connection: &Connection, options: &ConnectOptions) -> Result<Welc
         return Err(Error::Protocol(format!("unsupported protocol version {}", welcome.version)));
     }
     Ok(welcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_broker::{FakeBroker, soon};
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        let broker = FakeBroker::start();
+        let options = broker.options();
+        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let listening = options.address.parse().unwrap();
+        let racing = race(&options, vec![silent.local_addr().unwrap(), listening], Duration::MAX);
+        let (connected, _peer) = tokio::join!(soon(racing), broker.accept());
+        assert_eq!(connected.unwrap().1.remote_address(), listening);
+    }
+
+    #[test]
+    fn the_address_families_take_turns() {
+        let parse = |text: &str| {
+            Vec::from_iter(text.split(' ').map(|ip| SocketAddr::new(ip.parse().unwrap(), 1)))
+        };
+        for (found, expected) in [
+            ("::2 ::3 ::4 10.0.0.1 10.0.0.2", "::2 10.0.0.1 ::3 10.0.0.2 ::4"),
+            ("::1 127.0.0.1", "127.0.0.1 ::1"),
+        ] {
+            assert_eq!(in_order_of_attempts(parse(found)), parse(expected));
+        }
+    }
 }

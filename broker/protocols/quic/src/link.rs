@@ -10,10 +10,13 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
+use futures_util::future::select_ok;
 use logmill_service::{
     BrokerView, LinkCredential, LinkStream, Links, OpeningStream, Service, Traffic,
 };
@@ -39,6 +42,8 @@ use crate::{limits, transport};
 /// The ALPN protocol ID of a link. It includes the release, since the messages may differ in another.
 pub const LINK_ALPN: &[u8] = concat!("logmill-link/", env!("CARGO_PKG_VERSION")).as_bytes();
 
+/// The head start of one address of a host over the next.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The length of a [`marker`].
 const MARKER_BYTES: usize = 10;
 /// The random bytes that follow it. A connection ID has at most 20 bytes, and needs 8 unpredictable ones.
@@ -124,15 +129,37 @@ impl QuicLinks {
         Arc::clone(links.entry(key).or_default())
     }
 
+    /// Connects to the first address of a host that responds, as in RFC 8305.
     async fn connect(
         &self,
-        address: &str,
+        host: &str,
         credential: &LinkCredential,
         traffic: Traffic,
     ) -> io::Result<Connection> {
-        let is_ipv4 = self.endpoint.local_addr()?.is_ipv4();
-        let address = lookup_host(address).await?.min_by_key(|found| found.is_ipv4() != is_ipv4);
-        let address = address.ok_or_else(|| io::Error::other("its host name has no address"))?;
+        // An IPv4 socket cannot reach IPv6 addresses.
+        let has_ipv6 = self.endpoint.local_addr()?.is_ipv6();
+        let addresses = lookup_host(host).await?.filter(|address| has_ipv6 || address.is_ipv4());
+        let mut attempts = Vec::new();
+        for (position, address) in (0..).zip(addresses) {
+            attempts.push(Box::pin(async move {
+                tokio::time::sleep(ATTEMPT_DELAY * position).await;
+                self.connect_to(address, credential, traffic).await
+            }));
+        }
+        if attempts.is_empty() {
+            return Err(io::Error::other(
+                "its host name has no address of the family that this broker listens on",
+            ));
+        }
+        Ok(select_ok(attempts).await?.0)
+    }
+
+    async fn connect_to(
+        &self,
+        address: SocketAddr,
+        credential: &LinkCredential,
+        traffic: Traffic,
+    ) -> io::Result<Connection> {
         let marker = marker(credential, traffic);
         let mut config = client_config(&credential.fingerprint)?;
         config.transport_config(transport::link(traffic, address.ip().is_loopback()));
