@@ -21,6 +21,7 @@ use logmill_wire::{
 };
 use quinn::Connection;
 
+use crate::retry::Retry;
 use crate::stream::{self, FrameReader, FrameWriter};
 use crate::{Client, Error};
 pub use tokens::AwsToken;
@@ -49,11 +50,22 @@ const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 #[derive(Debug, Clone)]
 pub struct Admin {
     client: Client,
+    /// See [`persistent`](Self::persistent).
+    is_persistent: bool,
 }
 
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self { is_persistent: client.retry_for() == Duration::MAX, client }
+    }
+
+    /// Makes calls that are safe to repeat outlast any outage of the broker or of its storage. Use it
+    /// for loops that poll. A denial or a missing resource still fails a call at once.
+    ///
+    /// This is the default if [`retry_for`](crate::ConnectOptions::retry_for) is [`Duration::MAX`].
+    #[must_use]
+    pub fn persistent(self) -> Self {
+        Self { is_persistent: true, ..self }
     }
 
     /// Returns the broker's status. In a cluster, topics, deployments and totals cover all shards;
@@ -133,7 +145,10 @@ impl Admin {
     pub async fn call_all<O: Control + Sharded>(&self, operation: O) -> Result<O::Response, Error> {
         let mut all = self.call(operation.clone()).await?;
         for client in &self.client.all_shards().await?[1..] {
-            operation.merge(&mut all, client.admin().call(operation.clone()).await?);
+            operation.merge(
+                &mut all,
+                Self { client: client.clone(), ..*self }.call(operation.clone()).await?,
+            );
         }
         Ok(all)
     }
@@ -141,7 +156,14 @@ impl Admin {
     /// Not generic, so that the retry loop is compiled once.
     fn exchange(&self, request: Request, effect: Effect) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            self.client.run(|connection| exchange(connection, request.clone(), effect)).await
+            let attempt = |connection| exchange(connection, request.clone(), effect);
+            if self.is_persistent && matches!(effect, Effect::Read | Effect::Idempotent) {
+                Retry::new(self.client.clone(), Duration::MAX)
+                    .run(Error::is_transient, attempt)
+                    .await
+            } else {
+                self.client.run(attempt).await
+            }
         })
     }
 }

@@ -180,7 +180,7 @@ impl Client {
     /// Creates a worker that processes the records of a queue.
     #[must_use]
     pub fn worker(&self, options: WorkerOptions) -> Worker {
-        Worker::new(self.admin(), options)
+        Worker::new(self, options)
     }
 
     /// The shard that this client is connected to.
@@ -240,10 +240,17 @@ impl Client {
 
     /// The connection, or a new one if it is lost.
     pub(crate) async fn connected(&self) -> Result<Connection, Error> {
-        match self.alive() {
-            Some(connection) => Ok(connection),
-            // Boxed, because the futures of many calls contain this one and few get here.
-            None => Box::pin(self.reconnect()).await,
+        if let Some(connection) = self.alive() {
+            return Ok(connection);
+        }
+        // On its own task, because other callers wait for it. This caller may not be polled for a
+        // long time, for example if the event loop of a Python binding stops.
+        let client = self.clone();
+        let mut reconnecting = JoinSet::new();
+        reconnecting.spawn(async move { client.reconnect().await });
+        match reconnecting.join_next().await {
+            Some(Ok(result)) => result,
+            _ => Err(Error::Options("the runtime is shutting down".to_owned())),
         }
     }
 
@@ -317,6 +324,11 @@ impl Client {
             Err(failure
                 .unwrap_or_else(|| Error::Options("the runtime is shutting down".to_owned())))
         })
+    }
+
+    /// See [`ConnectOptions::retry_for`].
+    pub(crate) fn retry_for(&self) -> Duration {
+        self.inner.options.retry_for
     }
 
     /// Creates a retry policy with the configured time limit.

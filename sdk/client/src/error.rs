@@ -141,6 +141,12 @@ impl Error {
         }
     }
 
+    /// Whether a request that is safe to repeat should be repeated. Besides retryable errors, this
+    /// includes those of a broker whose storage fails. Denial, deletion and fencing are permanent.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.is_retryable() || matches!(self.code(), Some(ErrorCode::Unknown | ErrorCode::Internal))
+    }
+
     /// Whether the request certainly had no effect.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {

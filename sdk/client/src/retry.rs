@@ -12,6 +12,8 @@ const WAIT_MIN: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A resumed operation that lasts this long counts as a success, even without a response.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// How often an operation that keeps failing is reported.
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Retries an operation with exponential backoff, for a limited time.
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub(crate) struct Retry {
     limit: Duration,
     /// When the operation began to fail, if it is failing.
     failing_since: Option<Instant>,
+    /// How long it must have been failing for the next warning.
+    next_warning: Duration,
     last_attempt: Instant,
     wait: Duration,
     /// When the last attempt succeeded.
@@ -30,12 +34,22 @@ impl Retry {
     /// Fails after `limit` without success.
     pub(crate) fn new(client: Client, limit: Duration) -> Self {
         let last_attempt = Instant::now();
-        Self { client, limit, failing_since: None, last_attempt, wait: WAIT_MIN, done: None }
+        Self {
+            client,
+            limit,
+            failing_since: None,
+            next_warning: WARN_EVERY,
+            last_attempt,
+            wait: WAIT_MIN,
+            done: None,
+        }
     }
 
     /// Records a success: resets the time limit and the backoff.
     pub(crate) fn succeeded(&mut self) {
-        (self.failing_since, self.wait) = (None, WAIT_MIN);
+        self.failing_since = None;
+        self.next_warning = WARN_EVERY;
+        self.wait = WAIT_MIN;
     }
 
     /// Waits before the next attempt, after this error.
@@ -49,6 +63,10 @@ impl Retry {
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if failing + self.wait > self.limit {
             return Err(error);
+        }
+        if failing >= self.next_warning {
+            self.next_warning = failing + WARN_EVERY;
+            tracing::warn!(%error, "still retrying after {} s", failing.as_secs());
         }
         tracing::debug!(%error, "retrying");
         // The duration of the last attempt counts toward the backoff.

@@ -4,7 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_wire::{Accepts, Decoded, Decoder, Frame, FrameBuffer, Message, StreamKind};
+use logmill_wire::{
+    Accepts, Decoded, Decoder, ErrorCode, Fault, Frame, FrameBuffer, Message, StreamKind,
+};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use tokio::time::timeout;
 
@@ -13,6 +15,8 @@ use crate::Error;
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// The time after which a wait for a free stream is logged.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
+/// How much longer it waits before it fails.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Opens a stream with its first message.
 pub(crate) async fn open(
@@ -26,10 +30,11 @@ pub(crate) async fn open(
     let (send, receive) = match timeout(STREAM_PATIENCE, &mut opening).await {
         Ok(opened) => opened?,
         Err(_) => {
-            tracing::warn!(
-                "waiting for a free stream: each producer, subscription and request takes one; reuse producers, or use another client"
-            );
-            opening.await?
+            let advice = "each producer, subscription and request takes one; reuse producers, or use another client";
+            tracing::warn!("waiting for a free stream: {advice}");
+            let none_free =
+                |_| Fault::new(ErrorCode::Overloaded, format!("no stream is free: {advice}"));
+            timeout(STREAM_TIMEOUT, opening).await.map_err(none_free)??
         }
     };
     let mut writer = FrameWriter::new(send);

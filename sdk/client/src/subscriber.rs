@@ -338,11 +338,14 @@ async fn open_reader(
         topic_id: options.topic_id,
     };
     let opening = |connection| partition_reader::open(connection, open.clone());
+    // Otherwise, the application is waiting for `subscribe` to return.
+    let is_running = options.topic_id.is_some() || options.group.is_some();
     let mut catching_up = Retry::new(client.clone(), ADDED_PARTITION_WAIT);
     let ((stream, opened), owner) = loop {
-        let (mut retry, is_transient): (_, fn(&Error) -> bool) = match options.topic_id {
-            Some(_) => (Retry::new(client.clone(), options.retry_for), Error::is_retryable),
-            None => (client.retry(), Error::is_connection_error),
+        let (mut retry, is_transient): (_, fn(&Error) -> bool) = if is_running {
+            (Retry::new(client.clone(), options.retry_limit()), Error::is_transient)
+        } else {
+            (client.retry(), Error::is_connection_error)
         };
         let result = Box::pin(retry.run(is_transient, opening)).await;
         // The controller shard reports the added partitions of a spread topic before the others have them.
@@ -356,7 +359,7 @@ async fn open_reader(
         }
     };
     // Resumes in the partition's shard, without depending on the first one.
-    let retry = Retry::new(owner, options.retry_for);
+    let retry = Retry::new(owner, options.retry_limit());
     let SubscribeOpened { start, end, topic_id } = opened;
     let to = match options.until_end {
         true => Some(options.to.map_or(end, |to| to.min(end))),

@@ -10,12 +10,14 @@ use logmill_wire::{Disposition, LeaseId, LeasedRecords, QueuePoll, QueueReply, S
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use crate::{Admin, Error};
+use crate::{Admin, Client, Error};
 
 /// Long-poll timeout of a request for records.
 const WAIT: Duration = Duration::from_secs(20);
 /// Delay before resending a settlement that the broker failed to store.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The least time for the last settlements of a worker that has stopped.
+const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// How a [`Worker`] handles records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,6 +121,8 @@ impl LeasedRecord {
 pub struct Worker {
     admin: Admin,
     options: WorkerOptions,
+    /// How long a worker that has stopped tries to store its last results.
+    stop_timeout: Duration,
 }
 
 /// An in-flight poll and the settlements that it carries.
@@ -147,18 +151,21 @@ struct Jobs {
 }
 
 impl Worker {
-    pub(crate) fn new(admin: Admin, options: WorkerOptions) -> Self {
-        Self { admin, options }
+    pub(crate) fn new(client: &Client, options: WorkerOptions) -> Self {
+        let stop_timeout = client.retry_for().max(STOP_TIMEOUT_MIN);
+        Self { admin: client.admin().persistent(), options, stop_timeout }
     }
 
     /// Calls `handle` for each record until `stop` resolves, then returns once all calls have
     /// finished and their results are durable. A call that panics counts as a failed attempt.
     ///
-    /// If the connection is lost, the worker reconnects. The broker redelivers a record only after
+    /// The worker outlasts an outage of any length. The broker redelivers a record only after
     /// its lease expires, so a record may be handled twice if its lease expires during the outage.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the queue does not exist; [`Error::Disconnected`]. Calls are canceled.
+    /// If the queue is deleted, the token is denied or the client is closed; running calls are then
+    /// canceled. [`Error::OutcomeUnknown`] if it stops during an outage, and cannot store its last
+    /// results within [`retry_for`](crate::ConnectOptions::retry_for).
     pub async fn run<F, A>(&self, handle: F, stop: impl Future<Output = ()>) -> Result<(), Error>
     where
         F: Fn(LeasedRecord) -> A,
@@ -170,6 +177,7 @@ impl Worker {
         let mut receiving = None::<Poll<'_>>;
         let mut settling = None::<Poll<'_>>;
         let mut stop = pin!(stop);
+        let mut stop_deadline = None;
         loop {
             let free = self.options.concurrency - jobs.leases.len();
             if receiving.is_none() && !is_stopping {
@@ -183,8 +191,12 @@ impl Worker {
                 let poll = self.poll(std::mem::take(&mut answers), 0);
                 settling = Some(Poll { is_repeated: is_stopping, ..poll });
             }
-            if is_stopping && jobs.leases.is_empty() && receiving.is_none() && settling.is_none() {
-                return Ok(());
+            if is_stopping && jobs.leases.is_empty() {
+                if receiving.is_none() && settling.is_none() {
+                    return Ok(());
+                }
+                stop_deadline =
+                    stop_deadline.or_else(|| Instant::now().checked_add(self.stop_timeout));
             }
             let extension = jobs.next_extension();
             let event = tokio::select! {
@@ -195,6 +207,7 @@ impl Worker {
                 reply = wait_for_reply(&mut settling) => Event::Settled(reply),
                 () = until(extension) => Event::Extend,
                 () = &mut stop, if !is_stopping => Event::Stop,
+                () = until(stop_deadline) => return Err(results_not_stored()),
             };
             match event {
                 Event::Handled(handled) => answers.extend(jobs.answer(handled)),
@@ -210,7 +223,7 @@ impl Worker {
                 Event::Settled(reply) => {
                     answers.extend(unstored(settling.take(), reply?.outcomes).await);
                 }
-                Event::Extend => answers.extend(jobs.extend(self.options.lease)),
+                Event::Extend => jobs.extend(self.options.lease, &mut answers),
                 Event::Stop => {
                     is_stopping = true;
                     // The poll's settlements may not have arrived, so resend them.
@@ -231,6 +244,12 @@ impl Worker {
         };
         Poll { answers, is_repeated: false, reply: Box::pin(self.admin.poll_queue(poll)) }
     }
+}
+
+fn results_not_stored() -> Error {
+    let reason =
+        "the worker stopped while the broker was unavailable; its last records may be redelivered";
+    Error::OutcomeUnknown { reason: reason.to_owned() }
 }
 
 async fn until(time: Option<Instant>) {
@@ -308,14 +327,46 @@ impl Jobs {
         self.leases.values().map(|(_, at)| *at).min()
     }
 
-    /// Extends the leases of long-running calls.
-    fn extend(&mut self, duration: Duration) -> Vec<(LeaseId, Disposition)> {
+    /// Adds an extension to the `unsent` answers for each long-running call. During an outage, a
+    /// call's previous one is still among them.
+    fn extend(&mut self, duration: Duration, unsent: &mut Vec<(LeaseId, Disposition)>) {
         let now = Instant::now();
-        let due = self.leases.values_mut().filter(|(_, at)| *at <= now);
-        due.map(|(lease, at)| {
+        for (lease, at) in self.leases.values_mut().filter(|(_, at)| *at <= now) {
             *at = now + duration / 2;
-            (*lease, Disposition::extend(duration))
-        })
-        .collect()
+            if unsent.iter().all(|(other, _)| other != lease) {
+                unsent.push((*lease, Disposition::extend(duration)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_wire::{ErrorCode, Fault};
+
+    use super::*;
+    use crate::fake_broker::{FakeBroker, soon};
+
+    #[tokio::test]
+    async fn a_worker_outlasts_transient_failures_and_ends_with_a_permanent_one() {
+        for permanent in [ErrorCode::Forbidden, ErrorCode::UnknownDeployment] {
+            let broker = FakeBroker::start();
+            let (client, peer) =
+                broker.connect_with(broker.options().retry_for(Duration::ZERO)).await;
+            let worker = client.worker(WorkerOptions::new("q".parse().unwrap()));
+            let failures = async {
+                peer.close(ErrorCode::ShuttingDown.number(), "SIGTERM");
+                let peer = broker.accept_client().await;
+                for code in [ErrorCode::Unknown, ErrorCode::Overloaded, permanent] {
+                    peer.stream().await.reject(Fault::new(code, "failed")).await;
+                }
+                pending().await
+            };
+            let ended = tokio::select! {
+                ended = soon(worker.run(|_| async { Disposition::Ack }, pending())) => ended,
+                never = failures => never,
+            };
+            assert_eq!(ended.unwrap_err().code(), Some(permanent));
+        }
     }
 }

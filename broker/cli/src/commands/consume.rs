@@ -108,7 +108,7 @@ impl Args {
         if let Some(expression) = &self.expression {
             options = options.matching(expression);
         }
-        if self.follow { options.retry_for(Duration::MAX) } else { options.until_end() }
+        if self.follow { options } else { options.until_end() }
     }
 
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
@@ -323,9 +323,9 @@ mod tests {
     fn stops_at_durable_end_unless_following() {
         for (line, expected) in [
             ("t", options().until_end()),
-            ("t -f", options().retry_for(Duration::MAX)),
-            ("t --follow", options().retry_for(Duration::MAX)),
-            ("t --from latest -f", options().from(StartPosition::Latest).retry_for(Duration::MAX)),
+            ("t -f", options()),
+            ("t --follow", options()),
+            ("t --from latest -f", options().from(StartPosition::Latest)),
             ("t --from -15m", options().from(StartPosition::Ago(900_000)).until_end()),
             (
                 "t --from @1970-01-01T00:00:01Z --to @1970-01-01T00:00:02Z",

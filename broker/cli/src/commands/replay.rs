@@ -187,8 +187,9 @@ impl Commands {
 
 /// Waits for a replay to finish and returns it with its differences, or `None` after Ctrl-C.
 pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<ReplayDescription>> {
+    let admin = admin.clone().persistent();
     tokio::select! {
-        ended = follow(admin, replay) => Ok(Some(ended?)),
+        ended = follow(&admin, replay) => Ok(Some(ended?)),
         _ = tokio::signal::ctrl_c() => Ok(None),
     }
 }

@@ -80,7 +80,7 @@ export interface SubscribeOptions extends Abortable {
   where?: string;
   /** The name of a filter module. */
   filter?: string;
-  /** How long it tries to resume after a lost connection; 2 min by default. */
+  /** How long it tries to resume after a lost connection; forever, or 2 min with `untilEnd`. */
   retryForMs?: number;
 }
 

@@ -128,7 +128,8 @@ def subscribe(
 ) -> Call[Handle]:
     """Reads a topic from `start`, up to but excluding `end`. With `until_end`, it does not wait for
     new records. `where` is a CEL expression such as `value.amount > 100`, and `filter` names a
-    filter module. After a lost connection, it tries to resume for `retry_for` (2 min).
+    filter module. After a lost connection, it tries to resume for `retry_for`: by default
+    forever, or for 2 min with `until_end`.
 
     The members of a `group` divide the partitions, and resume at its committed offsets. A record
     counts as processed once you request the next, or call `commit`. Offsets are committed every

@@ -30,7 +30,8 @@ pub struct ProducerOptions {
     /// previous producer with that name.
     pub name: Option<ProducerName>,
     /// How long an idempotent producer tries to reach the broker again; 2 min by default. After
-    /// that the outcome of in-flight batches is unknown, and the producer fails.
+    /// that, its pending records fail, and the outcome of those in flight is unknown. Later records
+    /// start another attempt, unless the producer has a [`name`](Self::name) and records have failed.
     pub retry_for: Duration,
 }
 

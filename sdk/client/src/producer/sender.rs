@@ -204,7 +204,7 @@ pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stre
         if shared.queue().is_settled() {
             break ended();
         }
-        match resume(&shared, &mut sender, failure).await {
+        match outlast(&shared, &mut sender, failure).await {
             Ok(next) => stream = next,
             Err(error) => break error,
         }
@@ -255,7 +255,43 @@ fn end_error(frame: Result<Option<Frame>, Error>) -> Error {
     }
 }
 
-/// Opens another stream after a failure.
+/// Opens another stream after an outage of any length. Whenever `retry_for` has passed, the pending
+/// batches fail, and the next record starts another attempt.
+async fn outlast(
+    shared: &Shared,
+    sender: &mut BatchSender,
+    mut failure: StreamFailure,
+) -> Result<Stream, Error> {
+    loop {
+        let had_identity = matches!(failure, StreamFailure::Stream(_));
+        let error = match resume(shared, sender, failure).await {
+            Err(error) if sender.idempotent && error.is_transient() => error,
+            result => return result,
+        };
+
+        if !had_identity || !shared.queue().is_idle() {
+            // Failed batches may have used their sequences, so later ones need a new identity.
+            // Registering a name again could fence the producer that has taken over meanwhile.
+            if sender.name.is_some() {
+                return Err(error);
+            }
+            sender.open.producer = None;
+            let mut queue = shared.queue();
+            queue.renew(&error);
+            queue.fail_unsent(&error.for_unsent());
+        }
+        while shared.queue().is_idle() {
+            if shared.queue().is_settled() {
+                return Err(error);
+            }
+            shared.work.notified().await;
+        }
+        sender.retry.succeeded();
+        failure = StreamFailure::Stream(error);
+    }
+}
+
+/// Opens another stream after a failure, within `retry_for`.
 async fn resume(
     shared: &Shared,
     sender: &mut BatchSender,
@@ -263,7 +299,7 @@ async fn resume(
 ) -> Result<Stream, Error> {
     let must_register = matches!(failure, StreamFailure::Identity(_));
     let (StreamFailure::Stream(error) | StreamFailure::Identity(error)) = failure;
-    if !sender.idempotent || !(must_register || is_transient(&error)) {
+    if !sender.idempotent || !(must_register || error.is_transient()) {
         return Err(error);
     }
     let is_final_fault = matches!(error, Error::Rejected { no_side_effects: true, .. });
@@ -276,19 +312,14 @@ async fn resume(
     retry.wait(error).await?;
     if must_register {
         let register = |connection| register_producer(connection, name.clone());
-        opening.producer = Some(retry.run(is_transient, register).await?);
+        opening.producer = Some(retry.run(Error::is_transient, register).await?);
     }
     let (stream, opened) =
-        retry.run(is_transient, |connection| open(connection, opening.clone())).await?;
+        retry.run(Error::is_transient, |connection| open(connection, opening.clone())).await?;
     if sender.shard() != shard || !Layout::new(opened, shard)?.agrees_with(&sender.layout) {
         return Err(replaced(&sender.open.topic));
     }
     Ok(stream)
-}
-
-/// Whether sending again may succeed.
-fn is_transient(error: &Error) -> bool {
-    error.is_retryable() || matches!(error.code(), Some(ErrorCode::Unknown | ErrorCode::Internal))
 }
 
 async fn exchange(shared: &Shared, stream: Stream, retry: &mut Retry) -> StreamFailure {

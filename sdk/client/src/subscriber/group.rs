@@ -251,7 +251,7 @@ impl GroupReader {
     async fn read(&mut self) -> Result<(), Error> {
         let mut readers = Readers::new();
         let slots = Arc::new(Semaphore::new(STREAMS_MAX / 2));
-        let mut retry = Retry::new(self.member.client.clone(), self.options.retry_for);
+        let mut retry = Retry::new(self.member.client.clone(), self.options.retry_limit());
         let mut session = SESSION_MAX;
         let mut expiry = Instant::now() + session;
         loop {
@@ -370,12 +370,11 @@ impl GroupReader {
 
 /// Whether to retry.
 fn is_transient(error: &Error) -> bool {
-    error.is_retryable() || error.code() == Some(ErrorCode::NotMember)
+    error.is_transient() || error.code() == Some(ErrorCode::NotMember)
 }
 
 /// Ignores a reassignment or an unreachable broker: the offsets are committed later, or another
 /// member reprocesses the records.
 fn ignore_lost(error: Error) -> Result<(), Error> {
-    let is_lost = is_transient(&error) || matches!(error, Error::OutcomeUnknown { .. });
-    if is_lost { Ok(()) } else { Err(error) }
+    if is_transient(&error) { Ok(()) } else { Err(error) }
 }

@@ -22,7 +22,7 @@ pub struct SubscribeOptions {
     pub(super) until_end: bool,
     pub(super) filter: Option<RecordFilter>,
     pub(super) credit: u64,
-    pub(super) retry_for: Duration,
+    pub(super) retry_for: Option<Duration>,
     pub(super) group: Option<GroupName>,
     pub(super) commits: bool,
     /// The ID of the topic read so far, if reading resumes.
@@ -41,7 +41,7 @@ impl SubscribeOptions {
             until_end: false,
             filter: None,
             credit: CREDIT_BYTES,
-            retry_for: RETRY_FOR,
+            retry_for: None,
             group: None,
             commits: true,
             topic_id: None,
@@ -106,10 +106,23 @@ impl SubscribeOptions {
         Self { credit: bytes, ..self }
     }
 
-    /// How long to try to resume after a lost connection; 2 min by default. Then the subscription
-    /// fails. [`Duration::MAX`] retries forever.
+    /// How long to try to resume after a lost connection. Then the subscription fails. By default,
+    /// it tries forever, or for 2 minutes with [`until_end`](Self::until_end).
     pub fn retry_for(self, limit: Duration) -> Self {
-        Self { retry_for: limit, ..self }
+        Self { retry_for: Some(limit), ..self }
+    }
+
+    /// The value of [`retry_for`](Self::retry_for), or its default.
+    pub(super) fn retry_limit(&self) -> Duration {
+        let default = if self.until_end { RETRY_FOR } else { Duration::MAX };
+        self.retry_for.unwrap_or(default)
+    }
+
+    /// The options for one turn of a reader that visits partitions in turn: it stops at the current
+    /// end, but retries for as long as the whole subscription.
+    pub(super) fn for_one_turn(self) -> Self {
+        let limit = self.retry_limit();
+        self.retry_for(limit).until_end()
     }
 
     /// Where to start in a partition that was added after the subscription was opened. All its

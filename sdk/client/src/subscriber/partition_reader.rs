@@ -125,7 +125,7 @@ impl PartitionReader {
     /// Opens a new stream at the next offset. First waits until the application has finished all
     /// batches, so it never holds more than the credit, however often the connection is lost.
     async fn resume(&mut self, error: Error) -> Result<(), Error> {
-        if !error.is_retryable() {
+        if !error.is_transient() {
             return Err(error);
         }
         while self.held > 0 {
@@ -134,7 +134,7 @@ impl PartitionReader {
         self.retry.wait(error).await?;
         let opening = SubscribeOpen { from: StartPosition::Offset(self.next), ..self.open.clone() };
         let open = |connection| open(connection, opening.clone());
-        (self.stream, _) = self.retry.run(Error::is_retryable, open).await?;
+        (self.stream, _) = self.retry.run(Error::is_transient, open).await?;
         Ok(())
     }
 

@@ -94,9 +94,9 @@ impl RoundRobinReader {
 
     /// Describes the topic now, after reconnecting if necessary.
     async fn describe(&self) -> Result<TopicDescription, Error> {
-        let mut retry = Retry::new(self.client.clone(), self.options.retry_for);
+        let mut retry = Retry::new(self.client.clone(), self.options.retry_limit());
         let admin = self.client.admin();
-        retry.run(Error::is_retryable, |_| admin.topic(self.options.topic.clone())).await
+        retry.run(Error::is_transient, |_| admin.topic(self.options.topic.clone())).await
     }
 
     /// Reads each partition up to its end in `topic`. Returns whether any position has moved.
@@ -158,7 +158,7 @@ async fn read_partition(
     let to = options.to;
     let credit = options.credit_per_partition(READERS_MAX);
     let stop = to.map_or(end, |to| to.min(end));
-    let options = options.to(stop).until_end();
+    let options = options.to(stop).for_one_turn();
     let mut reader = open_reader(&client, &options, partition, credit, events).await?;
     let stop = reader.to.unwrap_or(stop);
     let next = reader.read_round().await?;

@@ -55,6 +55,7 @@ impl Confirm {
 
 /// Waits until a replay has ended, or needs a decision.
 pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
+    let admin = admin.clone().persistent();
     loop {
         let replay = admin.describe_replay(id, false).await?;
         if !replay.state.is_working() {

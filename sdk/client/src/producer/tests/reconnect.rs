@@ -82,6 +82,35 @@ async fn a_broker_that_does_not_return_in_time_leaves_the_outcome_unknown() {
 }
 
 #[tokio::test]
+async fn a_producer_works_again_after_an_outage_that_failed_its_records() {
+    let broker = FakeBroker::start();
+    let (client, peer) = broker.connect().await;
+    let options =
+        ProducerOptions { retry_for: Duration::from_millis(100), ..ProducerOptions::default() };
+    let (producer, mut stream) = open_with(&client, &peer, 1, options).await;
+    let lost = soon(producer.send_batch(0, batch_of(0..1))).await.unwrap();
+    stream.appended().await;
+    let outage = async {
+        loop {
+            stream.reject(Fault::new(ErrorCode::Unknown, "the store is unavailable")).await;
+            stream = peer.stream().await;
+        }
+    };
+    tokio::select! {
+        outcome = soon(lost.wait()) => assert!(matches!(outcome, Err(Error::OutcomeUnknown { .. }))),
+        () = outage => {}
+    }
+
+    let later = soon(producer.send_batch(0, batch_of(1..2))).await.unwrap();
+    let mut stream = peer.producer(1).await;
+    assert_eq!(stream.message::<ProduceOpen>().producer, None, "it must register again");
+    let append = stream.appended().await;
+    assert_eq!(append.batches[0].first_sequence, Some(0));
+    ack(&mut stream, &append, 0, false).await;
+    soon(later.wait()).await.unwrap();
+}
+
+#[tokio::test]
 async fn closing_the_client_ends_a_producer_that_is_reconnecting() {
     let broker = FakeBroker::start();
     let (client, peer) = broker.connect().await;

@@ -73,7 +73,7 @@ impl Reading {
             (Err(error), StartPosition::Offset(wanted))
                 if is_resuming && is_out_of_range(&error) =>
             {
-                let topic = self.client.admin().topic(options.topic.clone()).await?;
+                let topic = self.client.admin().persistent().topic(options.topic.clone()).await?;
                 let partition = topic.partitions.get(self.partition as usize).ok_or(error)?;
                 // The start may move again before the stream is open.
                 let nearest = if wanted < partition.start {
@@ -128,7 +128,7 @@ impl Reading {
         let mut is_resuming = self.is_committed;
         loop {
             let permit = slots.acquire().await;
-            let options = self.options.clone().from(from).until_end();
+            let options = self.options.clone().from(from).for_one_turn();
             let mut reader = self.open(&options, is_resuming).await?;
             is_resuming = true;
             match reader.read_round().await {
