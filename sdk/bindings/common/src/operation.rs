@@ -14,15 +14,22 @@ pub struct Operation {
     /// None once it has ended.
     future: Option<BoxFuture<'static, Result>>,
     process: Result<&'static Process>,
+    origin: Origin,
 }
 
 impl Operation {
     pub(crate) fn new(future: impl Future<Output = Result> + Send + 'static) -> Self {
-        Self { future: Some(Box::pin(future)), process: process() }
+        Self { future: Some(Box::pin(future)), process: process(), origin: Origin::default() }
     }
 
     /// Returns the result, or arranges for `waker` to be called, on any thread, when it should be polled again.
     pub fn poll(&mut self, waker: &Waker) -> Poll<Result> {
+        if !self.origin.is_this_process() {
+            // A fork copies greenlets and coroutines, but not the thread that would wake them. The
+            // destructor could wait for a lock of that thread.
+            std::mem::forget(self.future.take());
+            return Poll::Ready(Err(Failure::invalid("the call began in another process")));
+        }
         let _entered = self.process.clone()?.runtime.enter();
         let future = self.future.as_mut().ok_or_else(|| Failure::invalid("the call has ended"))?;
         let polled = future.as_mut().poll(&mut Context::from_waker(waker));

@@ -12,6 +12,7 @@ from ._arrow import Batcher, warn_if_incomplete
 from ._calls import Base, Call
 from ._native import Handle
 from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
+from ._waiting import wait
 
 if TYPE_CHECKING:
     import pyarrow
@@ -26,7 +27,7 @@ def _blocking(call: Callable[P, Call[T]]) -> Callable[P, T]:
     @wraps(call)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
         operation, convert = call(*args, **kwargs)
-        return convert(operation.wait())
+        return convert(wait(operation))
 
     return run
 
@@ -35,7 +36,7 @@ def _opening(call: Callable[P, Call[T]], create: Callable[[T], U]) -> Callable[P
     @wraps(call)
     def run(*args: P.args, **kwargs: P.kwargs) -> U:
         operation, convert = call(*args, **kwargs)
-        return create(convert(operation.wait()))
+        return create(convert(wait(operation)))
 
     return run
 
@@ -50,7 +51,7 @@ class Delivery:
 
     def wait(self, timeout: float | None = None) -> Ack:
         """Waits until the record is durable. Raises `TimeoutError` after `timeout` seconds."""
-        return _calls.to_ack(self._handle.next().wait(timeout))
+        return _calls.to_ack(wait(self._handle.next(), timeout))
 
 
 class Producer(Base):
@@ -63,7 +64,7 @@ class Producer(Base):
         """Waits for the outcome of all enqueued records, and raises the first failure that no
         delivery has raised. Raises `TimeoutError` after `timeout` seconds.
         """
-        self._handle.call('"flush"').wait(timeout)
+        wait(self._handle.call('"flush"'), timeout)
 
 
 class Cursor(Base, Generic[T]):
@@ -89,7 +90,7 @@ class Cursor(Base, Generic[T]):
         """
         ready = self._ready
         while not ready:
-            items = self._handle.next().wait(timeout)
+            items = wait(self._handle.next(), timeout)
             if items is None:
                 return None
             ready += map(self._convert, items)
@@ -98,7 +99,7 @@ class Cursor(Base, Generic[T]):
     def close(self) -> None:
         """Ends the iteration, also in another thread. A member of a group commits and leaves."""
         self._ready = deque()
-        self._handle.call('"close"').wait()
+        wait(self._handle.call('"close"'))
 
     def __enter__(self) -> "Self":
         return self
@@ -132,20 +133,20 @@ class Worker:
 
         It ends once the running calls have returned and their results are durable.
         """
-        worker: Handle = self._start().wait()
+        worker: Handle = wait(self._start())
         self._running.append(worker)
         if self._is_stopped:
             self.stop()
         threads = ThreadPoolExecutor(self._concurrency, "logmill-worker")
         try:
-            while job := worker.next().wait():
+            while job := wait(worker.next()):
                 threads.submit(_handle, handler, job)
         finally:
             # A job that is not submitted yet is released when it is dropped.
             job = None
             self._running.remove(worker)
-            worker.call('"stop"').wait()
-            while job := worker.next().wait():
+            wait(worker.call('"stop"'))
+            while job := wait(worker.next()):
                 _calls.release(job["handle"])
             threads.shutdown()
 
@@ -153,7 +154,7 @@ class Worker:
         """Makes `run` end. Call it from a handler, another thread or a signal handler."""
         self._is_stopped = True
         for worker in self._running.copy():
-            worker.call('"stop"').wait()
+            wait(worker.call('"stop"'))
 
 
 def _handle(handler: Callable[[Job], object], job: dict[str, Any]) -> None:
@@ -245,7 +246,7 @@ class Client(Base):
 
     def close(self) -> None:
         """Flushes the producers, leaves the groups, and disconnects."""
-        self._handle.call('"close"').wait()
+        wait(self._handle.call('"close"'))
 
     def __enter__(self) -> "Self":
         return self

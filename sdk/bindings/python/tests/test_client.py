@@ -218,6 +218,39 @@ for each in children: each.join()
     assert client.topic(f"{topic}.out").partitions[0].end == 1500, errors
 
 
+def test_a_call_under_gevent_blocks_only_its_own_greenlet(client: Client, topic: str) -> None:
+    script = """
+import gevent.monkey
+gevent.monkey.patch_all()
+client = logmill_client.connect()
+records, worker = client.subscribe(topic), client.worker(topic)
+try:
+    records.next(timeout=0.01)
+except TimeoutError:
+    print("timed out")
+reading = gevent.spawn(records.next)
+working = gevent.spawn(worker.run, lambda job: worker.stop())
+gevent.sleep(0)
+client.producer(topic).send("read")
+working.get()
+print(reading.get().text())
+"""
+    client.create_queue(topic, on=[topic])
+    process = start(script, topic)
+    try:
+        output, errors = process.communicate(timeout=60)
+    finally:
+        process.kill()
+    assert output == "timed out\nread\n", errors
+
+
+def test_event_loops_of_several_threads_share_a_client(client: Client, topic: str) -> None:
+    producer = asyncio.run(asyncio.run(aio.connect()).producer(topic))
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda _: asyncio.run(producer.send("sent")), range(40)))
+    assert values(client, topic) == ["sent"] * 40
+
+
 def test_dropping_an_object_releases_it(client: Client, topic: str) -> None:
     # More than a connection has streams.
     for _ in range(300):
