@@ -1,39 +1,31 @@
 //! CEL expressions on records, for bindings, subscriptions and searches.
 //!
 //! Expressions are untrusted, and evaluation cannot be interrupted from outside. `check.rs`
-//! therefore rejects constructs that could build large values, and instruments the rest with
-//! deadline checks.
+//! therefore rejects constructs that could build large values, and `cost.rs` limits the work of loops.
 
 mod check;
+mod cost;
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::thread;
-use std::time::{Duration, Instant};
 
-use cel::common::types::{CelBool, CelString};
+use cel::common::types::CelString;
 use cel::common::value::CowVal;
 use cel::context::VariableResolver;
 use cel::{Context, Env, IdedExpr, Value};
-use logmill_platform::thread_cpu_time;
 
 use super::input::MatchInput;
 use super::{FailureCounter, number};
-use crate::limits::{EXPRESSION_BYTES_MAX, EXPRESSION_TIME_MAX, JSON_ELEMENTS_MAX};
+use crate::limits::{EXPRESSION_BYTES_MAX, JSON_ELEMENTS_MAX};
 
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
-
-/// Evaluations shorter than this skip reading the thread's CPU time, which is a system call.
-const UNMEASURED: Duration = Duration::from_millis(1);
-
-/// A name that no expression can contain. It is true until the time is up, and then unknown.
-const HAS_TIME: &str = "@has_time";
 
 /// The functions that expressions may call, without optional values, regular expressions and times.
 static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     number::declare_operators(&mut env);
+    cost::declare_functions(&mut env);
     Arc::new(env)
 });
 
@@ -41,7 +33,7 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 #[derive(Debug)]
 pub struct Expression {
     checked: IdedExpr,
-    uses_value: bool,
+    summary: check::Summary,
     failures: Arc<FailureCounter>,
 }
 
@@ -59,10 +51,12 @@ pub enum InvalidExpression {
     Syntax(String),
 }
 
-/// An expression took too long for a record.
+/// The loops of an expression need far more work than a pass over the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the expression took more than {} ms", EXPRESSION_TIME_MAX.as_millis())]
-pub struct TooSlow;
+#[error(
+    "the expression took more than two passes over the record; avoid nested loops over large lists"
+)]
+pub struct TooCostly;
 
 /// Why an expression has no result for a record.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -70,8 +64,8 @@ pub enum NoResult {
     /// Usually because the record lacks a field.
     #[error("{0}")]
     Failed(String),
-    #[error("{}", TooSlow)]
-    TooSlow,
+    #[error("{}", TooCostly)]
+    TooCostly,
 }
 
 impl Expression {
@@ -104,19 +98,19 @@ impl Expression {
                 format!("{}:{}: {why}", error.pos.0, error.pos.1)
             }))
         })?;
-        let uses_value = check::check(&mut expression, &positions).map_err(|invalid| {
+        let summary = check::check(&mut expression, &positions).map_err(|invalid| {
             let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
             let line = before.iter().filter(|c| **c == '\n').count() + 1;
             let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
             InvalidExpression::Syntax(format!("{line}:{column}: {}", invalid.why))
         })?;
-        Ok(Self { checked: expression, uses_value, failures: Arc::default() })
+        Ok(Self { checked: expression, summary, failures: Arc::default() })
     }
 
     /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
     /// field, is counted and treated as no match.
-    pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooSlow> {
+    pub fn matches(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, TooCostly> {
         self.matches_or_report(topic, input, drop)
     }
 
@@ -126,10 +120,10 @@ impl Expression {
         topic: &str,
         input: &MatchInput<'_>,
         report: impl FnOnce(String),
-    ) -> Result<bool, TooSlow> {
+    ) -> Result<bool, TooCostly> {
         match self.is_true(topic, input) {
             Ok(is_true) => Ok(is_true),
-            Err(NoResult::TooSlow) => Err(TooSlow),
+            Err(NoResult::TooCostly) => Err(TooCostly),
             Err(NoResult::Failed(why)) => {
                 tracing::trace!(topic, why, "expression evaluation failed");
                 self.failures.count(&why);
@@ -141,31 +135,30 @@ impl Expression {
 
     /// As [`matches`](Self::matches), but returns an evaluation error instead of counting it.
     pub fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
-        if self.uses_value {
-            // Parse before the timer starts: all expressions share the result.
-            input.value();
-        }
-        let since = Instant::now();
-        let cpu_time = OnceLock::new();
-        let timed_out = AtomicBool::new(false);
-        let variables = Variables { topic, input, since, cpu_time, timed_out };
+        let variables = Variables { topic, input };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);
-        let result = Value::resolve(&self.checked, &context);
-        if variables.timed_out.load(Ordering::Relaxed) {
-            return Err(NoResult::TooSlow);
-        }
+        let evaluate = || Value::resolve(&self.checked, &context);
+        let check::Summary { uses_value, has_loops, nodes } = self.summary;
+        let result = if has_loops {
+            let elements = if uses_value { cost::count_elements(input.value()) } else { 0 };
+            cost::limit(nodes.into(), elements, evaluate)
+                .map_err(|TooCostly| NoResult::TooCostly)?
+        } else {
+            evaluate()
+        };
         match result {
             Ok(Value::Bool(is_true)) => Ok(is_true),
             Ok(other) => {
                 Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
             }
-            Err(_) if self.uses_value && input.has_invalid_value() => {
+            Err(_) if uses_value && input.has_invalid_value() => {
+                let max = *JSON_ELEMENTS_MAX;
                 // An element has at least two bytes.
                 let bytes = input.record.value.map_or(0, <[u8]>::len);
-                Err(NoResult::Failed(match bytes > 2 * JSON_ELEMENTS_MAX {
+                Err(NoResult::Failed(match bytes > 2 * max {
                     true => {
-                        format!("the value is not JSON with at most {JSON_ELEMENTS_MAX} elements")
+                        format!("the value is not JSON with at most {max} elements")
                     }
                     false => "the value is not JSON".to_owned(),
                 }))
@@ -175,35 +168,15 @@ impl Expression {
     }
 }
 
-/// The variables of an evaluation, and its timer.
+/// The variables of an evaluation.
 struct Variables<'a, 'r> {
     topic: &'a str,
     input: &'a MatchInput<'r>,
-    since: Instant,
-    /// The thread's CPU time at the first measurement. Time spent descheduled does not count.
-    cpu_time: OnceLock<Duration>,
-    timed_out: AtomicBool,
-}
-
-impl Variables<'_, '_> {
-    fn has_time(&self) -> bool {
-        if self.since.elapsed() < UNMEASURED {
-            return true;
-        }
-        let now = thread_cpu_time();
-        let used = now.saturating_sub(*self.cpu_time.get_or_init(|| now));
-        if used > EXPRESSION_TIME_MAX {
-            self.timed_out.store(true, Ordering::Relaxed);
-        }
-        !self.timed_out.load(Ordering::Relaxed)
-    }
 }
 
 impl VariableResolver for Variables<'_, '_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         match name {
-            // Resolve to unknown on timeout: that aborts loops, whereas `false` would only skip.
-            HAS_TIME => self.has_time().then(|| CowVal::owned(CelBool::from(true))),
             "key" => Some(CowVal::Borrowed(self.input.key())),
             "value" => Some(CowVal::Borrowed(self.input.value())),
             "headers" => Some(CowVal::Borrowed(self.input.headers())),

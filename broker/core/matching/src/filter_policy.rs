@@ -23,6 +23,8 @@ const COMBINATIONS_MAX: usize = 150;
 const PATH_BYTES_MAX: usize = 1024;
 /// The maximum work for one record. A step visits a value, or applies a rule to one.
 pub(super) const STEPS_MAX: usize = 1 << 20;
+/// A value that is larger than any message of SNS gets this many steps per byte instead.
+const STEPS_PER_BYTE: usize = 4;
 /// A text takes another step for this many bytes.
 const STEP_BYTES: usize = 64;
 
@@ -92,7 +94,8 @@ impl FilterPolicy {
         if document.downcast_ref::<CelMap<'_>>().is_none() {
             return Ok(false);
         }
-        root.matches(document, &mut Budget(STEPS_MAX))
+        let value_bytes = input.record.value.map_or(0, <[u8]>::len);
+        root.matches(document, &mut Budget(STEPS_MAX.max(STEPS_PER_BYTE * value_bytes)))
     }
 }
 

@@ -286,8 +286,8 @@ struct Json<'r> {
     rest: &'r [u8],
     /// How many numbers of `rest` the parser has read.
     numbers: usize,
-    /// The array items and object members so far.
-    elements: usize,
+    /// How many more array items and object members it may have.
+    elements_left: usize,
 }
 
 #[derive(Deserialize)]
@@ -296,7 +296,7 @@ struct Text<'r>(#[serde(borrow)] Cow<'r, str>);
 impl<'r> Json<'r> {
     fn parse(document: &'r [u8]) -> serde_json::Result<Box<dyn Val + 'r>> {
         let mut parser = serde_json::Deserializer::from_slice(document);
-        let mut json = Self { rest: document, numbers: 0, elements: 0 };
+        let mut json = Self { rest: document, numbers: 0, elements_left: *JSON_ELEMENTS_MAX };
         let value = parser.deserialize_any(&mut json)?;
         parser.end()?;
         Ok(value)
@@ -307,7 +307,7 @@ impl<'r> Json<'r> {
     fn parse_repaired(document: &[u8]) -> Box<dyn Val + 'r> {
         let Some(repaired) = repair(document) else { return Box::new(CelNull) };
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
-        let mut json = Self { rest: &[], numbers: 0, elements: 0 };
+        let mut json = Self { rest: &[], numbers: 0, elements_left: *JSON_ELEMENTS_MAX };
         match Deserializer::<'r>::deserialize_any(&mut parser, &mut json) {
             Ok(value) => value,
             Err(_) => Box::new(CelNull),
@@ -337,10 +337,10 @@ impl<'r> DeserializeSeed<'r> for &mut Json<'r> {
     type Value = Box<dyn Val + 'r>;
 
     fn deserialize<D: Deserializer<'r>>(self, value: D) -> Result<Self::Value, D::Error> {
-        self.elements += 1;
-        if self.elements > JSON_ELEMENTS_MAX {
+        if self.elements_left == 0 {
             return Err(serde::de::Error::custom("too many elements"));
         }
+        self.elements_left -= 1;
         value.deserialize_any(self)
     }
 }
@@ -398,5 +398,19 @@ impl<'r> Visitor<'r> for &mut Json<'r> {
             map.insert(CelMapKey::String(CelString::from(name)), value);
         }
         Ok(Box::new(CelMap::from(map)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_with_too_many_elements_is_not_parsed() {
+        for (elements_left, is_parsed) in [(4, true), (3, false)] {
+            let mut json = Json { rest: &[], numbers: 0, elements_left };
+            let mut parser = serde_json::Deserializer::from_slice(br#"[1, {"a": [2]}]"#);
+            assert_eq!(parser.deserialize_any(&mut json).is_ok(), is_parsed);
+        }
     }
 }

@@ -20,7 +20,7 @@ pub mod shared_map;
 
 use logmill_model::{RecordConditions, SnsProtocol, TopicName};
 
-pub use expression::{Expression, InvalidExpression, TooSlow};
+pub use expression::{Expression, InvalidExpression, TooCostly};
 pub use failures::FailureCounter;
 use filter_policy::{FilterPolicy, STEPS_MAX};
 pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
@@ -61,7 +61,7 @@ pub enum InvalidBinding {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OverBudget {
     #[error(transparent)]
-    Expression(#[from] TooSlow),
+    Expression(#[from] TooCostly),
     #[error("the filter policy needs more than {STEPS_MAX} steps")]
     FilterPolicy,
 }

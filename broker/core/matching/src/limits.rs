@@ -1,6 +1,6 @@
 //! The limits of conditions and routes.
 
-use std::time::Duration;
+use std::sync::LazyLock;
 
 /// Bindings in a row that a record may pass in one commit. Celery's delayed delivery chains 28 exchanges.
 pub const ROUTE_DEPTH_MAX: u8 = 32;
@@ -9,9 +9,12 @@ pub const ROUTE_DEPTH_MAX: u8 = 32;
 pub const BATCHES_MAX: usize = 4;
 /// Size of an expression, in bytes. The whole subscribe request is limited to 4 KiB.
 pub const EXPRESSION_BYTES_MAX: usize = 3 << 10;
-/// Elements of a value that is parsed as JSON, at any depth. Each takes up to 90 bytes of memory.
-pub(crate) const JSON_ELEMENTS_MAX: usize = 1 << 20;
+/// Elements of a value that is parsed as JSON, at any depth. Each takes up to 90 bytes, and all cores
+/// together may use a quarter of the memory. From 3 GiB per core, that admits the largest record.
+pub(crate) static JSON_ELEMENTS_MAX: LazyLock<usize> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let bytes_per_core = logmill_platform::current().memory_bytes() as usize / 4 / cores;
+    (bytes_per_core / 90).max(1 << 20)
+});
 /// How deeply an expression may be nested.
 pub(crate) const EXPRESSION_DEPTH_MAX: usize = 48;
-/// CPU time that an expression may take for one record.
-pub(crate) const EXPRESSION_TIME_MAX: Duration = Duration::from_millis(5);

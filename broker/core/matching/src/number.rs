@@ -104,7 +104,8 @@ pub(super) fn canonicalize(literal: &mut LiteralValue, text: Option<&str>) {
     };
 }
 
-type Function = for<'b, 'v> fn(Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError>;
+pub(super) type Function =
+    for<'b, 'v> fn(Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError>;
 
 /// The division in `int(a / b)` and `uint(a / b)`, whose quotient must not be rounded before it is truncated.
 pub(super) const QUOTIENT: &str = "//";

@@ -110,7 +110,7 @@ pub enum Error {
     LettersRejected(String),
     /// A subscription's expression timed out on a record.
     #[error("filter failed at offset {offset}: {why}")]
-    TooSlow {
+    TooCostly {
         /// The record's offset.
         offset: Offset,
         /// Details.
@@ -204,7 +204,7 @@ impl From<Error> for Fault {
             Error::NotProcessed { .. } => ErrorCode::NotProcessed,
             Error::RecordFailed { .. } => ErrorCode::RecordFailed,
             Error::TooManyWaiters(_) => ErrorCode::Overloaded,
-            Error::TooSlow { .. } => ErrorCode::FilterFailed,
+            Error::TooCostly { .. } => ErrorCode::FilterFailed,
             Error::Wasm(error) => {
                 tracing::warn!(%error, "request failed with an internal error");
                 ErrorCode::Internal

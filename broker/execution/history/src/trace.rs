@@ -411,7 +411,7 @@ fn source_at(
     }
 }
 
-/// Whether a queue or webhook with this expression drops a record. An evaluation that takes too long is a
+/// Whether a queue or webhook with this expression drops a record. An evaluation that is too costly is a
 /// failed attempt instead.
 fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
     let records = RecordBatch::from_records([record])?.decompressed()?;

@@ -151,8 +151,8 @@ pub(crate) const ATOMIC_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
 pub(crate) const ATOMIC_APPENDS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
 /// Copies after which a commit takes those of no further record. Each may need 50 bytes until it is sequenced.
 pub(crate) const COPIES_MAX: usize = 1 << 21;
-/// Time that all routers together may take for one batch.
-pub const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
+/// CPU time after which the routers, or the bindings, begin no further record of a batch.
+pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Idle instances that a router keeps.
 pub(crate) const ROUTER_INSTANCES_MAX: usize = 8;
 

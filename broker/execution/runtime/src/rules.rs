@@ -9,6 +9,7 @@
 //! A TTL needs no step here: it counts from the append, and readers check it.
 
 mod copies;
+pub mod deadline;
 mod fan_out;
 pub mod order;
 mod planned;

@@ -1,13 +1,13 @@
 //! Restricts parsed expressions to bounded time and little memory.
 //!
 //! No value may be larger than the record or constant that it comes from. So lists contain only
-//! constants, `+` adds only numbers, and `map` and `filter` are unavailable. Repeated access to
-//! large values is still expensive, so each variable access and loop iteration checks the deadline.
+//! constants, `+` adds only numbers, and `map` and `filter` are unavailable. Without loops, an
+//! expression then reads the record once per node at most. Loops get calls that count their [cost].
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
 
-use super::HAS_TIME;
+use super::cost;
 use crate::limits::EXPRESSION_DEPTH_MAX;
 use crate::number;
 
@@ -46,8 +46,17 @@ pub(super) struct Invalid {
     pub(super) why: String,
 }
 
-/// Validates an expression and adds deadline checks. Returns whether it uses the record's value.
-pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result<bool, Invalid> {
+/// What the evaluation of an expression needs.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    pub(super) uses_value: bool,
+    pub(super) has_loops: bool,
+    /// The size of the expression. A long constant counts as several nodes.
+    pub(super) nodes: u32,
+}
+
+/// Validates an expression, and makes its loops count their cost.
+pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result<Summary, Invalid> {
     let is_boolean = match &expression.expr {
         Expr::Literal(literal) => matches!(literal, LiteralValue::Boolean(_)),
         Expr::Call(call) => !NEVER_BOOLEAN.contains(&call.func_name.as_str()),
@@ -59,14 +68,14 @@ pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result
         let why = "the result must be true or false; use a comparison".to_owned();
         return Err(Invalid { id: expression.id, why });
     }
-    let mut check = Check { positions, uses_value: false, variables: Vec::new() };
+    let mut check = Check { positions, summary: Summary::default(), variables: Vec::new() };
     check.visit(expression, 0)?;
-    Ok(check.uses_value)
+    Ok(check.summary)
 }
 
 struct Check<'a> {
     positions: &'a SourceInfo,
-    uses_value: bool,
+    summary: Summary,
     /// The variables of the enclosing loops.
     variables: Vec<String>,
 }
@@ -79,21 +88,17 @@ impl Check<'_> {
         if depth > EXPRESSION_DEPTH_MAX {
             return invalid("expression is nested too deeply");
         }
+        self.summary.nodes += 1;
         match &mut node.expr {
             Expr::Literal(literal) => {
                 let text = self.positions.offset_for(id).and_then(|(first, last)| {
                     self.positions.source.get(first as usize..=last as usize)
                 });
+                self.summary.nodes += (text.map_or(0, str::len) / cost::ELEMENT_BYTES) as u32;
                 number::canonicalize(literal, text);
                 Ok(())
             }
-            Expr::Ident(name) => {
-                self.check_name(id, name)?;
-                if !name.starts_with('@') {
-                    add_time_check(node);
-                }
-                Ok(())
-            }
+            Expr::Ident(name) => self.check_name(id, name),
             Expr::Select(select) => self.visit(&mut select.operand, depth),
             Expr::Call(call) => self.visit_call(id, call, depth),
             Expr::Comprehension(each) => self.visit_loop(id, each, depth),
@@ -113,7 +118,7 @@ impl Check<'_> {
         if name.starts_with('@') || self.variables.iter().any(|variable| variable == name) {
             return Ok(());
         }
-        self.uses_value |= name == "value";
+        self.summary.uses_value |= name == "value";
         if NAMES.contains(&name) {
             return Ok(());
         }
@@ -144,7 +149,11 @@ impl Check<'_> {
             call.func_name = function.to_owned();
         }
         let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);
-        parts.try_for_each(|part| self.visit(part, depth))
+        parts.try_for_each(|part| self.visit(part, depth))?;
+        if !self.variables.is_empty() {
+            charge_operands(call);
+        }
+        Ok(())
     }
 
     fn visit_loop(
@@ -159,21 +168,53 @@ impl Check<'_> {
         }
         self.visit(&mut each.iter_range, depth)?;
         self.variables.push(each.iter_var.clone());
+        let nodes_before = self.summary.nodes;
+        self.visit(&mut each.loop_cond, depth)?;
         self.visit(&mut each.loop_step, depth)?;
         self.variables.pop();
-        add_time_check(&mut each.loop_cond);
+        let body_nodes = i64::from(self.summary.nodes - nodes_before);
+        let body_nodes = IdedExpr { id, expr: Expr::Literal(LiteralValue::Int(body_nodes.into())) };
+        wrap(&mut each.iter_range, cost::ITERATE, Some(body_nodes));
+        self.summary.has_loops = true;
         Ok(())
     }
 }
 
-/// Replaces `x` by `HAS_TIME ? x : false`, which fails when the time is up.
-fn add_time_check(node: &mut IdedExpr) {
+/// Makes a call in a loop pay for the operands whose size determines its work.
+fn charge_operands(call: &mut CallExpr) {
+    use operators::{EQUALS, GREATER, GREATER_EQUALS, IN, INDEX, LESS, LESS_EQUALS, NOT_EQUALS};
+
+    let is_constant = |operand: &IdedExpr| matches!(operand.expr, Expr::Literal(_) | Expr::List(_));
+    let charge = |operand: &mut IdedExpr, function| {
+        if !is_constant(operand) {
+            wrap(operand, function, None);
+        }
+    };
+    match (call.func_name.as_str(), &mut call.args[..]) {
+        // A comparison reads no more than its smaller operand, so either one bounds it.
+        (EQUALS | NOT_EQUALS | LESS | LESS_EQUALS | GREATER | GREATER_EQUALS, [left, right])
+            if !is_constant(right) =>
+        {
+            charge(left, cost::COMPARE);
+        }
+        (IN, [item, container]) if !is_constant(container) => {
+            charge(item, cost::COMPARE);
+            charge(container, cost::SEARCH);
+        }
+        (INDEX, [_, key]) => charge(key, cost::COMPARE),
+        (name, arguments) if FUNCTIONS.contains(&name) => {
+            for operand in call.target.as_deref_mut().into_iter().chain(arguments) {
+                charge(operand, cost::SCAN);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Replaces `node` by `function(node)` or `function(node, second)`.
+fn wrap(node: &mut IdedExpr, function: &str, second: Option<IdedExpr>) {
     let id = node.id;
-    let part = |expr| IdedExpr { id, expr };
-    let checked = std::mem::take(node);
-    let has_time = part(Expr::Ident(HAS_TIME.to_owned()));
-    let otherwise = part(Expr::Literal(LiteralValue::Boolean(false.into())));
-    let func_name = operators::CONDITIONAL.to_owned();
-    let args = vec![has_time, checked, otherwise];
-    *node = part(Expr::Call(CallExpr { func_name, target: None, args }));
+    let args = [std::mem::take(node)].into_iter().chain(second).collect();
+    let call = CallExpr { func_name: function.to_owned(), target: None, args };
+    *node = IdedExpr { id, expr: Expr::Call(call) };
 }

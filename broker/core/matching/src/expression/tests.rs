@@ -1,11 +1,13 @@
 //! Tests the features and limits of expressions.
 
+use std::time::{Duration, Instant};
+
 use logmill_model::{Header, PlainBatch, Record, RecordBatch};
 
 use super::*;
 
-/// About 20 ms on an idle machine.
-const SOON: Duration = Duration::from_secs(2);
+/// Many times what two passes over a record of these tests take.
+const SOON: Duration = Duration::from_secs(30);
 
 fn batch(key: Option<&str>, value: &str, headers: &[(&str, &str)]) -> PlainBatch {
     let record = Record {
@@ -160,18 +162,41 @@ fn an_invalid_expression_is_rejected_with_position_and_reason() {
 }
 
 #[test]
-fn a_large_value_is_parsed_unless_it_has_too_many_elements() {
+fn a_value_with_a_large_text_is_parsed() {
     let text = format!("{{\"n\": 1, \"text\": \"{}\"}}", "a".repeat(4 << 20));
     assert_eq!(result("value.n == 1", &batch(None, &text, &[])), Ok(true));
-    let list = format!("[{}1]", "1,".repeat(JSON_ELEMENTS_MAX));
-    let error = result("value[0] == 1", &batch(None, &list, &[])).unwrap_err();
-    assert!(error.to_string().contains("at most 1048576 elements"), "{error}");
+}
+
+#[test]
+fn one_pass_over_a_large_record_succeeds_and_a_pass_per_item_does_not() {
+    let items = vec![r#"{"sku": "chair", "tags": ["a", "b"]}"#; 20_000].join(",");
+    let text = "a".repeat(200_000);
+    let value = format!(
+        r#"{{"wanted": "desk", "text": "{text}", "items": [{items}, {{"sku": "desk", "tags": ["c"]}}]}}"#
+    );
+    let order = batch(None, &value, &[]);
+    for (condition, expected) in [
+        ("item.sku == 'desk'", Ok(true)),
+        ("item.sku == value.wanted", Ok(true)),
+        ("item.tags.exists(tag, tag == 'c')", Ok(true)),
+        ("size(value.items) > 1 && 'text' in value && item.sku.startsWith('d')", Ok(true)),
+        ("value.items.exists(other, other.sku == 'none')", Err(NoResult::TooCostly)),
+        ("value.items != value.items", Err(NoResult::TooCostly)),
+        ("item.sku in value.items", Err(NoResult::TooCostly)),
+        ("!value.text.startsWith(value.text)", Err(NoResult::TooCostly)),
+    ] {
+        assert_eq!(
+            result(&format!("value.items.exists(item, {condition})"), &order),
+            expected,
+            "{condition}"
+        );
+    }
 }
 
 /// Each of these would overflow the stack, or take hours, if nothing bounded it.
 #[test]
 fn a_hostile_expression_is_rejected_or_terminates_quickly() {
-    let items = vec!["1"; 100_000].join(",");
+    let items = vec!["1"; 20_000].join(",");
     let list = format!("[{items}]");
     let text = format!("\"{}\"", "a".repeat(1_000_000));
     let batches = [batch(Some("k"), &list, &[]), batch(Some("k"), &text, &[])];

@@ -208,7 +208,7 @@ impl Subscription {
                         |error: String| add_unevaluated(&mut unevaluated, stored, offset, &error);
                     let input = MatchInput::new(record);
                     let matches = expression.matches_or_report(topic.as_str(), &input, report);
-                    matches.map_err(|why| Error::TooSlow { offset, why: why.to_string() })
+                    matches.map_err(|why| Error::TooCostly { offset, why: why.to_string() })
                 })
                 .map(|(batches, after)| (batches, unevaluated, after))
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use logmill_matching::{Expression, FailureCounter, InvalidExpression, MatchInput, TooSlow};
+use logmill_matching::{Expression, FailureCounter, InvalidExpression, MatchInput, TooCostly};
 use logmill_model::{
     DeadLetter, DeploymentName, FailureReason, Header, Message, Offset, RecordBatch,
     RecordSelection, Timestamp, TopicName,
@@ -220,10 +220,10 @@ fn compare(
     match matches {
         Ok(true) => None,
         Ok(false) => Some((AttemptResult::Dropped, String::new())),
-        Err(TooSlow) => {
+        Err(TooCostly) => {
             let reason = FailureReason::Deadline;
             let result = AttemptResult::Failed { reason, at: now, after_ms: None };
-            Some((result, "the expression takes too long for this record".to_owned()))
+            Some((result, "the expression needs too many steps for this record".to_owned()))
         }
     }
 }

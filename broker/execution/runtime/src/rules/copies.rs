@@ -1,7 +1,6 @@
 //! Builds the copies that bindings make of the records of a commit.
 
 use std::collections::HashSet;
-use std::time::Instant;
 
 use logmill_matching::MatchInput;
 use logmill_matching::bindings::{
@@ -18,12 +17,13 @@ use logmill_state::Append;
 use logmill_state::delivery::RecordWrite;
 
 use super::OnFailure;
+use super::deadline::RouteDeadline;
 use super::order::{InputBatch, InputOrder};
 use super::planned::PlannedCopies;
 use super::route_only::{Copied, may_be_unrouted};
 use super::table::RoutingTable;
 use crate::Error;
-use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX, COPIES_MAX, ROUTE_TIME_MAX};
+use crate::limits::{ATOMIC_APPENDS_MAX, ATOMIC_BYTES_MAX, COPIES_MAX};
 use crate::modules::outputs::place;
 use crate::modules::pool::yield_if_preempted;
 
@@ -36,7 +36,7 @@ pub(super) struct Copier<'a> {
     copies: PlannedCopies,
     /// One entry for each copy of a record that may be unrouted.
     copied: Vec<Copied>,
-    started: Instant,
+    deadline: RouteDeadline,
     /// Whether a skipped copy was logged. Once per commit is enough.
     has_logged: bool,
 }
@@ -97,7 +97,7 @@ impl<'a> Copier<'a> {
             is_transactional: appends.iter().any(|append| append.transaction.is_some()),
             copies: PlannedCopies::after(&appends[..kept]),
             copied: Vec::new(),
-            started: Instant::now(),
+            deadline: RouteDeadline::start(),
             has_logged: false,
         };
         let sources = appends.iter().enumerate().filter_map(|(number, append)| {
@@ -143,6 +143,7 @@ impl<'a> Copier<'a> {
             self.report_skipped(source.topic, &failure);
             return Ok(());
         }
+        let too_slow = self.deadline.check().err().map(|detail| failure("deadline", detail));
         let table = self.table;
         let is_routed_on_arrival = |name: &TopicName| {
             let topic = table.catalog.topic(name).filter(|topic| topic.policy.dedupes_per_key());
@@ -180,12 +181,6 @@ impl<'a> Copier<'a> {
                 return Ok(());
             }
         } else {
-            let too_slow = (self.started.elapsed() > ROUTE_TIME_MAX).then(|| {
-                failure(
-                    "deadline",
-                    format!("more than {} s for one batch", ROUTE_TIME_MAX.as_secs()),
-                )
-            });
             if let Some(failure) =
                 missing_copy.take().or_else(|| rejection.take()).or(too_large).or(too_slow)
             {

@@ -1,7 +1,6 @@
 //! Routes produced records through the topic's routers.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use logmill_catalog::Catalog;
 use logmill_model::{
@@ -9,9 +8,10 @@ use logmill_model::{
     Unrouted,
 };
 use logmill_runtime::Error;
-use logmill_runtime::limits::{ROUTE_BYTES_MAX, ROUTE_TIME_MAX};
+use logmill_runtime::limits::ROUTE_BYTES_MAX;
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing};
+use logmill_runtime::rules::deadline::RouteDeadline;
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
@@ -24,8 +24,6 @@ use super::Produce;
 pub(super) struct Route<'a> {
     catalog: &'a Catalog,
     now: Timestamp,
-    /// When the routers began with the commit.
-    started: Instant,
     topic: &'a TopicName,
     partition: u32,
     /// The index of its append.
@@ -65,7 +63,7 @@ impl Route<'_> {
         if batches.is_empty() {
             return Ok(outputs);
         }
-        let started = Instant::now();
+        let mut deadline = RouteDeadline::start();
         let now = db.clock.now();
         let mut instances = Vec::with_capacity(routers.len());
         for router in routers {
@@ -80,7 +78,6 @@ impl Route<'_> {
             records.map(|records| Route {
                 catalog: &catalog,
                 now,
-                started,
                 topic,
                 partition,
                 append,
@@ -91,6 +88,9 @@ impl Route<'_> {
             })
         });
         let result = order.visit(routes, |route, record| {
+            if let (Err(detail), Some(first)) = (deadline.check(), routers.first()) {
+                return Err(rejected(&first.deployment, record.offset_delta, "deadline", detail));
+            }
             for ((router, taken), seed) in routers.iter().zip(&mut instances).zip(&route.seeds) {
                 route.run_router(router, &mut taken.instance, *seed, record, &mut outputs)?;
             }
@@ -172,7 +172,7 @@ impl Route<'_> {
         outputs.sources.clear();
         outputs.sources.push(self.produced(index));
         writes.iter().try_for_each(|write| self.add(write, name, index, outputs))?;
-        check_limits(name, index, self.started, outputs)
+        check_output_size(name, index, outputs)
     }
 
     fn message(&self, record: logmill_model::Record) -> Message {
@@ -206,20 +206,15 @@ fn rejected(router: &DeploymentName, index: u32, reason: &str, detail: String) -
     Error::RouterRejected { deployment, index, reason, detail }
 }
 
-/// Checks the combined output size and run time of all routers for a batch.
-fn check_limits(
+/// Checks the combined output size of all routers for a batch.
+fn check_output_size(
     router: &DeploymentName,
     index: u32,
-    started: Instant,
     outputs: &BatchAccumulator,
 ) -> Result<(), Error> {
     if outputs.counted_bytes() > ROUTE_BYTES_MAX {
         let detail = format!("more than {ROUTE_BYTES_MAX} bytes for one batch");
         return Err(rejected(router, index, "output-limit", detail));
-    }
-    if started.elapsed() > ROUTE_TIME_MAX {
-        let detail = format!("more than {} s for one batch", ROUTE_TIME_MAX.as_secs());
-        return Err(rejected(router, index, "deadline", detail));
     }
     Ok(())
 }

@@ -1,0 +1,128 @@
+//! Limits the work of an expression's loops by counting steps, so that its result depends only on
+//! the record, and never on the load of the machine.
+//!
+//! The budget admits two passes of the whole expression over each element of the record's value.
+//! So a single pass fits at any size, while loops that multiply each other do not.
+//!
+//! `check.rs` wraps operands in the functions of this module. Each spends steps, and returns its
+//! operand unchanged. A loop pays for all its iterations before it starts.
+
+use std::cell::Cell;
+
+use cel::common::types::{self, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelString};
+use cel::common::value::{CowVal, Val};
+use cel::{Env, ExecutionError};
+
+use super::TooCostly;
+use crate::number::Function;
+
+/// The steps to evaluate one node of an expression, or to copy one element. Comparing an element takes one.
+const NODE_STEPS: u64 = 8;
+/// The bytes of text that count as one element.
+pub(super) const ELEMENT_BYTES: usize = 64;
+/// The nodes that any expression may evaluate for a record: about 10 ms of work.
+const NODES_MIN: u64 = 100_000;
+/// A long expression may evaluate at most this many further nodes, or [`NODES_PER_ELEMENT_MAX`] if that is more.
+const NODES_MAX: u64 = 1 << 26;
+const NODES_PER_ELEMENT_MAX: u64 = 32;
+
+// No expression can contain the names of these functions.
+
+/// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
+pub(super) const ITERATE: &str = "@iterate";
+/// Pays for comparing all of a value.
+pub(super) const COMPARE: &str = "@compare";
+/// Pays for searching a list. A lookup in a map is free.
+pub(super) const SEARCH: &str = "@search";
+/// Pays for scanning a text. Other values are free.
+pub(super) const SCAN: &str = "@scan";
+
+thread_local! {
+    /// The steps that the running evaluation has left; `None` once it has exceeded them. CEL passes
+    /// no context to a function.
+    static REMAINING: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Runs the evaluation of an expression of `nodes` nodes, on a value of `elements` [elements](count_elements).
+pub(super) fn limit<T>(
+    nodes: u64,
+    elements: u64,
+    evaluate: impl FnOnce() -> T,
+) -> Result<T, TooCostly> {
+    let two_passes = (2 * nodes * elements).min(NODES_MAX.max(NODES_PER_ELEMENT_MAX * elements));
+    REMAINING.set(Some((NODES_MIN + two_passes) * NODE_STEPS));
+    let result = evaluate();
+    match REMAINING.take() {
+        Some(_) => Ok(result),
+        None => Err(TooCostly),
+    }
+}
+
+pub(super) fn declare_functions(env: &mut Env) {
+    let functions: [(&str, usize, Function); 4] = [
+        (ITERATE, 2, |operands| {
+            let nodes = operands[1]
+                .downcast_ref::<CelInt>()
+                .map_or(0, |nodes| nodes.inner().unsigned_abs());
+            // CEL copies each item into the loop's variable.
+            spend(operands, |range| {
+                (count_items(range) * nodes + count_elements(range)) * NODE_STEPS
+            })
+        }),
+        (COMPARE, 1, |operands| spend(operands, count_elements)),
+        (SEARCH, 1, |operands| {
+            spend(operands, |container| match container.downcast_ref::<CelMap<'_>>() {
+                Some(_) => 0,
+                None => count_elements(container),
+            })
+        }),
+        (SCAN, 1, |operands| spend(operands, text_elements)),
+    ];
+    for (name, arity, function) in functions {
+        let operands = (0..arity).map(|_| types::DYN_TYPE).collect();
+        env.add_overload(name, name, operands, function).expect("each name is declared once");
+    }
+}
+
+/// Spends the `steps` of the first operand, and returns it.
+fn spend<'b, 'v>(
+    mut operands: Vec<CowVal<'b, 'v>>,
+    steps: impl FnOnce(&(dyn Val + 'v)) -> u64,
+) -> Result<CowVal<'b, 'v>, ExecutionError> {
+    let operand = operands.swap_remove(0);
+    let remaining = REMAINING.get().and_then(|left| left.checked_sub(steps(operand.as_ref())));
+    REMAINING.set(remaining);
+    match remaining {
+        Some(_) => Ok(operand),
+        // `limit` replaces this error, also if the expression has ignored it.
+        None => Err(ExecutionError::MissingArgumentOrTarget),
+    }
+}
+
+/// The size of a value: itself, its items and members at any depth, and their texts.
+pub(super) fn count_elements(value: &(dyn Val + '_)) -> u64 {
+    let mut count = 1 + text_elements(value);
+    if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+        for item in list.inner() {
+            count += count_elements(&**item);
+        }
+    } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
+        for (name, member) in map.inner() {
+            count += text_elements(CelMapKey::inner(name)) + count_elements(&**member);
+        }
+    }
+    count
+}
+
+/// The number of iterations of a loop over a value.
+fn count_items(range: &(dyn Val + '_)) -> u64 {
+    let items = range.downcast_ref::<CelList<'_>>().map(|list| list.inner().len());
+    let members = range.downcast_ref::<CelMap<'_>>().map(|map| map.inner().len());
+    items.or(members).unwrap_or(0) as u64
+}
+
+fn text_elements(value: &(dyn Val + '_)) -> u64 {
+    let string = value.downcast_ref::<CelString<'_>>().map(|string| string.inner().len());
+    let bytes = value.downcast_ref::<CelBytes<'_>>().map(|bytes| bytes.inner().len());
+    (string.or(bytes).unwrap_or(0) / ELEMENT_BYTES) as u64
+}
