@@ -11,12 +11,13 @@ use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use logmill_model::{Record, Timestamp};
 use logmill_tests::expected::{Expected, outputs};
 use logmill_tests::{
-    Broker, CommandResult, Connector, example, read_all, repository, require, search_path, soaks,
-    text, until,
+    Broker, CommandResult, Connector, example, read_all, record, repository, require, search_path,
+    soaks, text, until,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
@@ -128,6 +129,54 @@ async fn long_running_new_python_projects_pass_their_tests_and_deploy() {
         let input = "payments.ndjson --key-from /card";
         Box::pin(assert_expected_outputs("python-scorer", "score", input)).await;
     }
+}
+
+/// Splits a JSON list into its elements. Of all other values, it outputs the median for each minute.
+const PYTHON_LARGE_INPUTS: &str = r#"
+from datetime import timedelta
+from statistics import median_high
+
+from logmill import Collecting, Done, Output, StreamModule
+
+READINGS = Collecting.tumbling("readings", int, size=timedelta(minutes=1))
+
+class Large(StreamModule):
+    def handle(self, message):
+        value = message.json()
+        if isinstance(value, list):
+            return Done(*(Output(json=item, key=str(item["id"]), topic="items") for item in value))
+        return READINGS.add(value)
+
+    def on_timer(self, timer):
+        return READINGS.close(timer, lambda window: Done(Output(json=median_high(window.value), topic="medians")))
+"#;
+
+#[tokio::test]
+#[ignore = "long; needs python3"]
+async fn long_running_python_handles_a_large_record_and_a_large_window_with_the_default_limits() {
+    require("python3");
+    let project = Project::new("python").await;
+    fs::write(project.dir.join("app.py"), PYTHON_LARGE_INPUTS).unwrap();
+    let file = fs::read_to_string(project.dir.join("logmill.toml")).unwrap();
+    let (module, _) = file.split_once("[deploy]").unwrap();
+    let deploy = "[deploy]\non = ['in']\nout = ['items', 'medians']\nevent_time = 'create-time'\nmax_attempts = 1\n";
+    let file = module.replace("\"consumer\"", "\"stream\"") + deploy;
+    fs::write(project.dir.join("logmill.toml"), file).unwrap();
+    let (broker, _dev) = project.deploy().await;
+    broker.run("topic alter in --max-record-size 16MiB").await.ok();
+
+    let items = Value::from_iter((0..60_000).map(|id| json!({"id": id, "text": "x".repeat(76)})));
+    let readings = (0..90_000).map(|reading| (1, reading.to_string()));
+    let producer = broker.client().await.producer("in".parse().unwrap()).await.unwrap();
+    for (time_ms, value) in readings.chain([(1, items.to_string()), (3_600_000, "0".to_owned())]) {
+        let record = Record { create_ts: Timestamp(time_ms), ..record("k", value) };
+        drop(producer.send(record).await.unwrap());
+    }
+    producer.flush().await.unwrap();
+    let failures = broker.settled("m").await.counts.dead_lettered;
+    assert_eq!(failures, 0, "{}", broker.run("module logs m").await);
+    assert_eq!(broker.values("items").await.len(), 60_000);
+    assert_eq!(broker.values("medians").await, ["45000"]);
 }
 
 #[tokio::test]

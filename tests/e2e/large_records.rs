@@ -2,7 +2,7 @@
 
 use logmill_client::{ErrorCode, ReplayCounts, SubscribeOptions, World};
 use logmill_model::DeliverAt;
-use logmill_model::limits::{VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
+use logmill_model::limits::{CALL_OUTPUTS_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
 use logmill_tests::amqp::{self, binding, durable, persistent, route, typed_exchange};
 use logmill_tests::kafka::{self, Api, fields};
 use logmill_tests::{
@@ -181,6 +181,38 @@ async fn two_routers_pass_on_a_large_record() {
     for name in ["a", "b"] {
         assert_values(&broker, name, &[value]).await;
     }
+}
+
+#[tokio::test]
+async fn outputs_beyond_twice_the_largest_record_are_rejected() {
+    let component = guest("hostile").await;
+    let broker = start(Setup::default()).await;
+    send(&broker, "in", "0 giant").await.unwrap();
+    let flags = format!("--on in --out out --from earliest --max-attempts 1 {LIMITS}");
+    broker.deploy("m", World::Consumer, &component, &flags).await;
+    assert_values(&broker, "m.dlq", &["0 giant"]).await;
+    let shown = broker.run("dlq show m").await.ok().stdout;
+    assert!(shown.contains("output-limit"), "{shown}");
+
+    broker.deploy("r", World::Router, &component, &format!("--on in --out a {LIMITS}")).await;
+    broker.running("r").await;
+    let rejected = send(&broker, "in", "1 giant").await.unwrap_err().to_string();
+    assert!(rejected.contains("output-limit"), "{rejected}");
+}
+
+#[tokio::test]
+async fn a_record_with_the_most_outputs_is_committed_and_replayed() {
+    let component = guest("hostile").await;
+    let broker = start(Setup::default()).await;
+    broker.create_topic("out", 3).await;
+    send(&broker, "in", &format!("0 outputs {CALL_OUTPUTS_MAX}")).await.unwrap();
+    let flags = format!("--on in --out out --from earliest {LIMITS}");
+    broker.deploy("m", World::Consumer, &component, &flags).await;
+    assert_eq!(broker.settled("m").await.counts.done, 1);
+    let written = broker.admin().await.topic("out".parse().unwrap()).await.unwrap();
+    assert_eq!(written.records(), CALL_OUTPUTS_MAX as u64);
+    let counts: ReplayCounts = broker.json("replay m --from earliest").await;
+    assert_eq!((counts.records, counts.not_compared, counts.differences), (1, 0, 0));
 }
 
 #[tokio::test]

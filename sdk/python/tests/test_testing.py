@@ -119,8 +119,8 @@ def test_a_module_cannot_catch_a_limit() -> None:
         return Done()
 
     assert failure_of(handle).reason == "state-limit"
-    output = Output(bytes(11 << 20))
-    assert failure_of(lambda _: Done(output, output)).reason == "output-limit"
+    output = Output(bytes(12 << 20))
+    assert failure_of(lambda _: Done(output, output, output)).reason == "output-limit"
 
 
 def test_a_record_without_an_event_time_is_invalid() -> None:

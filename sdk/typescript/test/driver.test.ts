@@ -131,8 +131,8 @@ test("a module cannot catch a limit", async () => {
     return Verdict.done();
   });
   expect(result.reason).toBe("state-limit");
-  const output = { value: new Uint8Array(11 << 20) };
-  expect((await failure(() => Verdict.done(output, output))).reason).toBe("output-limit");
+  const output = { value: new Uint8Array(12 << 20) };
+  expect((await failure(() => Verdict.done(output, output, output))).reason).toBe("output-limit");
 });
 
 test("a control header that is copied from the input is not checked", async () => {

@@ -39,7 +39,7 @@ async fn each_violation_is_stopped_with_its_reason() {
         ("3 panic", "trap"),
         ("4 random", "trap"),
         ("5 grow", "memory"),
-        ("6 giant", "output-limit"),
+        ("6 giant", "memory"),
         ("7 outputs", "output-limit"),
         ("8 reserved", "invalid-output"),
         ("9 elsewhere", "not-granted"),
@@ -196,7 +196,6 @@ async fn a_failing_router_rejects_only_batches_of_its_own_topic() {
         ("loop", "deadline"),
         ("panic", "trap"),
         ("grow", "memory"),
-        ("giant", "output-limit"),
         ("reserved", "invalid-output"),
     ] {
         let sent = producer.send(record("k", format!("0 {violation}"))).await.unwrap();

@@ -19,11 +19,18 @@ pub const SHARED_BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Largest encoded batch, in bytes. Both limits apply to the batch as sent and as decompressed, so
 /// reading one takes at most twice this memory.
 pub const BATCH_BYTES_MAX: usize = RECORD_BYTES_MAX + 1024 * 1024;
-/// The size that the writers of commits plan for, in bytes, without the [excess](OutputBytes) of large records.
+/// The size that the writers of commits plan for, in bytes. One large record, or the outputs of one
+/// call of a module, may exceed it.
 pub const COMMIT_BYTES: usize = 8 * 1024 * 1024;
 /// Largest commit, in bytes: its batches, the table of its appends and its header. It has room for the
 /// largest record and a copy of it.
 pub const COMMIT_BYTES_MAX: usize = COMMIT_BYTES + 2 * (BATCH_BYTES_MAX - VALUE_BYTES_DEFAULT);
+/// Largest encoded size of the outputs and HTTP requests of one call of a module, in bytes. A module can
+/// write the largest record twice, or split it into parts that each gain a key and headers.
+pub const CALL_OUTPUT_BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
+/// Maximum number of outputs of one call of a module: one for each 64 bytes of the largest value. Its HTTP
+/// requests have the same limit.
+pub const CALL_OUTPUTS_MAX: usize = VALUE_BYTES_MAX / 64;
 /// Maximum number of appends in one commit.
 pub const APPENDS_MAX: usize = 4096;
 /// Maximum number of records in one batch.
@@ -86,39 +93,6 @@ pub const STATE_VALUE_BYTES_MAX: usize = 1024 * 1024;
 pub const MODULE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Prefixes of header names that are reserved for the broker.
 pub const RESERVED_HEADER_PREFIXES: [&str; 2] = ["dlq-", "logmill-"];
-
-/// The size of records as limits on outputs count it, so that a limit which admits an ordinary record admits any.
-///
-/// What a record has beyond [`VALUE_BYTES_DEFAULT`] is its *excess*. That is not counted, up to the excess of the
-/// largest possible record for all together.
-#[derive(Debug, Default, Clone, Copy)]
-pub struct OutputBytes {
-    total: usize,
-    excess: usize,
-}
-
-impl OutputBytes {
-    const EXCESS_MAX: usize = RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX - VALUE_BYTES_DEFAULT;
-
-    /// Adds a record of this size.
-    #[inline]
-    pub const fn add(&mut self, bytes: usize) {
-        self.total += bytes;
-        self.excess += bytes.saturating_sub(VALUE_BYTES_DEFAULT);
-    }
-
-    /// The size of all records.
-    #[inline]
-    pub const fn total(self) -> usize {
-        self.total
-    }
-
-    /// The part of it that counts toward a limit.
-    #[inline]
-    pub fn counted(self) -> usize {
-        self.total - self.excess.min(Self::EXCESS_MAX)
-    }
-}
 
 /// Largest encoded batch of this many records, in bytes.
 pub const fn batch_bytes_max(records: u32) -> usize {

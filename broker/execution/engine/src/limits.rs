@@ -115,3 +115,6 @@ pub(crate) const COMPILE_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum interval between checks for due records and cron entries, since the clock may be adjusted.
 pub(crate) const SCHEDULE_CHECK: Duration = Duration::from_millis(500);
+
+/// Records from another shard that one round of commits stores, with their copies, in bytes.
+pub(crate) const RECEIVED_BYTES_MAX: usize = 4 << 20;

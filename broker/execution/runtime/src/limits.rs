@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use logmill_model::limits::{COMMIT_BYTES, STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
+use logmill_model::limits::{
+    CALL_OUTPUT_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX,
+    STATE_VALUE_BYTES_MAX,
+};
 
 /// Instances that are cached between calls. Each uses about four of the process's 65,530 memory mappings, and
 /// 4 GiB of its 128 TiB of addresses.
@@ -142,9 +145,6 @@ pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// Bytes of outputs of all routers for one batch, without the [excess](logmill_model::limits::OutputBytes) of
-/// large ones.
-pub const ROUTE_BYTES_MAX: usize = 4 << 20;
 /// The most bytes and appends of a commit whose copies are not deferred. The rest of the commit is left for its
 /// table, the headers of its batches, cursors and decisions.
 pub(crate) const ATOMIC_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
@@ -198,8 +198,7 @@ const _: () = assert!(RUNS_MAX < WORKERS_MAX);
 const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES);
 // A run of one record can hold all that its call may write and change.
 const _: () = assert!(
-    logmill_wasm::Limits::OUTPUT_BYTES as usize + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX
-        < COMMIT_BYTES
+    CALL_OUTPUT_BYTES_MAX + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX < COMMIT_BYTES_MAX
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 

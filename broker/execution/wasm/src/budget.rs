@@ -7,6 +7,7 @@ use wasmtime::ResourceLimiter;
 
 use crate::CancelFlag;
 use crate::cancel::Interrupt;
+use crate::limits::InputSize;
 
 /// Maximum core instances of one instance: CPython's shared libraries need a few dozen.
 const INSTANCES_MAX: usize = 1000;
@@ -24,7 +25,10 @@ pub(crate) type BeforeGrowth = fn(u64, &dyn Fn() -> bool);
 /// only sees a failed allocation and usually traps soon after with an unrelated error.
 #[derive(Debug)]
 pub(crate) struct Budget {
+    /// The deployment's limit. A call with a large `input` may exceed it, and the instance is then
+    /// [running low](Self::is_running_low).
     bytes_max: u64,
+    input: InputSize,
     bytes: u64,
     /// The use at the end of the first attempt.
     baseline: Option<u64>,
@@ -38,6 +42,7 @@ impl Budget {
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
+            input: InputSize::default(),
             bytes: 0,
             baseline: None,
             denied: None,
@@ -64,6 +69,15 @@ impl Budget {
         self.denied = None;
     }
 
+    pub(crate) fn set_input(&mut self, input: InputSize) {
+        self.input = input;
+    }
+
+    /// The limit of the current call, in bytes.
+    fn limit(&self) -> u64 {
+        self.input.memory_bytes(self.bytes_max)
+    }
+
     /// Ends an attempt at a record or timer.
     pub(crate) fn end(&mut self) {
         self.baseline.get_or_insert(self.bytes);
@@ -85,13 +99,13 @@ impl Budget {
         let wanted = self.denied?;
         Some(format!(
             "wanted {wanted} bytes of memory, its limit is {}; raise --memory or use less",
-            self.bytes_max
+            self.limit()
         ))
     }
 
     fn grow(&mut self, current: u64, desired: u64, is_new_memory: bool) -> wasmtime::Result<bool> {
         let bytes = self.bytes.saturating_add(desired.saturating_sub(current));
-        if bytes > self.bytes_max {
+        if bytes > self.limit() {
             self.denied = Some(bytes);
             return Ok(false);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use logmill_model::limits::{BATCH_RECORDS_MAX, OutputBytes};
+use logmill_model::limits::CALL_OUTPUTS_MAX;
 use logmill_model::{
     BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
     Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
@@ -62,32 +62,32 @@ pub(crate) fn outputs(
     Ok(outputs.finish())
 }
 
-/// The outputs of one attempt: no more than fit a batch, whose records have at most `bytes_max` bytes
+/// The outputs of one attempt: at most [`CALL_OUTPUTS_MAX`], whose records have at most `bytes_max` bytes
 /// together. Empty outputs count too.
 pub(crate) struct Outputs<'a> {
     list: Vec<OutputRef<'a>>,
     /// How many the guest is known to return.
     announced: usize,
-    bytes: OutputBytes,
+    bytes: usize,
     bytes_max: u64,
 }
 
 impl<'a> Outputs<'a> {
     /// Prepares for at least `announced` outputs.
     pub(crate) fn new(announced: usize, bytes_max: u64) -> Self {
-        let list = Vec::with_capacity(announced.min(BATCH_RECORDS_MAX));
-        Self { list, announced, bytes: OutputBytes::default(), bytes_max }
+        let list = Vec::with_capacity(announced.min(CALL_OUTPUTS_MAX));
+        Self { list, announced, bytes: 0, bytes_max }
     }
 
     #[inline]
     pub(crate) fn push(&mut self, output: OutputRef<'a>) -> Result<(), Failure> {
         let count = self.announced.max(self.list.len() + 1);
-        if count > BATCH_RECORDS_MAX {
-            return Err(too_large(format!("{count} outputs, its limit is {BATCH_RECORDS_MAX}")));
+        if count > CALL_OUTPUTS_MAX {
+            return Err(too_large(format!("{count} outputs, its limit is {CALL_OUTPUTS_MAX}")));
         }
         let topic_bytes = output.topic.map_or(0, str::len);
-        self.bytes.add(BatchBuilder::encoded_bytes(&output.record) + topic_bytes);
-        let (bytes, bytes_max) = (self.bytes.counted() as u64, self.bytes_max);
+        self.bytes += BatchBuilder::encoded_bytes(&output.record) + topic_bytes;
+        let (bytes, bytes_max) = (self.bytes as u64, self.bytes_max);
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));

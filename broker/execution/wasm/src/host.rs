@@ -6,7 +6,7 @@ pub(crate) mod wasi;
 use std::sync::Arc;
 
 use logmill_model::limits::{
-    BATCH_RECORDS_MAX, CLAIM_KEY_BYTES_MAX, ENTRY_KEY_BYTES_MAX, SCAN_ENTRIES_MAX,
+    CALL_OUTPUTS_MAX, CLAIM_KEY_BYTES_MAX, ENTRY_KEY_BYTES_MAX, SCAN_ENTRIES_MAX,
     STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
 use logmill_model::{
@@ -18,6 +18,7 @@ use crate::bindings::logmill::module::{
 };
 use crate::budget::Budget;
 use crate::cancel::Interrupt;
+use crate::limits::InputSize;
 use crate::lines::SharedLines;
 use crate::meter::Meter;
 use crate::random::{Random, Seed};
@@ -36,6 +37,7 @@ pub(crate) struct Host {
     pub budget: Budget,
     pub cancel: CancelFlag,
     pub meter: Meter,
+    input: InputSize,
     pub lines: SharedLines,
     /// The seed of the call, unless its batch has one for each attempt.
     pub seed: Seed,
@@ -60,6 +62,7 @@ impl Host {
             budget: Budget::new(limits.memory_bytes),
             cancel,
             meter: Meter::default(),
+            input: InputSize::default(),
             lines: SharedLines::new(limits.log_bytes),
             seed: Seed::fixed(0),
             random: None,
@@ -79,10 +82,19 @@ impl Host {
         self.random = None;
         self.meter.begin(deadline_ms);
         self.budget.begin();
+        self.set_input(InputSize::default());
         self.requests.clear();
         if let Some(wasi) = &mut self.wasi {
             wasi.begin(now);
         }
+    }
+
+    /// Adapts the deadline and the memory limit of the current call to the size of its input.
+    #[inline]
+    pub(crate) fn set_input(&mut self, input: InputSize) {
+        self.input = input;
+        self.meter.set_input(input);
+        self.budget.set_input(input);
     }
 
     /// Checks the deadline, and tells the driver of a batch that time has passed.
@@ -238,6 +250,9 @@ impl keyed::Host for Host {
         let max = max.min(SCAN_ENTRIES_MAX);
         let entries =
             self.with_stream("keyed.scan", |state| state.scan_entries(&prefix, after, max))?;
+        let mut input = self.input;
+        input.add_entries(&entries);
+        self.set_input(input);
         Ok(entries.into_iter().map(to_guest::entry).collect())
     }
 
@@ -285,7 +300,7 @@ fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Re
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     outputs: Vec<Output>,
-    bytes: logmill_model::limits::OutputBytes,
+    bytes: u64,
     bytes_max: u64,
 }
 
@@ -293,12 +308,12 @@ impl Requests {
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.outputs = Vec::new();
-        self.bytes = logmill_model::limits::OutputBytes::default();
+        self.bytes = 0;
     }
 
     /// What the requests leave of the output limit, in bytes.
     pub(crate) fn bytes_left(&self) -> u64 {
-        self.bytes_max.saturating_sub(self.bytes.counted() as u64)
+        self.bytes_max.saturating_sub(self.bytes)
     }
 
     /// Completes the verdict on the record `input`: in a `done`, copied headers regain their roles, and the
@@ -324,8 +339,8 @@ impl http::Host for Host {
         self.check_batch()?;
         let output = from_guest::request(request).into_output();
         let Requests { outputs, bytes, bytes_max } = &mut self.requests;
-        bytes.add(from_guest::bytes_of(&output));
-        if bytes.counted() as u64 > *bytes_max || outputs.len() == BATCH_RECORDS_MAX {
+        *bytes += from_guest::bytes_of(&output) as u64;
+        if *bytes > *bytes_max || outputs.len() == CALL_OUTPUTS_MAX {
             let detail = format!("sends more HTTP requests than its limit of {bytes_max} bytes");
             return Err(failure::lost(FailureReason::OutputLimit, detail).into());
         }

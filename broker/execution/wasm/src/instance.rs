@@ -13,6 +13,7 @@ use crate::cancel::Interrupt;
 use crate::guest::{Guest, Returned};
 use crate::host::batch::Batch;
 use crate::host::{Host, batch};
+use crate::limits::InputSize;
 use crate::module::Code;
 use crate::shared::Shared;
 use crate::{
@@ -166,7 +167,9 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let returned = self.call(call, |guest, store| guest.handle(message, store));
+        let returned = self.call(call, InputSize::of(&message.record), |guest, store| {
+            guest.handle(message, store)
+        });
         self.conclude(returned, &message.record)
     }
 
@@ -180,7 +183,8 @@ impl Instance {
         attempt: u32,
         call: CallContext<'_>,
     ) -> Result<Called, Failure> {
-        let returned = self.call(call, |guest, store| guest.on_timer(timer, attempt, store));
+        let returned = self
+            .call(call, InputSize::default(), |guest, store| guest.on_timer(timer, attempt, store));
         self.conclude(returned, &Record::default())
     }
 
@@ -226,8 +230,9 @@ impl Instance {
             log: &mut log,
             state: None,
         };
+        let input = InputSize::of(driver.attempt().record);
         let mut batch = Some(Batch::new(driver, self.limits));
-        let returned = self.call(call, |guest, store| {
+        let returned = self.call(call, input, |guest, store| {
             mem::swap(&mut store.data_mut().batch, &mut batch);
             let returned = batch::run(guest, store);
             mem::swap(&mut store.data_mut().batch, &mut batch);
@@ -262,7 +267,9 @@ impl Instance {
         message: &Message,
         call: CallContext<'_>,
     ) -> Result<Vec<Output>, Failure> {
-        let outputs = self.call(call, |guest, store| guest.route(message, store))?;
+        let outputs = self.call(call, InputSize::of(&message.record), |guest, store| {
+            guest.route(message, store)
+        })?;
         let bytes_max = self.limits.output_bytes;
         let mut outputs =
             from_guest::outputs(&outputs, bytes_max).inspect_err(|_| self.running = None)?;
@@ -275,13 +282,16 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn matches(&mut self, message: &Message, call: CallContext<'_>) -> Result<bool, Failure> {
-        Ok(self.call(call, |guest, store| guest.matches(message, store))?)
+        Ok(self.call(call, InputSize::of(&message.record), |guest, store| {
+            guest.matches(message, store)
+        })?)
     }
 
     /// Calls the guest through `invoke`.
     fn call<R>(
         &mut self,
         call: CallContext<'_>,
+        input: InputSize,
         invoke: impl FnOnce(&Guest, &mut Store<Host>) -> Returned<R>,
     ) -> Result<R, Stopped> {
         let Some(Running { store, guest }) = &mut self.running else {
@@ -292,6 +302,7 @@ impl Instance {
         };
         let world = self.world;
         let result = run(&self.shared, store, self.limits.deadline_ms, call, |store| {
+            store.data_mut().set_input(input);
             let returned = invoke(guest, store)?;
             Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });

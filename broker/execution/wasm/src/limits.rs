@@ -1,24 +1,25 @@
 //! The limits of an instance.
 
-use logmill_model::ModuleLimits;
-use logmill_model::limits::RECORD_BYTES_MAX;
+use std::time::Duration;
 
-/// Hostcall fuel per byte of the output limit. Lists and strings take more space while they are
-/// lifted than in a record.
-const FUEL_PER_OUTPUT_BYTE: u64 = 4;
+use logmill_model::limits::{CALL_OUTPUT_BYTES_MAX, CALL_OUTPUTS_MAX, VALUE_BYTES_MAX};
+use logmill_model::{Entry, ModuleLimits, RecordView};
+
+/// Hostcall fuel for the fields of one output, which take more space while they are lifted than in
+/// a record.
+const FUEL_PER_OUTPUT: usize = 128;
 
 /// The limits of an instance and of each of its calls. In a batch, those of a call apply to each
 /// record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Linear memories and tables together, in bytes.
+    /// Linear memories and tables together, in bytes. A call with a large input gets more.
     pub memory_bytes: u64,
-    /// CPU time of a call, in milliseconds.
+    /// CPU time of a call, in milliseconds. A call with a large input gets more.
     pub deadline_ms: u64,
     /// CPU time of instantiation and `init` together, in milliseconds.
     pub init_deadline_ms: u64,
-    /// Output of a call, in bytes: keys, values, headers, names and reasons. Large outputs and
-    /// HTTP requests count without their [excess](logmill_model::limits::OutputBytes).
+    /// Output of a call, in bytes: keys, values, headers, names and reasons.
     pub output_bytes: u64,
     /// Log output of a call, in bytes. The excess is dropped with a warning.
     pub log_bytes: u64,
@@ -26,7 +27,7 @@ pub struct Limits {
 
 impl Limits {
     /// Default output of a call.
-    pub const OUTPUT_BYTES: u64 = 4 << 20;
+    pub const OUTPUT_BYTES: u64 = CALL_OUTPUT_BYTES_MAX as u64;
     /// Default log of a call.
     pub const LOG_BYTES: u64 = 64 << 10;
     /// Default CPU time of `init`, in milliseconds.
@@ -35,9 +36,8 @@ impl Limits {
     /// The memory that the arguments of one host call, or the result of one guest call, may take in
     /// the host, in bytes. wasmtime renews it each time.
     pub(crate) fn fuel(&self) -> usize {
-        let with_largest = self.output_bytes.saturating_add(RECORD_BYTES_MAX as u64);
-        let bytes = self.output_bytes.saturating_mul(FUEL_PER_OUTPUT_BYTE).max(with_largest);
-        usize::try_from(bytes).unwrap_or(usize::MAX)
+        let output_bytes = usize::try_from(self.output_bytes).unwrap_or(usize::MAX);
+        output_bytes.saturating_add(CALL_OUTPUTS_MAX * FUEL_PER_OUTPUT)
     }
 }
 
@@ -49,6 +49,71 @@ impl From<ModuleLimits> for Limits {
             init_deadline_ms: Self::INIT_DEADLINE_MS,
             output_bytes: Self::OUTPUT_BYTES,
             log_bytes: Self::LOG_BYTES,
+        }
+    }
+}
+
+/// How much data a call has been given: the value of its record, and the entries that it has scanned.
+///
+/// A deployment's deadline and memory limit suit ordinary records. One pass over a large record or
+/// window needs more, so both limits grow with the input, in steps of 512 KiB. They stop growing at
+/// the size of the largest record, which bounds a module that scans forever.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct InputSize {
+    bytes: usize,
+}
+
+impl InputSize {
+    const STEP_BYTES: usize = 512 << 10;
+    /// What an entry counts besides its name and value, as in the size of a module's state.
+    const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+    #[inline]
+    pub(crate) fn of(record: &impl RecordView) -> Self {
+        Self { bytes: record.value().map_or(0, <[u8]>::len) }
+    }
+
+    pub(crate) fn add_entries(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            self.bytes += entry.name.len() + entry.value.len() + Self::ENTRY_OVERHEAD_BYTES;
+        }
+    }
+
+    /// The deadline of the call: `configured`, and the same again for each step.
+    pub(crate) fn deadline(self, configured: Duration) -> Duration {
+        configured.saturating_mul(1 + self.steps())
+    }
+
+    /// The memory limit of the call: `configured`, and an eighth of it for each step. A limit above the
+    /// default grows like the default, since it may already be a large part of the machine.
+    pub(crate) fn memory_bytes(self, configured: u64) -> u64 {
+        let step_bytes = configured.min(ModuleLimits::default().memory_bytes) / 8;
+        configured.saturating_add(step_bytes * u64::from(self.steps()))
+    }
+
+    fn steps(self) -> u32 {
+        (self.bytes.min(VALUE_BYTES_MAX) / Self::STEP_BYTES) as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limits_grow_with_the_input_up_to_the_largest_record() {
+        for (bytes, seconds, mebibytes) in [
+            (0, 1, 64),
+            ((512 << 10) - 1, 1, 64),
+            (512 << 10, 2, 72),
+            (5_900_000, 12, 152),
+            (16 << 20, 33, 320),
+            (usize::MAX, 33, 320),
+        ] {
+            let input = InputSize { bytes };
+            assert_eq!(input.deadline(Duration::from_secs(1)).as_secs(), seconds, "{bytes}");
+            assert_eq!(input.memory_bytes(64 << 20) >> 20, mebibytes, "{bytes}");
+            assert_eq!(input.memory_bytes(1064 << 20) >> 20, 1000 + mebibytes, "{bytes}");
         }
     }
 }

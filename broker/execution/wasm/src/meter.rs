@@ -5,6 +5,7 @@ use std::time::Duration;
 use logmill_model::FailureReason;
 use logmill_platform::thread_cpu_time;
 
+use crate::limits::InputSize;
 use crate::{Failure, failure};
 
 /// Maximum disk time that is deducted for one call. Disk time includes waits, which use no CPU, so
@@ -22,7 +23,9 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(10);
 /// instruction, such as filling its whole memory.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    deadline: Duration,
+    /// The deployment's deadline, which `input` extends.
+    configured: Duration,
+    input: InputSize,
     /// The thread's CPU time and the call's disk time at the first tick.
     first_tick: Option<(Duration, Duration)>,
     /// Time that passed only for the guest: waits on WASI's clock.
@@ -31,7 +34,15 @@ pub(crate) struct Meter {
 
 impl Meter {
     pub(crate) fn begin(&mut self, deadline_ms: u64) {
-        *self = Self { deadline: Duration::from_millis(deadline_ms), ..Self::default() };
+        *self = Self { configured: Duration::from_millis(deadline_ms), ..Self::default() };
+    }
+
+    pub(crate) fn set_input(&mut self, input: InputSize) {
+        self.input = input;
+    }
+
+    fn deadline(&self) -> Duration {
+        self.input.deadline(self.configured)
     }
 
     /// Checks the deadline, given the call's disk time so far. Called by the epoch's callback.
@@ -41,8 +52,9 @@ impl Meter {
         let deducted = disk_time.saturating_sub(first_disk_time).min(DISK_TIME_MAX);
         let used =
             now.saturating_sub(first_tick).saturating_sub(deducted).saturating_add(self.waited);
-        if used > self.deadline {
-            let detail = format!("used more than its deadline of {} ms", self.deadline.as_millis());
+        if used > self.deadline() {
+            let detail =
+                format!("used more than its deadline of {} ms", self.deadline().as_millis());
             return Err(failure::lost(FailureReason::Deadline, detail));
         }
         Ok(())
@@ -51,9 +63,9 @@ impl Meter {
     /// Counts time that passes for the guest but not for the thread.
     pub(crate) fn wait(&mut self, time: Duration) -> Result<(), Failure> {
         self.waited = self.waited.saturating_add(time);
-        if self.waited > self.deadline {
+        if self.waited > self.deadline() {
             let wait_ms = self.waited.as_millis();
-            let deadline_ms = self.deadline.as_millis();
+            let deadline_ms = self.deadline().as_millis();
             let detail = format!("waits for {wait_ms} ms, its deadline is {deadline_ms} ms");
             return Err(failure::lost(FailureReason::Deadline, detail));
         }

@@ -20,7 +20,7 @@ use crate::{Context, Message, Output, Result, Verdict};
 
 /// The most stored records that one call pairs.
 const STEP_RECORDS_MAX: usize = 1000;
-/// A call stops once it has read and produced this many bytes; the broker allows 4 MiB of outputs.
+/// A call stops once it has read and produced this many bytes, to stay well within its limits.
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// The section of the timers that report late records without an output.
 const UNPAIRED: &str = "unpaired/";

@@ -8,12 +8,9 @@ use crate::http::{HeaderValue, Request};
 use crate::stream::as_ms;
 use crate::{Header, Output, Retry, Verdict};
 
-const CALL_BYTES_MAX: usize = 4 << 20;
+const CALL_BYTES_MAX: usize = 34 << 20;
 /// Applies to the outputs and to the requests of a call separately.
-const CALL_RECORDS_MAX: usize = 65_536;
-/// What a large output or request counts toward a call, and what all may have beyond that.
-const COUNTED_BYTES_MAX: usize = 1 << 20;
-const EXCESS_BYTES_MAX: usize = (16 << 20) + (64 << 10);
+const CALL_RECORDS_MAX: usize = 262_144;
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const METADATA_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES: usize = 28;
@@ -191,7 +188,7 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
     // The broker does not count the overhead of a request's headers here.
     let request_bytes = requests.iter().map(request_size);
     let request_bytes = request_bytes.map(|(bytes, count)| bytes - count * HEADER_OVERHEAD_BYTES);
-    let bytes = counted_bytes(output_bytes) + counted_bytes(request_bytes);
+    let bytes: usize = output_bytes.chain(request_bytes).sum();
     let count = outputs.len().max(requests.len());
     let detail = if count > CALL_RECORDS_MAX {
         format!("a call may have at most {CALL_RECORDS_MAX} outputs or requests, got {count}")
@@ -201,11 +198,6 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
         return Ok(());
     };
     Err(Failure { reason: "output-limit", detail })
-}
-
-fn counted_bytes(sizes: impl Iterator<Item = usize> + Clone) -> usize {
-    let excess: usize = sizes.clone().map(|size| size.saturating_sub(COUNTED_BYTES_MAX)).sum();
-    sizes.sum::<usize>() - excess.min(EXCESS_BYTES_MAX)
 }
 
 fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), Problem> {

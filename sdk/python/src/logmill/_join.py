@@ -30,7 +30,7 @@ L = TypeVar("L")
 R = TypeVar("R")
 
 _STEP_RECORDS_MAX = 1000
-# A call stops once it has read and produced this much; the broker allows 4 MiB of outputs.
+# A call stops once it has read and produced this much, to stay well within its limits.
 _STEP_BYTES_MAX = 1 << 20
 # How a stored record begins once its scan has passed all names.
 _FINISHED = join_fields(b"", b"")

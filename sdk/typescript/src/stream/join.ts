@@ -34,7 +34,7 @@ import { type Late, checkLate, rejectLate } from "./window.js";
 
 /** The most stored records that one call pairs. */
 const STEP_RECORDS_MAX = 1000;
-/** A call stops once it has read and produced this many bytes; the broker allows 4 MiB of outputs. */
+/** A call stops once it has read and produced this many bytes, to stay well within its limits. */
 const STEP_BYTES_MAX = 1 << 20;
 
 /** The event time and the position of a record. */

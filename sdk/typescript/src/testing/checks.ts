@@ -8,12 +8,9 @@ import type { Verdict } from "../verdict.js";
 import type { Failure } from "./attempt.js";
 import { parseDurationMs, parseTimeMs } from "./times.js";
 
-const CALL_BYTES_MAX = 4 << 20;
+const CALL_BYTES_MAX = 34 << 20;
 /** Applies to the outputs and to the requests of a call separately. */
-const CALL_RECORDS_MAX = 65_536;
-/** What a large output or request counts toward a call, and what all may have beyond that. */
-const COUNTED_BYTES_MAX = 1 << 20;
-const EXCESS_BYTES_MAX = (16 << 20) + (64 << 10);
+const CALL_RECORDS_MAX = 262_144;
 const VALUE_BYTES_MAX = 16 << 20;
 const METADATA_BYTES_MAX = (1 << 20) + (64 << 10);
 const RECORD_OVERHEAD_BYTES = 28;
@@ -109,15 +106,10 @@ function checkTotals(
   const requestSizes = requests
     .map(toRecord)
     .map((record) => recordBytes(record) - record.headers.length * HEADER_OVERHEAD_BYTES);
-  const bytes = countedBytes(outputSizes) + countedBytes(requestSizes);
+  const bytes = outputSizes.concat(requestSizes).reduce((sum, size) => sum + size, 0);
   if (bytes <= CALL_BYTES_MAX) return undefined;
   const detail = `outputs and requests must have at most ${CALL_BYTES_MAX} bytes, got ${bytes}`;
   return failed("output-limit", detail);
-}
-
-function countedBytes(sizes: readonly number[]): number {
-  const excess = sizes.reduce((sum, size) => sum + Math.max(size - COUNTED_BYTES_MAX, 0), 0);
-  return sizes.reduce((sum, size) => sum + size, 0) - Math.min(excess, EXCESS_BYTES_MAX);
 }
 
 function outputProblem(output: CheckedOutput, context: Context): string | undefined {

@@ -12,8 +12,8 @@
 //! | `ID random [BYTES]` | requests this many random bytes at once (default 4 GB) | `trap` |
 //! | `ID grow [MIB]` | allocates this much memory (default: unbounded) | `memory` |
 //! | `ID leak [MIB]` | never frees this much memory (default 1) | |
-//! | `ID giant [BYTES]` | one output of this size (default: five of 1 MB) | `output-limit`, `invalid-output` |
-//! | `ID outputs [N]` | this many empty outputs (default 200,000) | `output-limit` |
+//! | `ID giant [BYTES]` | one output of this size (default: 36 of 1 MB) | `output-limit`, `invalid-output` |
+//! | `ID outputs [N]` | this many empty outputs (default 270,000) | `output-limit` |
 //! | `ID reserved` | an output with a reserved header | `invalid-output` |
 //! | `ID elsewhere` | an output to a topic that is not granted | `not-granted` |
 //! | `ID flood [LINES]` | this many log lines (default 1,000,000), then done | |
@@ -61,9 +61,9 @@ fn misbehave(verb: &str, number: Option<usize>, attempt: u32) -> Result<Vec<Outp
         "leak" => std::mem::forget(hoard(number.unwrap_or(1))),
         "giant" => {
             let output = Output::new().value(vec![b'x'; number.unwrap_or(1_000_000)]);
-            return Ok(vec![output; if number.is_some() { 1 } else { 5 }]);
+            return Ok(vec![output; if number.is_some() { 1 } else { 36 }]);
         }
-        "outputs" => return Ok(vec![Output::new(); number.unwrap_or(200_000)]),
+        "outputs" => return Ok(vec![Output::new(); number.unwrap_or(270_000)]),
         "reserved" => return Ok(vec![Output::new().header("dlq-reason", "none")]),
         "elsewhere" => return Ok(vec![Output::to("nobody.granted.this")]),
         "flood" => (0..number.unwrap_or(1_000_000)).for_each(|line| info!("line {line}")),

@@ -15,7 +15,6 @@ use logmill_model::{
     RecordBatch, Timestamp, TopicName,
 };
 use logmill_runtime::lanes::stream::upstream;
-use logmill_runtime::limits::ROUTE_BYTES_MAX;
 use logmill_runtime::rules::route_only::{Reach, omit_records};
 use logmill_runtime::rules::table::RoutingTable;
 use logmill_runtime::rules::{FanOut, OnFailure, Rules, count_duplicates};
@@ -26,6 +25,7 @@ use logmill_state::internal::{CursorRecord, CursorsRecord, Delay};
 use logmill_state::views::cursors::{LaneCursor, revision_precondition};
 use logmill_state::{Append, Commit, Precondition, Rejection};
 
+use crate::limits::RECEIVED_BYTES_MAX;
 use crate::{CatalogError, Error, StateError};
 
 /// How long after it is built a commit may be sequenced, in milliseconds, plus one for each of its marks. These state
@@ -127,7 +127,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// Proposes commits until the records are done, or have reached [`ROUTE_BYTES_MAX`] with their copies.
+    /// Proposes commits until the records are done, or have reached [`RECEIVED_BYTES_MAX`] with their copies.
     async fn propose_all(&mut self) -> Result<(), Error> {
         let mut batches = Vec::new();
         for (queue, sent) in &self.forward.batches {
@@ -138,7 +138,7 @@ impl Receiving<'_> {
             }
             batches.push((*queue, envelope, batch));
         }
-        let mut room = ROUTE_BYTES_MAX;
+        let mut room = RECEIVED_BYTES_MAX;
         loop {
             let is_done = |(queue, envelope, _): &&(_, Envelope, _)| {
                 self.marks.get(queue).is_some_and(|mark| mark.next >= envelope.end_offset())

@@ -382,7 +382,7 @@ pub struct BatchAccumulator {
     /// The sources of the delayed records.
     pub delayed_sources: Vec<RecordIndex>,
     records: usize,
-    bytes: limits::OutputBytes,
+    bytes: usize,
     /// The size at which a small record begins a new batch.
     batch_bytes_max: Option<usize>,
     /// Whether the records join a Kafka transaction, whose copies cannot be forwarded to another shard.
@@ -505,7 +505,7 @@ impl BatchAccumulator {
     #[inline]
     fn count(&mut self, record_bytes: usize) {
         self.records += 1;
-        self.bytes.add(record_bytes);
+        self.bytes += record_bytes;
     }
 
     /// The number of batches so far.
@@ -520,12 +520,7 @@ impl BatchAccumulator {
 
     /// Size of the records so far, in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes.total()
-    }
-
-    /// The part of that size that [counts](limits::OutputBytes) toward a limit on outputs.
-    pub fn counted_bytes(&self) -> usize {
-        self.bytes.counted()
+        self.bytes
     }
 
     /// Returns the appends, ordered by first record, with delayed records last.

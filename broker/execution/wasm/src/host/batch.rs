@@ -17,6 +17,7 @@ use wasmtime::Store;
 use super::Host;
 use crate::bindings::logmill::module::{batch_source, settlement};
 use crate::guest::Guest;
+use crate::limits::InputSize;
 use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest};
 
 /// An attempt at a record or timer. Most fields are those of a [`Message`].
@@ -183,8 +184,11 @@ impl Host {
             return Ok(None);
         }
         let attempt = driver.attempt();
-        let (now, next) = (attempt.now, convert(&attempt));
+        let now = attempt.now;
+        let input = InputSize::of(attempt.record);
+        let next = convert(&attempt);
         self.begin(now, deadline_ms);
+        self.set_input(input);
         Ok(Some(next))
     }
 }

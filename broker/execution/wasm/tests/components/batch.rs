@@ -335,8 +335,8 @@ fn requests_belong_to_their_record_and_count_towards_its_output() {
 fn each_record_has_its_own_output_limit() {
     let limits = Limits { output_bytes: 1 << 20, ..limits() };
     let body =
-        format!("(drop (memory.grow (i32.const 20))) {}", settle_zeros(1_000_000).repeat(20));
-    let values = run(&mut guest(&body, limits), 20).values();
+        format!("(drop (memory.grow (i32.const 20))) {}", settle_zeros(1_000_000).repeat(40));
+    let values = run(&mut guest(&body, limits), 40).values();
     assert!(values.iter().all(|value| value.len() == 1_000_000));
 }
 
@@ -370,19 +370,19 @@ fn a_guest_that_stops_fails_the_first_unsettled_record() {
 
 #[test]
 fn outputs_have_the_limits_of_a_single_call() {
-    let grow = "(drop (memory.grow (i32.const 400)))";
+    let grow = "(drop (memory.grow (i32.const 1100)))";
     // Zeros are outputs of 16 bytes, or headers of 8.
     let endless_headers = store(&[&[0_u8][..], &[0xff; 16]].concat());
     for (code, expected) in [
-        (settle_two(10_700_000), "its limit is 4194304"),
-        (settle_stored(1 + 16 * 65_537), "returned 65537 outputs, its limit is 65536"),
-        (settle_stored((21 << 20) + 1), "passed more than its limit of output at once"),
+        (settle_two(17_900_000), "its limit is 35651584"),
+        (settle_stored(1 + 16 * 262_145), "returned 262145 outputs, its limit is 262144"),
+        (settle_stored((66 << 20) + 1), "passed more than its limit of output at once"),
         (
-            format!("{endless_headers} {}", settle_stored(8 << 20)),
+            format!("{endless_headers} {}", settle_stored(16 << 20)),
             "passed more than its limit of output at once",
         ),
     ] {
-        let limits = Limits { deadline_ms: 60_000, ..limits() };
+        let limits = Limits { deadline_ms: 60_000, memory_bytes: 128 << 20, ..limits() };
         let failure = failure_of_second(&format!("{grow} {code}"), limits);
         assert_eq!(failure.reason, FailureReason::OutputLimit, "{failure}");
         assert!(failure.detail.contains(expected), "{failure}");

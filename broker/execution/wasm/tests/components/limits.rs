@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use crate::support::{component, consumer, consumer_text, limits, start, start_with};
+use crate::support::{component, consumer, consumer_text, limits, message, start, start_with};
 use crate::{RETURN_ERR, compiled, guest};
-use logmill_model::{FailureReason, LogLevel, Verdict, World};
-use logmill_wasm::{Called, CancelFlag, Limits, Runtime, Settings};
+use logmill_model::{FailureReason, LogLevel, Timestamp, Verdict, World};
+use logmill_wasm::{CallContext, Called, CancelFlag, Limits, Runtime, Seed, Settings};
 
 const LOOP: &str = "(loop $again (br $again)) (unreachable)";
 
@@ -209,6 +209,28 @@ fn tables_count_as_memory() {
     assert_eq!(failure.reason, FailureReason::Memory);
 }
 
+#[test]
+fn a_large_record_gets_more_memory_and_its_instance_is_then_replaced() {
+    // 130 pages exceed 8 MiB, and fit into the 9 MiB of a record of 512 KiB.
+    let body = "(if (i32.eq (memory.grow (i32.sub (i32.const 130) (memory.size))) (i32.const -1))
+            (then (unreachable)))
+        (i32.const 0)";
+    let limits = Limits { memory_bytes: 8 << 20, ..limits() };
+    assert_eq!(guest(body, limits).failure().reason, FailureReason::Memory);
+
+    let room_for_record = "(func $grow (drop (memory.grow (i32.const 10)))) (start $grow)";
+    let module = compiled(&component("consumer-module", &consumer_text(room_for_record, body)));
+    let mut instance = start(&module, World::Consumer, limits).unwrap().instance;
+    let call = CallContext {
+        now: Timestamp::ZERO,
+        seed: Seed::fixed(0),
+        log: &mut |_, _| (),
+        state: None,
+    };
+    instance.handle(&message(vec![0; 512 << 10].leak()), call).unwrap();
+    assert!(instance.needs_replacement());
+}
+
 /// `ok(done(list of COUNT outputs))`, all of them the same bytes of memory at 256: no topic, no key,
 /// a value of `value_bytes`.
 fn outputs(count: u32, value_bytes: u32) -> String {
@@ -240,29 +262,29 @@ fn outputs_up_to_the_limit_are_accepted() {
 
 #[test]
 fn outputs_beyond_the_limit_are_a_violation() {
-    // 4 MiB are 4,194,304 bytes; each of these records takes 1,028.
-    let failure = guest(&outputs(4081, 1000), limits()).failure();
+    // 34 MiB are 35,651,584 bytes; each of these records takes 1,028.
+    let failure = guest(&outputs(34_681, 1000), limits()).failure();
     assert_eq!(failure.reason, FailureReason::OutputLimit);
-    assert!(failure.detail.contains("its limit is 4194304"), "{failure}");
+    assert!(failure.detail.contains("its limit is 35651584"), "{failure}");
     assert!(failure.instance_lost);
-    assert!(guest(&outputs(4080, 1000), limits()).handle().is_ok());
+    assert!(guest(&outputs(34_680, 1000), limits()).handle().is_ok());
 }
 
 #[test]
-fn a_large_output_counts_one_mebibyte() {
-    assert!(guest(&outputs(4, 3_000_000), limits()).handle().is_ok());
+fn large_outputs_have_the_same_limit() {
+    assert!(guest(&outputs(11, 3_000_000), limits()).handle().is_ok());
     assert_eq!(
-        guest(&outputs(5, 3_000_000), limits()).failure().reason,
+        guest(&outputs(12, 3_000_000), limits()).failure().reason,
         FailureReason::OutputLimit
     );
 }
 
 #[test]
-fn more_outputs_than_fit_a_batch_are_a_violation() {
-    let failure = guest(&outputs(65_537, 1), limits()).failure();
+fn too_many_outputs_are_a_violation() {
+    let failure = guest(&outputs(262_145, 1), limits()).failure();
     assert_eq!(failure.reason, FailureReason::OutputLimit);
-    assert_eq!(failure.detail, "returned 65537 outputs, its limit is 65536");
-    assert!(guest(&outputs(65_536, 1), limits()).handle().is_ok());
+    assert_eq!(failure.detail, "returned 262145 outputs, its limit is 262144");
+    assert!(guest(&outputs(262_144, 1), limits()).handle().is_ok());
 }
 
 /// 200,000 outputs that all point at the same 100 KB would be 20 GB on the broker's side.

@@ -12,12 +12,9 @@ from ..http import Request, Secret
 from ._lane import Failure
 from ._times import parse_duration_ms, parse_time_ms
 
-_CALL_BYTES_MAX = 4 << 20
+_CALL_BYTES_MAX = 34 << 20
 # Applies to the outputs and to the requests of a call separately.
-_CALL_RECORDS_MAX = 65_536
-# What a large output or request counts toward a call, and what all may have beyond that.
-_COUNTED_BYTES_MAX = 1 << 20
-_EXCESS_BYTES_MAX = (16 << 20) + (64 << 10)
+_CALL_RECORDS_MAX = 262_144
 _VALUE_BYTES_MAX = 16 << 20
 _METADATA_BYTES_MAX = (1 << 20) + (64 << 10)
 _RECORD_OVERHEAD_BYTES = 28
@@ -114,25 +111,16 @@ def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Fai
     if (count := max(len(outputs), len(requests))) > _CALL_RECORDS_MAX:
         detail = f"a call may have at most {_CALL_RECORDS_MAX} outputs or requests, got {count}"
         return Failure("output-limit", detail)
-    size = _counted_bytes(
-        [_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs]
-    )
+    size = sum(_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs)
     # The broker does not count the overhead of a request's headers here.
-    size += _counted_bytes(
-        [
-            _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
-            for record in map(_to_record, requests)
-        ]
+    size += sum(
+        _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
+        for record in map(_to_record, requests)
     )
     if size > _CALL_BYTES_MAX:
         detail = f"outputs and requests must have at most {_CALL_BYTES_MAX} bytes, got {size}"
         return Failure("output-limit", detail)
     return None
-
-
-def _counted_bytes(sizes: Sequence[int]) -> int:
-    excess = sum(max(size - _COUNTED_BYTES_MAX, 0) for size in sizes)
-    return sum(sizes) - min(excess, _EXCESS_BYTES_MAX)
 
 
 def _size_problem(output: Output, headers: Sequence[_Header]) -> str | None:

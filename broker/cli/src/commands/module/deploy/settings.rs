@@ -101,10 +101,10 @@ pub(crate) struct Flags {
     /// read when the version starts. Consumers only
     #[arg(long, value_name = "K=env:V|file:P", value_parser = parse_assignment)]
     secret: Vec<(String, String)>,
-    /// Memory limit per instance, e.g. 64MiB
+    /// Memory limit per instance, e.g. 64MiB; it grows with inputs from 512 KiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     memory: Option<u64>,
-    /// Time limit per call, e.g. 1s
+    /// Time limit per call, e.g. 1s; it grows with inputs from 512 KiB
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     deadline: Option<u64>,
     /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use logmill_catalog::Catalog;
+use logmill_model::limits::CALL_OUTPUT_BYTES_MAX;
 use logmill_model::{
     DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
     Unrouted,
 };
 use logmill_runtime::Error;
-use logmill_runtime::limits::ROUTE_BYTES_MAX;
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing};
 use logmill_runtime::rules::deadline::RouteDeadline;
@@ -212,8 +212,8 @@ fn check_output_size(
     index: u32,
     outputs: &BatchAccumulator,
 ) -> Result<(), Error> {
-    if outputs.counted_bytes() > ROUTE_BYTES_MAX {
-        let detail = format!("more than {ROUTE_BYTES_MAX} bytes for one batch");
+    if outputs.bytes() > CALL_OUTPUT_BYTES_MAX {
+        let detail = format!("more than {CALL_OUTPUT_BYTES_MAX} bytes for one batch");
         return Err(rejected(router, index, "output-limit", detail));
     }
     Ok(())
