@@ -280,6 +280,7 @@ impl Run {
     /// Counts a record that was handled or parked, and ends the run if its budget is exhausted.
     fn count_record(&mut self) {
         self.result.records += 1;
+        self.share_with_new_records();
         self.order.is_over |= self.budget.is_exhausted(&self.result);
     }
 

@@ -125,18 +125,21 @@ impl<D: AsRef<Delivery>> LaneDelivery for [D] {
             let due = only.as_ref().due_records(now, max).into_iter();
             return due.map(|offset| InputOffset { input: 0, offset }).collect();
         }
-        let due = firsts(self).take_while(|(due_at, _)| *due_at <= now).flat_map(|(_, first)| {
+        let due = firsts(self).take_while(|(due_at, _)| *due_at <= now).take(max);
+        let queues = due.map(|(_, first)| {
             let mut queue = queue_of(self, first).peekable();
             let failed = queue.next_if(|(_, record)| record.failed.is_some());
             let untried =
                 queue.take_while(move |(_, record)| failed.is_none() && record.failed.is_none());
             failed.into_iter().chain(untried).map(|(rank, _)| rank)
         });
-        due.take(max).sorted_unstable().map(|(_, record)| record).collect()
+        queues.kmerge().take(max).sorted_unstable().map(|(_, record)| record).collect()
     }
 
     fn key_clocks(&self, record: InputOffset) -> Option<Clocks> {
-        queue_of(self, record).find_map(|(_, record)| Some(record.arrival.as_ref()?.clocks))
+        let key = key_of(self, record)?;
+        let firsts = deliveries(self).filter_map(|delivery| delivery.parked.first_arrival(key));
+        firsts.min_by_key(|arrival| arrival.sequence).map(|arrival| arrival.clocks)
     }
 
     fn settled_clocks(&self, clocks: Clocks) -> Clocks {
@@ -197,9 +200,13 @@ fn queue_of<D: AsRef<Delivery>>(
     inputs: &[D],
     member: InputOffset,
 ) -> impl Iterator<Item = (Rank, &ParkedRecord)> {
-    let own = &inputs[member.input].as_ref().parked;
-    let key = own.get(member.offset).map(|record| own.key_of(member.offset, record));
-    queue_of_key(inputs, key)
+    queue_of_key(inputs, key_of(inputs, member))
+}
+
+/// The key under which a record waits; `None` if it is not parked.
+fn key_of<D: AsRef<Delivery>>(inputs: &[D], at: InputOffset) -> Option<u64> {
+    let parked = &inputs[at.input].as_ref().parked;
+    parked.get(at.offset).map(|record| parked.key_of(at.offset, record))
 }
 
 fn queue_of_key<D: AsRef<Delivery>>(

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use itertools::Itertools as _;
 use logmill_model::{ChunkMap, ChunkSet, Clocks, Offset, Order, TimeDomain, Timestamp};
 
-use crate::internal::ParkedRecord;
+use crate::internal::{Arrival, ParkedRecord};
 use crate::views::cursors::{Leases, ParkedRecords};
 
 /// Stands for an unknown key, which blocks all others. With partition order, all records use it.
@@ -27,6 +27,9 @@ pub(super) struct ParkedQueue {
     keys: ChunkSet<(u64, Offset)>,
     /// As `keys`, for the leased records. Empty without an order.
     leased_keys: ChunkSet<(u64, Offset)>,
+    /// As `keys`, for the records that have an [`Arrival`]. Redriven records have none, and any number
+    /// of them may precede these.
+    arrived_keys: ChunkSet<(u64, Offset)>,
     /// The first record of each key, by when it is due.
     due: ChunkSet<(Timestamp, Offset)>,
     /// Those of `due` that are due by `ready_ts`, by [`position`]. Only sessions need it.
@@ -50,6 +53,7 @@ impl ParkedQueue {
             records,
             keys: ChunkSet::default(),
             leased_keys: ChunkSet::default(),
+            arrived_keys: ChunkSet::default(),
             due: ChunkSet::default(),
             ready: ChunkSet::default(),
             ready_ts: None,
@@ -71,7 +75,7 @@ impl ParkedQueue {
                 record.failed.iter_mut().for_each(|failed| failed.retry_at = due_at);
                 self.records.insert(offset, record);
             }
-            self.count(record);
+            self.count(offset, record);
             keys.push((self.key_of(offset, record), offset, due_at));
         }
         if self.order != Order::None {
@@ -88,7 +92,7 @@ impl ParkedQueue {
     /// Adds a record that is not in the queue yet.
     pub(super) fn insert(&mut self, offset: Offset, record: ParkedRecord) {
         let key = self.key_of(offset, &record);
-        self.count(&record);
+        self.count(offset, &record);
         self.update(key, |queue| {
             queue.keys.insert((key, offset), ());
             queue.records.insert(offset, record);
@@ -101,6 +105,9 @@ impl ParkedQueue {
             queue.keys.remove(&(key, offset));
             queue.records.remove(offset)
         })?;
+        if record.arrival.is_some() {
+            self.arrived_keys.remove(&(key, offset));
+        }
         for (clock, time) in self.clocks.iter_mut().zip(clock_times(&record)) {
             clock.decrement(&time);
         }
@@ -109,7 +116,10 @@ impl ParkedQueue {
     }
 
     /// Accounts for the position and the clocks of a record that is added.
-    fn count(&mut self, record: &ParkedRecord) {
+    fn count(&mut self, offset: Offset, record: &ParkedRecord) {
+        if record.arrival.is_some() {
+            self.arrived_keys.insert((self.key_of(offset, record), offset), ());
+        }
         self.last_sequence = self.last_sequence.max(sequence(record));
         for (clock, time) in self.clocks.iter_mut().zip(clock_times(record)) {
             clock.increment(&time);
@@ -140,6 +150,12 @@ impl ParkedQueue {
         Some(Clocks { processing: processing?, watermark: watermark?, held_ms })
     }
 
+    /// The arrival of the first record of a key that has one.
+    pub(super) fn first_arrival(&self, key: u64) -> Option<&Arrival> {
+        let offset = with_key(&self.arrived_keys, key, Offset::ZERO).next()?;
+        self.records.get(offset)?.arrival.as_deref()
+    }
+
     /// Whether a later record of this key has to wait.
     pub(super) fn blocks(&self, key: u64) -> bool {
         self.order != Order::None && [key, UNKNOWN_KEY].into_iter().any(|key| self.has_key(key))
@@ -165,21 +181,17 @@ impl ParkedQueue {
         self.due.keys(..=last_at(now)).map(|(_, offset)| offset)
     }
 
+    /// Takes the lowest offsets across the due keys, since neighbors share a batch. Taking one key after
+    /// the other would read each batch once for every key.
     pub(super) fn due_records(&self, now: Timestamp, max: usize) -> BTreeSet<Offset> {
         let untried = |offset: Offset| self.records.get(offset).filter(|at| at.failed.is_none());
-        let mut due = BTreeSet::new();
-        for first in self.first_due(now) {
-            let room = max - due.len();
-            if room == 0 {
-                break;
-            }
-            due.insert(first);
-            if let Some(record) = untried(first) {
-                let later = self.offsets_with_key(self.key_of(first, record), first.next());
-                due.extend(later.take_while(|offset| untried(*offset).is_some()).take(room - 1));
-            }
-        }
-        due
+        let queues = self.first_due(now).take(max).map(|first| {
+            let key = untried(first).map(|record| self.key_of(first, record));
+            let later =
+                key.into_iter().flat_map(move |key| self.offsets_with_key(key, first.next()));
+            std::iter::once(first).chain(later.take_while(|offset| untried(*offset).is_some()))
+        });
+        queues.kmerge().take(max).collect()
     }
 
     /// Up to `max` records that are first for their keys and due, by [`position`].

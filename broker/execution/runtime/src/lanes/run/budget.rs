@@ -1,6 +1,6 @@
 //! A run's budget of time, records, bytes and batches.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use logmill_log::StoredBatch;
 use logmill_model::Compression;
@@ -20,6 +20,8 @@ const UNTIMED_STEPS: u32 = 32;
 pub(crate) struct RunBudget {
     pool: Pool,
     pub(super) started: Instant,
+    /// The time that due records took before they gave way to new ones, which get the full time again.
+    due_time: Duration,
     records_max: usize,
     /// The steps until the clock is read again.
     untimed_steps: u32,
@@ -36,6 +38,7 @@ impl RunBudget {
         Self {
             pool,
             started: Instant::now(),
+            due_time: Duration::ZERO,
             records_max,
             untimed_steps: 0,
             fan_out,
@@ -63,10 +66,22 @@ impl RunBudget {
             self.untimed_steps -= 1;
             return false;
         }
-        let time = self.started.elapsed();
+        let time = self.started.elapsed().saturating_sub(self.due_time);
         let is_out = time >= RUN_TIME_MAX || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
         self.untimed_steps = if is_out { 0 } else { UNTIMED_STEPS };
         is_out
+    }
+
+    /// Whether the due records have had their share of the run: half of its records or bytes, or all of
+    /// its time. If so, the time starts over, so that even a slow module reaches a new record.
+    pub(super) fn ends_due_share(&mut self, result: &RunResult) -> bool {
+        let is_used = result.records >= self.records_max / 2
+            || result.outputs.bytes() + self.bytes >= RUN_BYTES_MAX / 2
+            || self.is_out_of_time();
+        if is_used {
+            self.due_time = self.started.elapsed();
+        }
+        is_used
     }
 
     /// Called after each step of the run.

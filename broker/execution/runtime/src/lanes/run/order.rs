@@ -1,6 +1,6 @@
 //! Decides which call of a run is next.
 //!
-//! Due parked records come first, then new ones. Of several partitions, the batch that was committed first
+//! Due parked records come first, up to their share of the run, then new ones. Of several partitions, the batch that was committed first
 //! is next, unless another one is entirely earlier in event time. In a stream module's lane,
 //! the entries that are due by a record's clocks precede it.
 
@@ -38,6 +38,9 @@ pub(in crate::lanes) struct RunOrder {
     /// Whether untried parked records are ready, but left to the next run. Parking more records behind
     /// them would keep their key's queue from ever draining.
     has_backlog: bool,
+    /// The redriven records that the run has handled, and the new ones that it has parked.
+    redriven: usize,
+    newly_parked: usize,
     due: VecDeque<DueRecord>,
     due_batches: Vec<StoredBatch>,
     /// The batch of the last due record, by its index.
@@ -53,6 +56,22 @@ pub(in crate::lanes) struct RunOrder {
     is_past_new: bool,
     /// For records and for timers: the slot in the in-flight file, and the input and end of its note.
     notes: [Option<(Option<Slot>, InputOffset)>; RUN_SLOTS],
+}
+
+impl RunOrder {
+    /// Whether a new record whose key is blocked may be parked. Otherwise it ends the run, and all
+    /// later records wait with it.
+    ///
+    /// A redrive can take minutes, so its backlog must not stop the lane. It still drains, since a run
+    /// parks only one record for every two that it has redriven.
+    fn may_park(&self) -> bool {
+        !self.has_backlog || 2 * self.newly_parked < self.redriven
+    }
+
+    fn has_new_batches(&self) -> bool {
+        let mut inputs = self.new.iter().flat_map(|new| &new.inputs);
+        inputs.any(|unread| !unread.batches.is_empty())
+    }
 }
 
 impl Run {
@@ -84,6 +103,17 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// Leaves the remaining due records to the next run if they have had their share and new ones wait.
+    #[inline]
+    pub(super) fn share_with_new_records(&mut self) {
+        if !self.order.due.is_empty()
+            && self.order.has_new_batches()
+            && self.budget.ends_due_share(&self.result)
+        {
+            self.order.due.clear();
+        }
     }
 
     /// Takes one step among the due records. Returns `None` if it has led to no call.
@@ -132,7 +162,10 @@ impl Run {
         if let Some(failed) = parked.failed {
             call.retry(now, *failed);
         }
-        let call = if parked.place.is_some() { call.into_redriven() } else { call };
+        if parked.place.is_some() {
+            call = call.into_redriven();
+            self.order.redriven += 1;
+        }
         self.note(at, false);
         Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
     }
@@ -198,7 +231,7 @@ impl Run {
         match admission {
             Admission::Now if self.note(at, true) => self.prefetch(),
             Admission::Now => {}
-            Admission::Later if !self.order.has_backlog => self.park(call),
+            Admission::Later if self.order.may_park() => self.park(call),
             Admission::Later | Admission::Full => self.order.is_over = true,
         }
         if admission != Admission::Now {
@@ -269,6 +302,7 @@ impl Run {
         let info = || record_info(offset, &call.record);
         self.deliveries[input].settle(offset, AttemptResult::Released, info);
         self.order.has_parked = true;
+        self.order.newly_parked += 1;
         self.order.has_isolated |= self.is_suspect(call.at);
         self.arrive(call, &Settlement::Retry);
         self.count_record();

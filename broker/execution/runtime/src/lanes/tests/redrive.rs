@@ -175,6 +175,24 @@ async fn redriven_records_come_before_later_ones_of_their_key() {
 }
 
 #[tokio::test]
+async fn new_records_of_other_keys_continue_during_a_redrive() {
+    let storage = MemoryStore::default();
+    let bench = Bench::open(&storage).ordered(Order::Key);
+    bench.prepare(0).await;
+    bench.add_keyed(INPUTS).await;
+    bench.run(&module(poisoned), INPUTS).await;
+    let before = bench.read(OUT).len();
+    // The first new record has a redriven key, and must not hold up the second.
+    let other = Record { key: Some("other".into()), ..input(INPUTS + 1) };
+    bench.append(SOURCE, &[input(INPUTS), other]).await;
+    assert!(all_accepted(&bench.redrive(&bench.dead_letters()).await.unwrap()));
+    bench.drain(&module(healthy), INPUTS + 2).await;
+    let after = outputs(&bench).split_off(before);
+    assert_eq!(after.len(), 27 + 2);
+    assert!(after[..2 * RUN_RECORDS].contains(&(INPUTS + 1)), "{after:?}");
+}
+
+#[tokio::test]
 async fn the_module_sees_the_record_as_it_was_at_its_first_attempt() {
     let storage = MemoryStore::default();
     let bench = Bench::open(&storage).ordered(Order::Key);

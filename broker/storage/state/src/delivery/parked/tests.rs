@@ -45,6 +45,27 @@ fn a_key_waits_for_its_first_record_and_others_do_not() {
 }
 
 #[test]
+fn the_due_records_of_several_keys_are_neighbors() {
+    let records: Vec<_> = (0..100).map(|offset| (offset, record(1 + offset % 3, None))).collect();
+    assert_eq!(due(&queue(Order::Key, &records), 0, 5), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn the_first_arrival_of_a_key_is_found_behind_its_redriven_records() {
+    let arrived = |sequence| {
+        let arrival = Arrival { sequence, clocks: Clocks::default(), timer: None };
+        ParkedRecord { arrival: Some(Box::new(arrival)), ..record(7, None) }
+    };
+    let mut queue = queue(Order::Key, &[(1, record(7, None)), (2, arrived(5)), (3, arrived(6))]);
+    assert!(queue.first_arrival(8).is_none());
+    for (offset, sequence) in [(2, 5), (3, 6)] {
+        assert_eq!(queue.first_arrival(7).unwrap().sequence, sequence);
+        queue.remove(Offset(offset));
+    }
+    assert!(queue.first_arrival(7).is_none());
+}
+
+#[test]
 fn records_that_waited_for_another_one_are_due_together() {
     let records: Vec<_> = (0..10).map(|offset| (offset, record(7, None))).collect();
     assert_eq!(due(&queue(Order::Key, &records), 0, 4), [0, 1, 2, 3]);
