@@ -6,10 +6,13 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use logmill_client::{Client, ConnectOptions, ErrorCode, Trust};
 use logmill_tests::{Broker, CommandResult, DEADLINE, DataDir, Setup, amqp, get, until, within};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
@@ -42,8 +45,14 @@ impl Operator {
 
     /// Issues a new certificate for `localhost`, with a new key.
     fn renew(&self) {
+        self.issue(|_| ());
+    }
+
+    /// As [`renew`](Self::renew), with changed parameters.
+    fn issue(&self, change: impl FnOnce(&mut CertificateParams)) {
         let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        change(&mut params);
         let certificate = params.signed_by(&key, &self.authority).unwrap();
         fs::write(self.path("broker.pem"), certificate.pem()).unwrap();
         fs::write(self.path("broker.key"), key.serialize_pem()).unwrap();
@@ -204,6 +213,41 @@ async fn an_invalid_new_file_is_reported_in_the_log_and_ignored() {
         Client::connect(operator.options(&broker, TOKEN)).await.unwrap();
         fs::write(&path, good).unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_certificate_outside_its_validity_replaces_no_valid_one_and_blocks_no_new_token() {
+    let operator = Operator::new();
+    let broker = operator.start().await;
+    operator.issue(|params| params.not_after = date_time_ymd(2020, 1, 1));
+    operator.accept(&["new"]);
+    reload(&broker, "has a certificate that expired at 2020-01-01T00:00:00Z; that", 1).await;
+    Client::connect(operator.options(&broker, "new")).await.unwrap();
+
+    operator.issue(|params| params.not_before = date_time_ymd(3000, 1, 1));
+    reload(&broker, "is not valid until 3000-01-01T00:00:00Z; that", 1).await;
+    Client::connect(operator.options(&broker, "new")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_is_loaded_without_a_signal_and_its_expiry_is_announced() {
+    let operator = Operator::new();
+    operator.issue(|params| params.not_after = date_time_ymd(2020, 1, 1));
+    let broker = operator.start().await;
+    Client::connect(operator.options(&broker, TOKEN)).await.unwrap_err();
+
+    #[expect(clippy::disallowed_methods, reason = "certificates follow the system clock")]
+    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    operator.issue(|params| params.not_after = tomorrow.into());
+    until("the broker warns of the new certificate's expiry", async || {
+        broker.stderr().contains("the certificate expires at").then_some(())
+    })
+    .await;
+    assert!(broker.stderr().contains("the certificate expired at 2020-01-01"));
+    Client::connect(operator.options(&broker, TOKEN)).await.unwrap();
+    let seconds = tomorrow.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    let expected = format!("logmill_certificate_expiry_timestamp_seconds {seconds}");
+    assert!(get(&broker, "/metrics").await.1.contains(&expected));
 }
 
 #[tokio::test]

@@ -105,10 +105,11 @@ pub struct Config {
     /// creates without a count. Use the same value for all brokers of a cluster.
     pub default_partitions: u32,
     /// The file with the certificate chain (PEM, leaf first). Requires `tls_key`. If unset, a
-    /// broker on loopback creates a self-signed certificate. SIGHUP reloads the file.
+    /// broker on loopback creates a self-signed certificate. A renewed file is loaded within
+    /// 5 s, or on SIGHUP.
     pub tls_cert: Option<PathBuf>,
     /// The file with the private key of the certificate (PEM). It must be readable only by its
-    /// owner, or also by its group if root owns it. SIGHUP reloads the file.
+    /// owner, or also by its group if root owns it. It is reloaded with the certificate.
     pub tls_key: Option<PathBuf>,
     /// The file of accepted operator tokens: one hexadecimal SHA-256 hash per line, as printed by
     /// `printf %s "$TOKEN" | sha256sum`. Text after the hash and lines that begin with `#` are

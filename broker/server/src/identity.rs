@@ -1,5 +1,7 @@
 //! The server's TLS certificate and key, created or provided by the operator.
 
+mod validity;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use sha2::{Digest, Sha256};
 
 use crate::{Error, private_file};
+use validity::Validity;
 
 /// The names in a created certificate. Clients check its fingerprint and ignore the names.
 const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -23,6 +26,8 @@ const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Debug)]
 pub(crate) struct TlsIdentity {
     certified: CertifiedKey,
+    /// That of the leaf.
+    pub(crate) validity: Validity,
     /// Derived from the private key.
     secret: hmac::Key,
 }
@@ -66,12 +71,15 @@ impl TlsIdentity {
                 "contains no PEM certificate; if the broker created it, delete it to get a new one";
             return Err(Error::content(chain, problem));
         }
+        let validity = Validity::of(&certificates[0]).map_err(|cause| {
+            Error::content(chain, format!("is not an X.509 certificate: {cause}"))
+        })?;
         let private = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|cause| {
             Error::content(key, format!("contains no PEM private key: {cause}"))
         })?;
         let secret = hmac::Key::new(hmac::HMAC_SHA256, private.secret_der());
         let certified = CertifiedKey::from_der(certificates, private, &ring::default_provider());
-        certified.map(|certified| Self { certified, secret }).map_err(|cause| {
+        certified.map(|certified| Self { certified, validity, secret }).map_err(|cause| {
             let problem =
                 format!("cannot be used with the private key in {}: {cause}", key.display());
             Error::content(chain, problem)
@@ -81,6 +89,11 @@ impl TlsIdentity {
     /// The SHA-256 of the leaf certificate, in hexadecimal, which clients check.
     pub(crate) fn fingerprint(&self) -> String {
         format!("{:x}", Sha256::digest(&self.certified.cert[0]))
+    }
+
+    /// Whether both present the same certificates.
+    pub(crate) fn has_chain_of(&self, other: &Self) -> bool {
+        self.certified.cert == other.certified.cert
     }
 
     /// A host name of the certificate, if it has any. For a wildcard, one of the names that it

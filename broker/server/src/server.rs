@@ -13,6 +13,7 @@ use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
 use logmill_wire::Protocol;
+use parking_lot::Mutex;
 use quinn::VarInt;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -40,6 +41,7 @@ pub type ServerFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>
 pub struct Server {
     address: SocketAddr,
     reloader: Arc<Reloader>,
+    _certificate_watch: AbortOnDropHandle<()>,
     /// None if the shards come from a cluster.
     engine: Option<Engine>,
     shards: Option<ClusterShards>,
@@ -231,9 +233,11 @@ impl Bound {
             listeners.push(tasks.spawn(listener.task, serving));
         }
         let reloader = Arc::new(reloader);
+        let watching = tasks.spawn("certificate watch", Arc::clone(&reloader).watch_certificate());
         Ok(Server {
             address,
             reloader,
+            _certificate_watch: AbortOnDropHandle::new(watching),
             engine: None,
             shards: None,
             listeners,
@@ -261,7 +265,8 @@ fn listen(
         socket.local_addr().map_err(|cause| Error::Listen { address: settings.listen, cause })?;
     let data = settings.data.canonicalize();
     let data = data.map_err(|cause| Error::file("find", &settings.data, cause))?;
-    let connection = credentials.connection_file(reachable(address), reachable(http), tcp, data);
+    let connection =
+        credentials.connection_file(&settings, reachable(address), reachable(http), tcp, data);
     let secret = credentials.identity.derive_secret(&id.0);
     let tcp_tls = Arc::new(credentials.identity.to_tls(None)?);
     let link = cluster.is_some().then(LinkIdentity::generate).transpose()?;
@@ -277,7 +282,7 @@ fn listen(
         ),
         settings.half_memory(),
         phase,
-        cluster,
+        cluster.clone(),
     );
     service.allows_plaintext = settings.allow_plaintext;
     if settings.allow_plaintext {
@@ -286,12 +291,15 @@ fn listen(
         );
     }
     let service = Arc::new(service);
-    service.set_operator_tokens(credentials.tokens.hashes);
+    service.set_operator_tokens(credentials.tokens.hashes.clone());
     if let Some(link) = &link {
         service.set_links(Arc::new(QuicLinks::new(endpoint.clone(), link.secret.clone())));
     }
     let tls = watch::Sender::new(tcp_tls);
-    Ok((Reloader { settings, endpoint, service, connection, link, tls }, address, links))
+    let current = Mutex::new(credentials);
+    let reloader =
+        Reloader { settings, endpoint, service, connection, link, cluster, current, tls };
+    Ok((reloader, address, links))
 }
 
 impl Server {

@@ -29,7 +29,8 @@ use settings::Flags;
 ///
 /// On loopback, the broker generates a certificate and a token. To --listen for remote clients, it
 /// requires --tls-cert, --tls-key and --token-file. SIGHUP reloads these files: open connections
-/// continue, except those whose token was removed. An invalid file is logged and changes nothing.
+/// continue, except those whose token was removed. A renewed certificate is also loaded without a
+/// signal. An invalid file or an expired certificate is logged, and replaces nothing.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill serve --data /var/lib/logmill")]
 pub(crate) struct Args {
@@ -91,7 +92,7 @@ fn reload(reloader: &Reloader) {
     match reloader.reload() {
         Ok(()) => tracing::info!("certificate and tokens reloaded"),
         Err(error) => tracing::error!(
-            "failed to reload certificate and tokens: {error}; the old ones stay in use"
+            "failed to reload certificate and tokens: {error}; that file's earlier content stays in use"
         ),
     }
 }

@@ -124,6 +124,8 @@ catalog! {
     "Requests and connections" {
         READY = "logmill_ready", Gauge, "state", [],
             "1 if the broker is in service, as reported by /readyz, else 0.";
+        CERTIFICATE_EXPIRY = "logmill_certificate_expiry_timestamp_seconds", Gauge, "seconds", [],
+            "The Unix time at which the certificate in use expires.";
         REQUESTS = "logmill_requests_total", Counter, "requests", [OPERATION, PROTOCOL, RESULT],
             "Requests, by operation, protocol and result.";
         FORWARDED = "logmill_forwarded_requests_total", Counter, "requests", [PROTOCOL, RESULT],

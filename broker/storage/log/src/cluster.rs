@@ -29,6 +29,9 @@ pub trait Cluster: fmt::Debug + Send + Sync {
         tasks: &EssentialTasks,
     ) -> TaskFuture<'static, ()>;
 
+    /// Advertises the fingerprint of this broker's renewed certificate, from its next heartbeat on.
+    fn set_fingerprint(&self, fingerprint: String);
+
     /// The live brokers, including this one.
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>>;
 

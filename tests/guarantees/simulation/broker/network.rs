@@ -41,6 +41,8 @@ impl Cluster for Directory {
         Box::pin(async {})
     }
 
+    fn set_fingerprint(&self, _: String) {}
+
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>> {
         watch::channel(Vec::new()).1
     }

@@ -43,6 +43,13 @@ impl Cluster for Members {
         })
     }
 
+    fn set_fingerprint(&self, fingerprint: String) {
+        let mut state = self.state.lock();
+        state.me.address.fingerprint = fingerprint;
+        state.revision += 1;
+        self.changed.notify_one();
+    }
+
     fn brokers(&self) -> watch::Receiver<Vec<BrokerView>> {
         self.brokers.subscribe()
     }

@@ -1,0 +1,106 @@
+//! The period in which a certificate is valid (RFC 5280, section 4.1.2.5).
+
+use logmill_model::Timestamp;
+use yasna::tags::TAG_UTCTIME;
+use yasna::{ASN1Result, BERReader, BERReaderSeq, Tag};
+
+/// The longest time before its expiry at which a certificate is reported, in milliseconds: 14 days.
+const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
+
+/// The first and the last time at which clients accept a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Validity {
+    not_before: Timestamp,
+    pub(crate) not_after: Timestamp,
+}
+
+impl Validity {
+    /// Reads the validity of a DER-encoded X.509 certificate.
+    pub(crate) fn of(certificate: &[u8]) -> ASN1Result<Self> {
+        yasna::parse_der(certificate, |reader| {
+            reader.read_sequence(|parts| {
+                let validity = parts.next().read_sequence(Self::find)?;
+                skip_rest(parts)?;
+                Ok(validity)
+            })
+        })
+    }
+
+    /// Finds the validity among the fields of a `TBSCertificate`.
+    fn find(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<Self> {
+        fields.read_optional(|version| {
+            version.read_tagged(Tag::context(0), |number| number.read_der())
+        })?;
+        for _skipped in ["serialNumber", "signature", "issuer"] {
+            fields.next().read_der()?;
+        }
+        let validity = fields.next().read_sequence(|times| {
+            Ok(Self { not_before: read_time(times.next())?, not_after: read_time(times.next())? })
+        })?;
+        skip_rest(fields)?;
+        Ok(validity)
+    }
+
+    /// Why clients reject the certificate at `now`, as the predicate of a sentence about it.
+    pub(crate) fn problem(self, now: Timestamp) -> Option<String> {
+        if now > self.not_after {
+            Some(format!("expired at {}", self.not_after.to_rfc3339()))
+        } else if now < self.not_before {
+            Some(format!("is not valid until {}", self.not_before.to_rfc3339()))
+        } else {
+            None
+        }
+    }
+
+    /// Whether renewal is overdue. Tools such as certbot renew with a third of the lifetime left, so a
+    /// short-lived certificate is reported only in its last fifth.
+    pub(crate) fn expires_soon(self, now: Timestamp) -> bool {
+        let lifetime_ms = self.not_before.ms_until(self.not_after);
+        now.ms_until(self.not_after) < NOTICE_MS_MAX.min(lifetime_ms / 5)
+    }
+}
+
+fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<Timestamp> {
+    let seconds = if reader.lookahead_tag()? == TAG_UTCTIME {
+        reader.read_utctime()?.datetime().unix_timestamp()
+    } else {
+        reader.read_generalized_time()?.datetime().unix_timestamp()
+    };
+    Ok(Timestamp(u64::try_from(seconds).unwrap_or(0) * 1000))
+}
+
+fn skip_rest(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<()> {
+    while fields.read_optional(|field| field.read_der())?.is_some() {}
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn both_encodings_of_a_time_are_read() {
+        let mut parameters = CertificateParams::default();
+        parameters.not_before = date_time_ymd(2020, 2, 3);
+        parameters.not_after = date_time_ymd(2060, 4, 5);
+        let certificate = parameters.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let validity = Validity::of(certificate.der()).unwrap();
+        let early = validity.problem(Timestamp::ZERO).unwrap();
+        assert_eq!(early, "is not valid until 2020-02-03T00:00:00Z");
+        assert_eq!(validity.problem(validity.not_after), None);
+        let late = validity.problem(Timestamp(u64::MAX)).unwrap();
+        assert_eq!(late, "expired at 2060-04-05T00:00:00Z");
+    }
+
+    #[test]
+    fn a_certificate_expires_soon_in_its_last_fifth_or_its_last_two_weeks() {
+        let day = |number: u64| Timestamp(number * 86_400_000);
+        for (days, today, is_soon) in [(90, 75, false), (90, 77, true), (6, 4, false), (6, 5, true)]
+        {
+            let validity = Validity { not_before: day(0), not_after: day(days) };
+            assert_eq!(validity.expires_soon(day(today)), is_soon, "day {today} of {days}");
+        }
+    }
+}
