@@ -314,13 +314,33 @@ async fn a_flush_deletes_exactly_the_streams_that_its_token_administers() {
 }
 
 #[tokio::test]
+async fn a_producer_removes_no_entry_that_a_group_has_not_acknowledged() {
+    let (broker, mut redis) = start().await;
+    redis
+        .pipeline(&["XADD s 1-1 f v", "XADD s 2-1 f v", "XADD s 3-1 f v", "XGROUP CREATE s g 0"])
+        .await;
+    redis.pipeline(&["XREADGROUP GROUP g c COUNT 2 STREAMS s >", "XACK s g 1-1"]).await;
+    let mut producer = Connection::open(&broker.with_token("p", "--allow produce").await).await;
+    let mut consumer = Connection::open(&broker.with_token("c", "--allow consume").await).await;
+    for command in ["XTRIM s MAXLEN 0", "XDEL s 3-1"] {
+        assert_error(&producer.call(command).await, "-NOPERM");
+        assert_error(&consumer.call(command).await, "-NOPERM");
+    }
+    producer.pipeline(&["XADD s MAXLEN 0 4-1 f v", "XADD s MINID 9 5-1 f v"]).await;
+    assert_eq!(ids(&redis.call("XRANGE s - +").await), ["2-1", "3-1", "4-1", "5-1"]);
+
+    let both = broker.with_token("both", "--allow produce --allow consume").await;
+    let commands = ["XDEL s 3-1", "XTRIM s MAXLEN 2", "XADD s MAXLEN 1 6-1 f v", "XLEN s"];
+    let replies = Connection::open(&both).await.pipeline(&commands).await;
+    assert_eq!(json!(replies), json!([1, 1, "6-1", 1]));
+}
+
+#[tokio::test]
 async fn each_command_needs_its_right_on_its_stream() {
     let (broker, mut redis) = start().await;
     redis.pipeline(&["XADD s 1-1 f secret", "XGROUP CREATE s g 0", "XADD own * f v"]).await;
     let rows = [
         ("produce", "XADD s * f v"),
-        ("produce", "XDEL s 9-9"),
-        ("produce", "XTRIM s MAXLEN 9"),
         ("consume", "XLEN s"),
         ("consume", "XRANGE s - +"),
         ("consume", "XREVRANGE s + -"),

@@ -37,7 +37,7 @@ pub(crate) async fn run(cx: &mut Context<'_>, key: &str, command: StreamCommand)
             range(cx, &stream, ids, count.unwrap_or(usize::MAX), is_reverse).await
         }
         Delete(ids) => write::delete(cx, &stream, &ids).await.map(Reply::count),
-        Trim(trim) => write::trim(cx, &stream, &[(trim, Offset(u64::MAX))]).await.map(Reply::count),
+        Trim(trim) => write::trim(cx, &stream, trim, Offset(u64::MAX)).await.map(Reply::count),
         Info => info(cx, key, &stream).await,
         Groups => groups::describe_all(cx, key, &stream).await,
     }

@@ -229,7 +229,7 @@ impl Submitted<'_> {
             });
         }
         if let Some(stream) = stream.filter(|_| !trims.is_empty())
-            && let Err(error) = trim(cx, &stream, &trims).await
+            && let Err(error) = cap(cx, &stream, &trims).await
         {
             for (index, id) in trimming {
                 let text = format!("entry {id} was added, but trimming failed: {error}");
@@ -240,27 +240,45 @@ impl Submitted<'_> {
     }
 }
 
-/// Applies each rule to the entries before its offset. Returns the number of removed entries.
+/// `XTRIM`, for the entries before `end`. Returns the number of removed entries.
 pub(crate) async fn trim(
     cx: &Context<'_>,
     stream: &Stream,
-    trims: &[(Trim, Offset)],
+    rule: Trim,
+    end: Offset,
 ) -> Result<u64> {
+    discard(cx, stream, to_discards(cx, stream, &[(rule, end)]).await?).await
+}
+
+/// The `MAXLEN` and `MINID` options of `XADD`s, which a producer may use without the right to consume.
+async fn cap(cx: &Context<'_>, stream: &Stream, trims: &[(Trim, Offset)]) -> Result<()> {
+    let discards = to_discards(cx, stream, trims).await?;
+    Box::pin(cx.caller.writer(&stream.topic)?.cap(stream.partition(), discards)).await?;
+    Ok(())
+}
+
+/// Selects what each rule removes of the entries before its offset.
+async fn to_discards(
+    cx: &Context<'_>,
+    stream: &Stream,
+    trims: &[(Trim, Offset)],
+) -> Result<Vec<Discard>> {
     let mut view = None;
     let mut discards = Vec::with_capacity(trims.len());
     for &(Trim { threshold, limit: max }, end) in trims {
         discards.push(match threshold {
-            Threshold::MaxLength(keep) => Discard::Oldest { end, keep, max },
+            Threshold::MaxLength(keep) => Discard::Oldest { end, keep, max, spare_from: None },
             Threshold::MinId(id) => {
                 let view = match &mut view {
                     Some(view) => view,
                     None => view.insert(stream.view_of_ids(cx.caller).await?),
                 };
-                Discard::Oldest { end: view.find(id).await?.start.min(end), keep: 0, max }
+                let end = view.find(id).await?.start.min(end);
+                Discard::Oldest { end, keep: 0, max, spare_from: None }
             }
         });
     }
-    discard(cx, stream, discards).await
+    Ok(discards)
 }
 
 /// Returns the number of removed entries.

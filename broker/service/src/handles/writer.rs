@@ -484,16 +484,53 @@ impl TopicWriter {
     /// its records were not discarded yet.
     ///
     /// # Errors
-    /// Unknown topic, also if the partition belongs to an earlier topic of its name; bad request unless the topic
-    /// allows discards; overloaded if `delivery_memory` has no room for more gaps.
+    /// As [`authorize_discards`](Self::authorize_discards); overloaded if `delivery_memory` has no room for more gaps.
     pub async fn discard(
         &self,
         partition: PartitionId,
         discards: Vec<Discard>,
     ) -> Result<Vec<u64>> {
         let Self { cx, topic, .. } = self;
-        cx.verify()?;
+        self.authorize_discards(partition)?;
         cx.confirmed_write(cx.engine().topics().discard(topic, partition, discards).await).await
+    }
+
+    /// Checks that the caller may discard any record of a partition. That takes the record from its consumers, as an
+    /// acknowledgment does, so it also needs the right to consume.
+    ///
+    /// # Errors
+    /// Forbidden; unknown topic, also if the partition belongs to an earlier topic of its name; bad request unless
+    /// the topic allows discards.
+    pub fn authorize_discards(&self, partition: PartitionId) -> Result<()> {
+        let Self { cx, topic, .. } = self;
+        cx.caller.authorize("produce", &Permission::Topic(Right::Consume, topic))?;
+        cx.engine().topics().require_discards(topic, partition).map_err(|error| cx.fault(error))
+    }
+
+    /// Like [`discard`](Self::discard), for a producer that bounds the length of its topic. Without the right to
+    /// consume, it may select only the [oldest](Discard::Oldest) records, and spares all from the first that a queue
+    /// has not acknowledged.
+    ///
+    /// # Errors
+    /// As [`discard`](Self::discard).
+    pub async fn cap(
+        &self,
+        partition: PartitionId,
+        mut discards: Vec<Discard>,
+    ) -> Result<Vec<u64>> {
+        let Self { cx, topic, .. } = self;
+        cx.verify()?;
+        let topics = cx.engine().topics();
+        if !cx.principal().allows(Right::Consume, topic) {
+            let unacknowledged = topics.first_unacknowledged(topic, partition);
+            for discard in &mut discards {
+                match discard {
+                    Discard::Oldest { spare_from, .. } => *spare_from = unacknowledged,
+                    Discard::Offsets(_) => self.authorize_discards(partition)?,
+                }
+            }
+        }
+        cx.confirmed_write(topics.discard(topic, partition, discards).await).await
     }
 
     /// A reader with which to find the positions of records. The caller may lack the right to consume, so reveal only

@@ -1,7 +1,7 @@
 //! Reads single partitions, for protocols whose clients keep their own positions.
 
 use logmill_log::StoredBatch;
-use logmill_model::{Offset, PartitionId, StartPosition, TopicName};
+use logmill_model::{LaneId, Offset, PartitionId, StartPosition, TopicName};
 use logmill_state::database::{Discard, Extent, Isolation};
 use logmill_wire::TopicDescription;
 use tokio::sync::watch;
@@ -115,6 +115,15 @@ impl Topics {
         partition: PartitionId,
         discards: Vec<Discard>,
     ) -> Result<Vec<u64>, Error> {
+        self.require_discards(topic, partition)?;
+        Ok(self.db.discard(partition, discards).await?)
+    }
+
+    /// Checks that a partition still belongs to the topic of this name, and allows discards.
+    ///
+    /// # Errors
+    /// [`CatalogError::UnknownTopic`], [`Error::InvalidParameter`].
+    pub fn require_discards(&self, topic: &TopicName, partition: PartitionId) -> Result<(), Error> {
         if self.db.partition(topic, partition.index)? != partition {
             return Err(CatalogError::UnknownTopic(topic.clone()).into());
         }
@@ -123,7 +132,20 @@ impl Topics {
                 "topic {topic} does not allow discards; enable them with `logmill topic alter {topic} --allow-discards`"
             )));
         }
-        Ok(self.db.discard(partition, discards).await?)
+        Ok(())
+    }
+
+    /// The first offset that is unacknowledged in any queue that would skip it if it were discarded.
+    /// None if the topic has no such queue.
+    #[must_use]
+    pub fn first_unacknowledged(&self, topic: &TopicName, source: PartitionId) -> Option<Offset> {
+        let catalog = self.db.views.catalog();
+        let firsts = catalog.readers_of(topic).filter_map(|(name, _)| {
+            catalog.settings(name)?.queue().filter(|queue| queue.skip_discarded)?;
+            let lane = LaneId { deployment: catalog.deployment(name)?.id, source };
+            Some(self.db.views.cursor(lane).map_or(Offset::ZERO, |cursor| cursor.low_watermark()))
+        });
+        firsts.min()
     }
 
     /// Removes the records before an offset, or all for None. Returns the new start.

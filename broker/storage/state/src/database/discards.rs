@@ -28,6 +28,8 @@ pub enum Discard {
         keep: u64,
         /// The most that are discarded.
         max: u64,
+        /// Those from this offset on stay too, but count toward `keep`.
+        spare_from: Option<Offset>,
     },
 }
 
@@ -90,10 +92,12 @@ impl Plan {
                 }
                 count
             }
-            &Discard::Oldest { end, keep, max } => {
+            &Discard::Oldest { end, keep, max, spare_from } => {
                 let set = &self.after.discarded;
-                let count =
-                    set.count_absent(start..end.min(last_end)).saturating_sub(keep).min(max);
+                let excess = set.count_absent(start..end.min(last_end)).saturating_sub(keep);
+                let unspared =
+                    spare_from.map_or(excess, |from| set.count_absent(start..from.max(start)));
+                let count = excess.min(unspared).min(max);
                 if count > 0 {
                     self.insert(Offset::ZERO..set.after_absent(start, count));
                 }

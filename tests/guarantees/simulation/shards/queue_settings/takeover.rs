@@ -162,7 +162,8 @@ impl Model {
             .filter(|at| !self.discarded.contains(at))
             .skip(keep as usize)
             .collect();
-        let selection = Discard::Oldest { end: Offset(u64::MAX), keep, max: u64::MAX };
+        let selection =
+            Discard::Oldest { end: Offset(u64::MAX), keep, max: u64::MAX, spare_from: None };
         self.discard(driver, selection, oldest).await
     }
 
