@@ -218,6 +218,19 @@ async fn a_pending_entry_that_retention_removes_counts_as_lost() {
 }
 
 #[tokio::test]
+async fn a_group_that_skips_ahead_keeps_its_pending_entries() {
+    let (_broker, mut redis) = start().await;
+    redis.pipeline(&[1, 2, 3, 4].map(|ms| format!("XADD s {ms}-1 f v"))).await;
+    let read = "XREADGROUP GROUP g c COUNT 1 STREAMS s >";
+    redis.pipeline(&["XGROUP CREATE s g 0", read]).await;
+    assert_eq!(redis.call("XGROUP SETID s g 2-1").await, "OK");
+    assert_eq!(ids(&redis.call(read).await[0][1]), ["3-1"]);
+    assert_eq!(redis.call("XGROUP SETID s g $").await, "OK");
+    assert_eq!(redis.call(read).await, Value::Null);
+    assert_eq!(ids(&redis.call("XPENDING s g - + 9").await), ["1-1", "3-1"]);
+}
+
+#[tokio::test]
 async fn a_rejected_entry_fails_its_transaction_but_not_its_pipeline() {
     let (broker, mut redis) = start().await;
     broker.run("topic create s --max-record-size 100").await.ok();

@@ -54,8 +54,8 @@ pub enum QueueRequest {
     Release(Leased),
     /// Asks for a notification once a record may be available, which may be at once.
     Watch,
-    /// Skips the records that are not leased, and replies with their number.
-    SkipWaiting(oneshot::Sender<u64>),
+    /// Skips the records that are not leased, before an offset or else all, and replies with their number.
+    SkipWaiting(Option<Offset>, oneshot::Sender<u64>),
     /// Routes records that the queue has rejected because it was full.
     Overflowed(Vec<Record>),
     /// Workers' verdicts on leased records.

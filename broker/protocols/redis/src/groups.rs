@@ -156,6 +156,10 @@ async fn set_id(cx: &Context<'_>, group: &Group, after: Option<EntryId>) -> Resu
     check_position(cx, after)?;
     let (table, mut view) = group.pending(cx.caller).await?;
     let to = view.find_start(Bound::Excluded(after.unwrap_or(EntryId::MAX))).await?;
+    if to >= table.next() {
+        cx.topology.advance_queue(group.queue.name.clone(), to).await?;
+        return Ok(Reply::OK);
+    }
     if table.range(..to).next().is_some() {
         let text = "the group has pending entries up to that ID, which it would lose; acknowledge them first";
         return Err(Error::new(text));

@@ -1,9 +1,9 @@
-//! The purge of a [`Topology`](crate::Topology).
+//! The operations by which a [`Topology`](crate::Topology) skips records.
 
 use std::sync::{Arc, OnceLock};
 
 use logmill_engine::OwnerConnection;
-use logmill_model::{DeploymentName, Right};
+use logmill_model::{DeploymentName, Offset, Right};
 
 use super::Result;
 use crate::caller::Context;
@@ -33,5 +33,27 @@ impl Handler for QueueSkipReady {
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         cx.engine().queues().state(&self.name, self.connection.get())?;
         cx.engine().queues().skip_waiting(&self.name).await
+    }
+}
+
+/// Moves a queue forward like a seek, but keeps its leases.
+#[derive(Clone)]
+pub(crate) struct QueueAdvance {
+    pub(crate) name: DeploymentName,
+    pub(crate) to: Offset,
+}
+operation!("queue.seek" QueueAdvance -> u64, Admin);
+
+impl Handler for QueueAdvance {
+    fn permission(&self) -> Permission<'_> {
+        Permission::DeadLetters(&self.name)
+    }
+
+    fn detail(&self) -> String {
+        format!("to={}", self.to)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        cx.engine().queues().skip_waiting_before(&self.name, Some(self.to)).await
     }
 }

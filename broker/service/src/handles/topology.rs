@@ -8,7 +8,7 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Exchange, ExchangeRef, PrivateKind, PrivateName, Right,
+    DeploymentName, DeploymentSpec, Exchange, ExchangeRef, Offset, PrivateKind, PrivateName, Right,
     SecretHeader, ShardId, TopicLabels, TopicName, TopicPolicy,
 };
 use logmill_wire::ops::TopicCreate;
@@ -17,7 +17,7 @@ use logmill_wire::{ErrorCode, Fault, Mode};
 use super::queue::any_right;
 use super::session::QueueSession;
 use crate::caller::{Caller, Context};
-use crate::handlers::topology::{LazyConnection, QueueSkipReady};
+use crate::handlers::topology::{LazyConnection, QueueAdvance, QueueSkipReady};
 use crate::permission::Permission;
 use crate::token::random_token;
 use crate::{Result, unless_missing};
@@ -152,6 +152,14 @@ impl Topology {
             .call(QueueSkipReady { name, connection: Arc::clone(&self.connection) })
             .await
             .map_err(reject_redirect)
+    }
+
+    /// Skips the ready records before an offset, in a queue on one partition. Leased records stay.
+    ///
+    /// # Errors
+    /// As [`queue`](Self::queue); forbidden without the right to seek.
+    pub async fn advance_queue(&self, name: DeploymentName, to: Offset) -> Result<()> {
+        self.cx.caller.call(QueueAdvance { name, to }).await.map(drop).map_err(reject_redirect)
     }
 
     /// Opens a session on a queue, which may be an exclusive one of this connection.

@@ -158,12 +158,24 @@ impl Queues {
     /// [`CatalogError::UnknownDeployment`], [`CatalogError::NotAQueue`]; [`Error::QueueRejected`] if a lane cannot
     /// commit now. Other lanes may have skipped their records then.
     pub async fn skip_waiting(&self, name: &DeploymentName) -> Result<u64, Error> {
+        self.skip_waiting_before(name, None).await
+    }
+
+    /// As [`skip_waiting`](Self::skip_waiting), for the records before an offset of each partition. None skips all.
+    ///
+    /// # Errors
+    /// As [`skip_waiting`](Self::skip_waiting).
+    pub async fn skip_waiting_before(
+        &self,
+        name: &DeploymentName,
+        before: Option<Offset>,
+    ) -> Result<u64, Error> {
         let queue = self.queue(name).await?;
         let mut skipped = 0;
         for (_, requests) in &queue.lanes {
             let (reply, replied) = oneshot::channel();
             // If this fails, so does the reply.
-            let _ = requests.send(QueueRequest::SkipWaiting(reply)).await;
+            let _ = requests.send(QueueRequest::SkipWaiting(before, reply)).await;
             skipped += replied.await.map_err(|_| {
                 Error::QueueRejected(format!("queue {name} cannot be purged now; try again"))
             })?;

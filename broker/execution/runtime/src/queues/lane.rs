@@ -278,11 +278,11 @@ impl QueueLane {
                     done += 1 + records.len();
                     Box::pin(self.route_overflowed(records)).await;
                 }
-                QueueRequest::SkipWaiting(reply) => {
+                QueueRequest::SkipWaiting(before, reply) => {
                     // The parked records may fill the commit.
                     done = QUEUE_STEP_MAX;
                     // At shutdown, the lane stops after this step.
-                    let _ = Box::pin(self.skip_waiting(reply)).await;
+                    let _ = Box::pin(self.skip_waiting(before, reply)).await;
                 }
                 QueueRequest::Settle(sent, reply) => {
                     done += 1 + sent.len();
@@ -358,9 +358,14 @@ impl QueueLane {
     }
 
     /// Skips the records that no worker holds, in as many commits as that takes. Breaks at shutdown.
-    async fn skip_waiting(&mut self, reply: oneshot::Sender<u64>) -> ControlFlow<()> {
+    async fn skip_waiting(
+        &mut self,
+        before: Option<Offset>,
+        reply: oneshot::Sender<u64>,
+    ) -> ControlFlow<()> {
         self.expire(usize::MAX).await?;
         let end = self.driver.source.end();
+        let end = before.map_or(end, |before| before.min(end));
         let mut skipped = 0;
         loop {
             skipped += self.driver.delivery.skip_waiting(end, OPEN_CHANGES_MAX);
