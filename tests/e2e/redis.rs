@@ -231,6 +231,47 @@ async fn a_group_that_skips_ahead_keeps_its_pending_entries() {
 }
 
 #[tokio::test]
+async fn a_stream_expires_with_its_groups() {
+    let (broker, mut redis) = start().await;
+    redis.pipeline(&["XADD s * f v", "XGROUP CREATE s g 0", "XADD idle * f v"]).await;
+    for (command, expected) in [
+        ("TTL s", -1_i64),
+        ("EXPIRE missing 100", 0),
+        ("EXPIRE s 100 XX", 0),
+        ("EXPIRE s 100 GT", 0),
+        ("EXPIREAT s 9000000000 NX", 1),
+        ("EXPIRE s 100 NX", 0),
+        ("PEXPIRETIME s", 9_000_000_000_000),
+        ("EXPIRE s 100 LT", 1),
+        ("PERSIST s", 1),
+        ("PERSIST s", 0),
+        ("EXPIRE s -1", 1),
+        ("TTL s", -2),
+        ("PEXPIRE idle 50", 1),
+    ] {
+        assert_eq!(redis.call(command).await, expected, "{command}");
+    }
+    let replies = redis.pipeline(&["XADD s 1-1 f v", "TTL s", "XINFO GROUPS s"]).await;
+    assert_eq!(json!(replies), json!(["1-1", -1, []]));
+    let admin = broker.admin().await;
+    until("an unused stream expires", async || admin.topic("idle".parse().unwrap()).await.err())
+        .await;
+}
+
+#[tokio::test]
+async fn only_a_stream_that_could_be_deleted_expires() {
+    let (broker, mut redis) = start().await;
+    broker.create_topic("native", 1).await;
+    assert_error(&redis.call("EXPIRE native 1").await, "-ERR no Redis client has created");
+
+    redis.pipeline(&["XADD s * f v", "EXPIRE s 5"]).await;
+    broker.run("queue create reader --on s").await.ok();
+    assert_error(&redis.call("EXPIRE s 100").await, "-ERR");
+    until("the expiry is canceled", async || (redis.call("TTL s").await == -1).then_some(())).await;
+    assert_eq!(redis.call("XLEN s").await, 1);
+}
+
+#[tokio::test]
 async fn a_rejected_entry_fails_its_transaction_but_not_its_pipeline() {
     let (broker, mut redis) = start().await;
     broker.run("topic create s --max-record-size 100").await.ok();
@@ -370,6 +411,8 @@ async fn each_command_needs_its_right_on_its_stream() {
         ("deploy", "XGROUP CREATE s h $"),
         ("deploy", "XGROUP DESTROY s h"),
         ("admin", "XGROUP SETID s g 0"),
+        ("admin", "EXPIRE s 1000"),
+        ("admin", "PERSIST s"),
         ("admin", "DEL s"),
     ];
     let mut clients = vec![("", Connection::anonymous(&broker).await)];

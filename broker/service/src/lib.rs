@@ -64,7 +64,8 @@ pub use logmill_engine::{
 };
 pub use logmill_engine::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
 pub use logmill_engine::{
-    Discard, Extent, HeldLease, LeaseAction, LeaseChange, LeaseTable, TransferAttempt,
+    Discard, ExpireIf, Extent, HeldLease, LeaseAction, LeaseChange, LeaseTable, TopicExpiry,
+    TransferAttempt,
 };
 pub use logmill_engine::{
     GROUP_IDLE_MS, InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,

@@ -11,6 +11,7 @@ pub mod declarations;
 mod deletions;
 mod deployments;
 mod exchanges;
+pub mod expiry;
 mod impacts;
 mod observed;
 pub mod private;

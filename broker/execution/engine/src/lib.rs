@@ -31,6 +31,7 @@ pub use logmill_catalog::cascade::Removal;
 pub use logmill_catalog::planner::declarations::{
     Binding, BindingEnds, DeclaredTopics, QueueDeclaration, QueueState, RemoveIf,
 };
+pub use logmill_catalog::planner::expiry::{ExpireIf, TopicExpiry};
 pub use logmill_catalog::planner::tokens::{AccessKey, NewToken};
 pub use logmill_catalog::planner::{Command, Endpoints, Maintenance, Observed, Outcome};
 pub use logmill_catalog::{MissingGrants, Principal, Token};

@@ -1,6 +1,7 @@
 //! Parses requests into commands. A command that parses has valid arguments, whatever the broker's state.
 
 mod arguments;
+mod expiry;
 mod groups;
 mod streams;
 
@@ -9,6 +10,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use self::arguments::Arguments;
+pub(crate) use self::expiry::{Expire, TimeFormat};
 pub(crate) use self::groups::{Ack, Claim, ClaimTargets, GroupCommand, GroupName, PendingRange};
 pub(crate) use self::streams::{Add, NewId, Read, ReadFrom, Threshold, Trim};
 use crate::entry::EntryId;
@@ -74,6 +76,8 @@ pub(crate) enum KeyCommand {
     Scan { cursor: u64, pattern: String, count: usize, wants_streams: bool },
     Delete(Vec<String>),
     Flush,
+    Expire(Expire),
+    TimeToLive(String, TimeFormat),
 }
 
 #[derive(Debug)]
@@ -130,6 +134,13 @@ impl Command {
             "keys" => Self::Keys(KeyCommand::Keys(args.name()?)),
             "scan" => Self::Keys(scan(&mut args)?),
             "del" | "unlink" => Self::Keys(KeyCommand::Delete(args.all(Arguments::name)?)),
+            "expire" | "pexpire" | "expireat" | "pexpireat" => {
+                Self::Keys(expiry::expire(&mut args)?)
+            }
+            "persist" => Self::Keys(expiry::persist(&mut args)?),
+            "ttl" | "pttl" | "expiretime" | "pexpiretime" => {
+                Self::Keys(expiry::time_to_live(&mut args)?)
+            }
             "flushdb" | "flushall" => match args.keyword().as_deref() {
                 None | Some("sync" | "async") => Self::Keys(KeyCommand::Flush),
                 Some(_) => return Err(Error::syntax()),
@@ -227,6 +238,8 @@ mod tests {
             ("XAUTOCLAIM s g c 1 1 COUNT 0", "ERR COUNT must be > 0"),
             ("XGROUP help x", "ERR wrong number of arguments for 'xgroup|help' command"),
             ("XLEN a b", "ERR wrong number of arguments for 'xlen' command"),
+            ("EXPIRE s 9223372036854775807", "ERR invalid expire time in 'expire' command"),
+            ("EXPIRE s 1 NX GT", "ERR NX and XX, GT or LT options"),
             ("HELLO 4", "NOPROTO"),
             ("SELECT 1", "ERR DB index is out of range"),
         ] {

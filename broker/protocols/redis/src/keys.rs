@@ -1,11 +1,11 @@
 //! The commands on keys. Every key is a stream.
 
 use logmill_model::Right;
-use logmill_service::{Caller, Command, Permission, Topology, ops};
+use logmill_service::{Caller, Command, Permission, TopicExpiry, ops, unless_missing};
 use logmill_wire::Mode;
 use regex_lite::Regex;
 
-use crate::command::KeyCommand;
+use crate::command::{Expire, KeyCommand};
 use crate::error::{Error, Result};
 use crate::groups;
 use crate::resp::Reply;
@@ -28,13 +28,13 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             Ok(Reply::Status(if exists(&key).await? { "stream" } else { "none" }))
         }
         KeyCommand::Keys(pattern) => {
-            let (pattern, all) = (to_regex(&pattern)?, list(cx.topology).await?);
+            let (pattern, all) = (to_regex(&pattern)?, list(cx).await?);
             let keys = all.into_iter().map(|(key, _)| key).filter(|key| pattern.is_match(key));
             Ok(Reply::Array(keys.map(Reply::text).collect()))
         }
         KeyCommand::Scan { cursor, pattern, count, wants_streams } => {
             // The cursor is a topic's ID, so a key that exists throughout is returned exactly once.
-            let (pattern, mut all) = (to_regex(&pattern)?, list(cx.topology).await?);
+            let (pattern, mut all) = (to_regex(&pattern)?, list(cx).await?);
             all.retain(|(key, stream)| {
                 wants_streams && stream.record.id.0 >= cursor && pattern.is_match(key)
             });
@@ -49,9 +49,18 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             }
             Ok(Reply::Integer(count))
         }
+        KeyCommand::Expire(change) => Ok(Reply::Integer(expire(cx, change).await?.into())),
+        KeyCommand::TimeToLive(key, format) => {
+            let stream = Stream::find(cx.topology, &key, Right::Consume).await?;
+            Ok(Reply::Integer(match stream.map(|stream| stream.record.expires_ts) {
+                None => -2,
+                Some(None) => -1,
+                Some(Some(at)) => format.express(at, cx.now()),
+            }))
+        }
         KeyCommand::Flush => {
             cx.caller.authorize("topic.delete", &Permission::AnyTopic(Right::Admin))?;
-            for (key, stream) in list(cx.topology).await? {
+            for (key, stream) in list(cx).await? {
                 if stream.own_key().is_some()
                     && cx.caller.principal().allows(Right::Admin, &stream.topic)
                 {
@@ -64,8 +73,9 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
 }
 
 /// The streams on which the caller has a right, with their keys.
-async fn list(topology: &Topology) -> Result<Vec<(String, Stream)>> {
-    let topics = topology.topics("").await?.into_iter();
+async fn list(cx: &Context<'_>) -> Result<Vec<(String, Stream)>> {
+    let topics = cx.topology.topics("").await?.into_iter();
+    let topics = topics.filter(|(_, record)| record.expires_ts.is_none_or(|at| at > cx.now()));
     let streams = topics.filter_map(|(topic, record)| {
         let stream = Stream::new(topic, record).ok()?;
         let key = stream.own_key().unwrap_or(stream.topic.as_str()).to_owned();
@@ -82,12 +92,7 @@ async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
         let Some(stream) = Stream::find(&topology, key, Right::Admin).await? else {
             return Ok(false);
         };
-        if stream.own_key().is_none() {
-            return Err(Error::new(format_args!(
-                "no Redis client has created topic {0}; delete it with `logmill topic delete {0}`",
-                stream.topic
-            )));
-        }
+        stream.require_own()?;
         let groups = groups::list(&topology, key, &stream).await?;
         let mut changes = Vec::from_iter(groups.iter().map(|name| groups::deletion(name).into()));
         changes.push(ops::TopicDelete { topic: stream.topic, owner: None }.into());
@@ -95,6 +100,18 @@ async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
         Ok(true)
     };
     cx.caller.retry_on_conflict(attempt).await
+}
+
+/// Changes when a stream is [deleted](delete). Returns whether it exists and meets the conditions.
+async fn expire(cx: &Context<'_>, change: Expire) -> Result<bool> {
+    let Some(stream) = Stream::find(cx.topology, &change.key, Right::Admin).await? else {
+        return Ok(false);
+    };
+    stream.require_own()?;
+    let at = change.at(cx.now());
+    let expiry = TopicExpiry { topic: stream.topic, id: stream.record.id, at, only: change.only };
+    let applied = cx.topology.apply(vec![Command::SetTopicExpiry(expiry)], Mode::Force).await;
+    Ok(unless_missing(applied)?.is_some_and(|outcomes| outcomes[0].report.exists))
 }
 
 /// Converts a glob-style pattern of Redis.

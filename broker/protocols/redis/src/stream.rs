@@ -46,7 +46,12 @@ impl Stream {
         needed: Right,
     ) -> Result<Option<Self>> {
         let topic = topic_name(key);
-        let record = unless_missing(topology.topic_for(&topic, Some(needed)).await)?;
+        let mut record = unless_missing(topology.topic_for(&topic, Some(needed)).await)?;
+        // As in Redis, no command sees a key after its expiry.
+        if record.as_ref().is_some_and(|record| record.expires_ts.is_some()) {
+            Box::pin(topology.delete_if_expired(&topic)).await?;
+            record = unless_missing(Box::pin(topology.topic_for(&topic, Some(needed))).await)?;
+        }
         record.map(|record| Self::new(topic, record)).transpose()
     }
 
@@ -76,6 +81,17 @@ impl Stream {
     pub(crate) fn own_key(&self) -> Option<&str> {
         let key = self.record.labels.0.get(KEY_LABEL)?;
         (topic_name(key) == self.topic).then_some(key)
+    }
+
+    /// Fails unless a Redis client may delete it.
+    pub(crate) fn require_own(&self) -> Result<()> {
+        if self.own_key().is_some() {
+            return Ok(());
+        }
+        Err(Error::new(format_args!(
+            "no Redis client has created topic {0}; delete it with `logmill topic delete {0}`",
+            self.topic
+        )))
     }
 
     pub(crate) fn partition(&self) -> PartitionId {

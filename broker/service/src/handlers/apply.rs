@@ -5,9 +5,9 @@ use std::num::NonZeroU16;
 
 use futures_util::future::join_all;
 use logmill_engine::{ApplyError, Command, Error, Outcome, QueueDeclaration};
-use logmill_model::Right;
 use logmill_model::internal::ResourceName;
 use logmill_model::limits::SHARDS_MAX;
+use logmill_model::{Right, Timestamp};
 use logmill_wire::{
     Change, ChangeReport, Deployed, Effect, ErrorCode, Fault, Mode, Operation as _, ops,
 };
@@ -200,6 +200,14 @@ after_change(fault, "the new secrets are lost, so revoke and recreate the new to
                 Permission::Topic(Right::Admin, topic),
                 parameters([json!({"once_unused": true})]),
             ),
+            Command::SetTopicExpiry(expiry) => (
+                ops::TopicAlter::NAME,
+                Permission::Topic(Right::Admin, &expiry.topic),
+                format!(
+                    "expires={}",
+                    expiry.at.map_or_else(|| "never".to_owned(), Timestamp::to_rfc3339)
+                ),
+            ),
             Command::DeclareQueue(declaration, _) => {
                 let QueueDeclaration { name, patch, is_exclusive, policy } = &**declaration;
                 let expires_ms: Option<u64> = patch.expires_ms.and_then(Option::from);
@@ -238,7 +246,10 @@ after_change(fault, "the new secrets are lost, so revoke and recreate the new to
                 ("binding.remove", Permission::Unbind(name), parameters([json!({"binding": name})]))
             }
             // No client sends these.
-            Command::Expect(_) | Command::CreateToken(_) | Command::Maintain(..) => {
+            Command::Expect(_)
+            | Command::CreateToken(_)
+            | Command::Maintain(..)
+            | Command::EndExpiredTopic(..) => {
                 (ops::CatalogApply::NAME, Permission::Administrator, String::new())
             }
         }

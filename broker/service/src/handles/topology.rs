@@ -493,6 +493,16 @@ impl Topology {
         self.connection.get().map(OwnerConnection::id)
     }
 
+    /// Deletes a topic whose expiry has passed, without waiting for the broker's periodic check. This needs no right,
+    /// since the expiry was authorized when it was set.
+    ///
+    /// # Errors
+    /// Those of a commit.
+    pub async fn delete_if_expired(&self, topic: &TopicName) -> Result<()> {
+        let deleted = self.cx.engine().executor().delete_if_expired(topic).await;
+        deleted.map_err(|error| self.cx.fault(error))
+    }
+
     /// Completes the end of a queue that already counts as missing.
     async fn delete_if_ended(&self, name: &DeploymentName) -> Result<()> {
         self.cx

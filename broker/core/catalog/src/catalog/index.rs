@@ -87,6 +87,8 @@ pub enum TopicSet {
     Limited,
     /// Those that remove processed records.
     RemovingProcessed,
+    /// Those that are deleted at a [set time](TopicRecord::expires_ts).
+    Expiring,
     /// Those with a [`PrivateName`].
     Private,
 }
@@ -153,6 +155,7 @@ impl Catalog {
         let sets = [
             is_limited.then_some(TopicSet::Limited),
             policy.follows_readers().then_some(TopicSet::RemovingProcessed),
+            topic.expires_ts.map(|_| TopicSet::Expiring),
             is_private(name.as_str()).then_some(TopicSet::Private),
         ];
         for set in sets.iter().flatten() {

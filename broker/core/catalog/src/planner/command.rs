@@ -11,6 +11,7 @@ use crate::cascade::{Deletion, Ending, Unbind};
 use crate::planner::declarations::{
     Binding, BindingEnds, DeclaredTopics, QueueDeclaration, RemoveIf,
 };
+use crate::planner::expiry::TopicExpiry;
 use crate::planner::tokens::NewToken;
 use crate::planner::{Condition, Observed, Planner};
 use crate::settings::MANUAL_PAUSE_REASON;
@@ -40,6 +41,10 @@ pub enum Command {
     /// Deletes a topic once no deployment uses it. Until then, it is [draining](logmill_model::TopicLifetime::Draining).
     /// It is rejected while a queue routes dead letters to the topic.
     DrainTopic(TopicName),
+    /// Sets or removes the time at which a topic is deleted.
+    SetTopicExpiry(TopicExpiry),
+    /// The broker's own deletion of a topic that has expired by this time.
+    EndExpiredTopic(TopicName, Timestamp),
     /// Creates a queue with its topic for a connection, unless the queue exists.
     DeclareQueue(Box<QueueDeclaration>, Option<u64>),
     /// Sets the retention time of a queue's own topic. Any other topic must already have it.
@@ -150,6 +155,8 @@ impl Planner<'_> {
                 if *if_unused { Unbind::Incoming } else { Unbind::All },
             )),
             Command::DrainTopic(topic) => self.drain_topic(topic),
+            Command::SetTopicExpiry(expiry) => self.set_expiry(expiry),
+            Command::EndExpiredTopic(topic, now) => self.end_expired_topic(topic, *now),
             Command::DeclareQueue(queue, connection) => self.declare_queue(queue, *connection),
             Command::RetainForQueue { queue, topic, time_ms } => {
                 self.retain_for_queue(queue, topic, *time_ms)

@@ -48,6 +48,8 @@ pub struct TopicRecord {
     /// When the broker deletes it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub lifetime: TopicLifetime,
+    /// When the broker deletes it with its Redis consumer groups, as `EXPIRE` has requested.
+    pub expires_ts: Option<Timestamp>,
     /// Its settings as an exchange, if it was declared as one.
     pub exchange: Option<Exchange>,
     /// The project and environment that created it, if any.
@@ -90,6 +92,7 @@ impl TopicRecord {
             requested_partitions: None,
             queue_deleted_ts: None,
             queue_purged_ts: None,
+            expires_ts: None,
             lifetime: TopicLifetime::default(),
             exchange: None,
             owner: None,

@@ -1,20 +1,23 @@
-//! Deletes queues whose lifetime has ended, and expired SNS subscriptions.
+//! Deletes queues whose lifetime has ended, and expired topics and SNS subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_catalog::planner::declarations::RemoveIf;
-use logmill_catalog::planner::{Condition, Maintenance, Plan};
-use logmill_catalog::{Catalog, DeploymentSet};
-use logmill_model::{DeploymentId, DeploymentName, DesiredState, Offset, QueueLifetime, Timestamp};
+use logmill_catalog::planner::{Command, Condition, Maintenance, Plan};
+use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
+use logmill_model::{
+    DeploymentId, DeploymentName, DesiredState, Offset, QueueLifetime, Timestamp, TopicName,
+};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_runtime::supervisor::deployment::Deployment;
+use logmill_wire::Mode;
 use tokio::time::{sleep, timeout};
 
 use super::private::KnownCreators;
 use crate::executor::Executor;
 use crate::limits::QUEUE_LIFETIME_CHECK;
-use crate::{CatalogError, Error, StateError};
+use crate::{CatalogError, Error, Principal, StateError};
 
 /// What decides whether a queue has ended, apart from its use.
 #[derive(Clone, Copy)]
@@ -69,7 +72,7 @@ impl Agenda {
 }
 
 /// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
-/// and expired SNS subscriptions, at least once per `interval`. Only the controller shard does.
+/// and expired topics and SNS subscriptions, at least once per `interval`. Only the controller shard does.
 pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
     if !executor.db.is_controller() {
         return;
@@ -78,7 +81,19 @@ pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous:
     // Separate loops, because a deletion may wait for a webhook.
     let queues = Box::pin(end_queues(&executor, interval, allow_anonymous));
     let subscriptions = Box::pin(end_subscriptions(&executor, interval));
-    tokio::join!(queues, subscriptions);
+    let topics = Box::pin(end_topics(&executor, interval));
+    tokio::join!(queues, subscriptions, topics);
+}
+
+async fn end_topics(executor: &Executor, interval: Duration) {
+    loop {
+        for topic in executor.expired_topics() {
+            if let Err(error) = executor.delete_if_expired(&topic).await {
+                tracing::warn!(%topic, %error, "failed to delete an expired topic; retrying");
+            }
+        }
+        sleep(interval).await;
+    }
 }
 
 async fn end_subscriptions(executor: &Executor, interval: Duration) {
@@ -131,6 +146,35 @@ impl Drop for EndingQueue<'_> {
 }
 
 impl Executor {
+    fn expired_topics(&self) -> Vec<TopicName> {
+        let now = self.db.clock.confirmed_now();
+        let catalog = self.db.views.catalog();
+        let expiring = catalog.topics_in(TopicSet::Expiring);
+        let expired = expiring.filter(|(_, topic)| topic.expires_ts <= Some(now));
+        expired.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Deletes a topic whose expiry has passed. If a deployment uses it by now, cancels the expiry instead.
+    ///
+    /// # Errors
+    /// Those of a commit.
+    pub async fn delete_if_expired(&self, topic: &TopicName) -> Result<(), Error> {
+        let now = self.db.clock.confirmed_now();
+        let find =
+            || self.db.views.catalog().topic(topic).map(|record| (record.id, record.expires_ts));
+        let Some((id, Some(expires_ts))) = find() else { return Ok(()) };
+        if expires_ts > now {
+            return Ok(());
+        }
+        let command = Command::EndExpiredTopic(topic.clone(), now);
+        if self.apply_one(&Principal::Operator, command, Mode::Force).await?.report.exists {
+            tracing::info!(%topic, "deleted an expired topic");
+        } else if find() == Some((id, None)) {
+            tracing::warn!(%topic, "canceled the expiry of a topic that is in use");
+        }
+        Ok(())
+    }
+
     /// None if the queue has no lifetime, or the supervisor does not know it yet. Restarts the idle time of
     /// a queue that is paused or has leases.
     fn conditions(&self, catalog: &Catalog, name: &DeploymentName) -> Option<Conditions> {

@@ -1,0 +1,114 @@
+//! Deletes a topic at a set time, as Redis's `EXPIRE` does with a key.
+//!
+//! An expiry is a deferred deletion of the topic and its consumer groups. It can therefore be set only by a
+//! principal that could delete them now. If another deployment has come to use the topic when the time arrives,
+//! the expiry is canceled: it would otherwise strike whenever that deployment is removed.
+
+use logmill_model::internal::TopicRecord;
+use logmill_model::{DeploymentName, QueueSpec, Timestamp, TopicId, TopicName};
+use logmill_wire::ops;
+
+use crate::Error;
+use crate::planner::Planner;
+
+/// Sets or removes the time at which a topic is deleted.
+#[derive(Debug, Clone)]
+pub struct TopicExpiry {
+    /// The topic.
+    pub topic: TopicName,
+    /// Its ID. A later topic of the name is not changed.
+    pub id: TopicId,
+    /// The time; None is never.
+    pub at: Option<Timestamp>,
+    /// Nothing changes unless all of these hold.
+    pub only: Vec<ExpireIf>,
+}
+
+/// A condition on a topic's current expiry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExpireIf {
+    /// It has none.
+    Unset,
+    /// It has one.
+    Set,
+    /// The new one is later.
+    Later,
+    /// The new one is earlier.
+    Earlier,
+}
+
+impl ExpireIf {
+    fn holds(self, current: Option<Timestamp>, new: Option<Timestamp>) -> bool {
+        let never = Timestamp(u64::MAX);
+        match self {
+            Self::Unset => current.is_none(),
+            Self::Set => current.is_some(),
+            Self::Later => new.unwrap_or(never) > current.unwrap_or(never),
+            Self::Earlier => new.unwrap_or(never) < current.unwrap_or(never),
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Reports that the topic `exists` only if its expiry was set.
+    pub(super) fn set_expiry(&mut self, expiry: &TopicExpiry) -> Result<(), Error> {
+        let TopicExpiry { topic: name, id, at, only } = expiry;
+        let topic = self.topic(name)?;
+        if topic.id != *id || !only.iter().all(|condition| condition.holds(topic.expires_ts, *at)) {
+            return Ok(());
+        }
+        if at.is_some() {
+            self.check_deletion(name)?;
+        }
+        self.put_topic(name, TopicRecord { expires_ts: *at, ..topic });
+        self.report().exists = true;
+        Ok(())
+    }
+
+    /// Deletes a topic that has expired by `now`, or cancels its expiry if it is in use.
+    pub(super) fn end_expired_topic(
+        &mut self,
+        name: &TopicName,
+        now: Timestamp,
+    ) -> Result<(), Error> {
+        let expires_ts = self.catalog.topic(name).and_then(|topic| topic.expires_ts);
+        if expires_ts.is_none_or(|at| at > now) {
+            return Ok(());
+        }
+        if self.check_deletion(name).is_ok() {
+            return self.delete_with_groups(name);
+        }
+        let kept = TopicRecord { expires_ts: None, ..self.topic(name)? };
+        self.put_topic(name, kept);
+        Ok(())
+    }
+
+    /// Plans the deletion, and undoes that.
+    fn check_deletion(&mut self, name: &TopicName) -> Result<(), Error> {
+        let catalog = self.catalog.clone();
+        let step = std::mem::take(&mut self.step);
+        let result = self.delete_with_groups(name);
+        self.catalog = catalog;
+        self.step = step;
+        result
+    }
+
+    fn delete_with_groups(&mut self, topic: &TopicName) -> Result<(), Error> {
+        let is_group = |name: &&DeploymentName| {
+            self.catalog.settings(name).is_some_and(|settings| {
+                settings.on.len() == 1
+                    && settings.annotations.contains_key(QueueSpec::REDIS_GROUP_ANNOTATION)
+            })
+        };
+        let readers = self.catalog.readers_of(topic).map(|(name, _)| name);
+        let groups: Vec<DeploymentName> = readers.filter(is_group).cloned().collect();
+        for name in groups {
+            self.delete_deployment(&ops::ModuleDelete {
+                name,
+                owner: None,
+                discards_messages: false,
+            })?;
+        }
+        self.delete_topic(&ops::TopicDelete { topic: topic.clone(), owner: None })
+    }
+}
