@@ -271,6 +271,78 @@ async fn only_a_stream_that_could_be_deleted_expires() {
     assert_eq!(redis.call("XLEN s").await, 1);
 }
 
+/// Runs commands in a transaction, and returns the reply of `EXEC`.
+async fn transact(redis: &mut Connection, commands: &[&str]) -> Value {
+    redis.pipeline(&[&["MULTI"], commands, &["EXEC"]].concat()).await.pop().unwrap()
+}
+
+#[tokio::test]
+async fn a_transaction_adds_acknowledges_deletes_trims_and_reads() {
+    let (_broker, mut redis) = start().await;
+    redis.pipeline(&["XADD s 1-1 f v", "XADD s 2-1 f v"]).await;
+    for group in ["g", "h"] {
+        redis.call(&format!("XGROUP CREATE s {group} 0")).await;
+        redis.call(&format!("XREADGROUP GROUP {group} c STREAMS s >")).await;
+    }
+    for (commands, expected) in [
+        ("XACK s g 1-1, XDEL s 1-1, XDEL s 1-1, XLEN s", json!([1, 1, 0, 1])),
+        ("XADD t 1-1 f v, XACK s h 1-1 2-1, XACK s g 1-1, XACK s g 2-1", json!(["1-1", 2, 0, 1])),
+        (
+            "XADD t 2-1 f v, XADD u 3-1 f v, XTRIM t MAXLEN 1, EXPIRE u 99",
+            json!(["2-1", "3-1", 1, 1]),
+        ),
+        ("XTRIM t MAXLEN 0, XADD t 4-1 f v, XLEN t", json!([1, "4-1", 1])),
+        ("XACK s none 1-1, XDEL none 1-1, XREAD BLOCK 0 STREAMS t $", json!([0, 0, null])),
+    ] {
+        let reply = transact(&mut redis, &Vec::from_iter(commands.split(", "))).await;
+        assert_eq!(reply, expected, "{commands}");
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_whose_commit_is_rejected_acknowledges_and_deletes_nothing() {
+    let (broker, mut redis) = start().await;
+    broker.run("topic create full --retention-bytes 1 --on-full reject").await.ok();
+    redis.pipeline(&["XADD full * f v", "XADD s 1-1 f v", "XGROUP CREATE s g 0"]).await;
+    redis.call("XREADGROUP GROUP g c STREAMS s >").await;
+    let commands = ["XACK s g 1-1", "XDEL s 1-1", "XADD s * f v", "XADD full * f v"];
+    assert_error(&transact(&mut redis, &commands).await[0], "-");
+    assert_eq!(ids(&redis.call("XRANGE s - +").await), ["1-1"]);
+    assert_eq!(transact(&mut redis, &commands[..2]).await, json!([1, 1]));
+}
+
+#[tokio::test]
+async fn workers_that_move_entries_in_transactions_move_each_once_through_kills() {
+    const ENTRIES: usize = 240;
+    const WORKERS: usize = 6;
+    let (mut broker, mut redis) = start().await;
+    redis.pipeline(&["XADD s * f v"; ENTRIES]).await;
+    redis.pipeline(&["XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"]).await;
+    for moved_min in [20, 60, 100, ENTRIES] {
+        let pending = redis.call(&format!("XPENDING s g - + {ENTRIES}")).await;
+        assert_eq!(ids(&redis.call("XRANGE s - +").await), ids(&pending));
+        assert_eq!(redis.call("XLEN t").await, ENTRIES - ids(&pending).len());
+        let mut workers = Vec::new();
+        for own in ids(&pending).chunks(ENTRIES / WORKERS) {
+            let mut worker = Connection::open(&broker).await;
+            for id in own {
+                let lines = format!("MULTI, XADD t * from {id}, XACK s g {id}, XDEL s {id}, EXEC");
+                worker.send(lines.split(", ").map(encode).collect::<String>().as_bytes()).await;
+            }
+            workers.push(worker);
+        }
+        until("entries are moved", async || {
+            (redis.call("XLEN t").await.as_u64()? >= moved_min as u64).then_some(())
+        })
+        .await;
+        broker =
+            Broker::start_with(PROGRAM, Setup::on(&broker.kill().await).with_pubsub_and_redis())
+                .await;
+        redis = Connection::open(&broker).await;
+    }
+    assert_eq!(redis.pipeline(&["XLEN s", "XLEN t"]).await, [0, ENTRIES]);
+}
+
 #[tokio::test]
 async fn a_rejected_entry_fails_its_transaction_but_not_its_pipeline() {
     let (broker, mut redis) = start().await;
@@ -282,8 +354,7 @@ async fn a_rejected_entry_fails_its_transaction_but_not_its_pipeline() {
     let replies = redis.pipeline(&["MULTI", "XADD s * f v", &large, "EXEC", "XLEN s"]).await;
     assert_error(&replies[3][0], "-ERR");
     assert_eq!(replies[4], 2);
-    let replies =
-        redis.pipeline(&["MULTI", "XADD s * f v", "XADD t * f v", "EXEC", "XLEN s"]).await;
+    let replies = redis.pipeline(&["MULTI", "XADD s * f v", "DEL t", "EXEC", "XLEN s"]).await;
     assert_error(&replies[3], "-EXECABORT");
     assert_eq!(replies[4], 2);
     broker.create_topic("wide", 2).await;

@@ -1,5 +1,6 @@
 //! Handles for the data path. Each is authorized and routed once, when it is opened.
 
+pub(crate) mod atomic;
 pub(crate) mod group;
 pub(crate) mod metadata;
 pub(crate) mod queue;

@@ -45,6 +45,7 @@ pub use forwarding::{
     unknown_outcome,
 };
 pub use handlers::queues::QueueStats;
+pub use handles::atomic::{AtomicCounts, AtomicWrite};
 pub use handles::group::{Group, GroupError};
 pub use handles::metadata::TopicPlacement;
 pub use handles::queue::Queue;

@@ -61,6 +61,7 @@ pub use logmill_runtime::rules::wait::{BlockedBy, FormatReason, WaitReason};
 pub use logmill_runtime::spans::{Span, Tracer, Work};
 pub use logmill_runtime::supervisor::connections::OwnerConnection;
 pub use logmill_state::budget::Budgets;
+pub use logmill_state::commit::JointCommit;
 pub use logmill_state::corrupt::CorruptRange;
 pub use logmill_state::database::backlog::Lookup;
 pub use logmill_state::database::peers::{PeerRequest, PeerResponse, ShardLinks};

@@ -1,5 +1,6 @@
 //! Describes topics, and creates them on first use.
 
+mod joint;
 pub(crate) mod produce;
 pub(crate) mod read;
 mod search;

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::sessions::Sessions;
-use self::takeover::LeaseChange;
+use self::takeover::{JointAck, LeaseChange};
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
 
@@ -62,6 +62,8 @@ pub enum QueueRequest {
     Disposition(Vec<(LeaseId, Disposition)>, Settling, oneshot::Sender<Vec<SettleOutcome>>),
     /// A change of unlimited leases.
     Change(LeaseChange, oneshot::Sender<Vec<SettleOutcome>>),
+    /// Acknowledges unlimited leases within a joint commit.
+    JointAck(JointAck),
     /// Results of the broker's own sender.
     Settle(Vec<SettledRecord>, oneshot::Sender<Vec<SettleOutcome>>),
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use logmill_service::tcp::{self, AdmissionError, TcpClient, TcpProtocol};
 use logmill_service::{Fault, Service, Shard};
-use logmill_wire::{Protocol, QueuePoll};
+use logmill_wire::Protocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -21,10 +21,8 @@ use crate::read::Reading;
 use crate::resp::{Reply, Request};
 use crate::session::{Context, Session, Shared};
 use crate::socket::{Input, Output};
+use crate::transaction::Transaction;
 use crate::{groups, keys, limits, pending, read, write};
-
-const TRANSACTION_RULE: &str = "a transaction may have only XADDs to one stream, or XACKs of up to 1000 entries of \
-    one group; use a non-transactional pipeline, such as pipeline(transaction=False)";
 
 /// Accepts connections until the process stops.
 pub fn serve(
@@ -85,7 +83,6 @@ async fn serve_client(
 struct Writes {
     adds: Vec<Add>,
     acks: Vec<Ack>,
-    acked_ids: usize,
     bytes: usize,
 }
 
@@ -99,29 +96,17 @@ impl Writes {
         }
     }
 
-    /// Whether one commit can have them all.
-    fn stays_atomic_with(&self, write: &Write) -> bool {
-        self.can_join(write)
-            && match write {
-                Write::Add(add) => self.adds.first().is_none_or(|first| first.key == add.key),
-                Write::Ack(ack) => self.acked_ids + ack.ids.len() <= QueuePoll::ANSWERS_MAX,
-            }
-    }
-
     fn push(&mut self, write: Write, bytes: usize) {
         self.bytes += bytes;
         match write {
             Write::Add(add) => self.adds.push(add),
-            Write::Ack(ack) => {
-                self.acked_ids += ack.ids.len();
-                self.acks.push(ack);
-            }
+            Write::Ack(ack) => self.acks.push(ack),
         }
     }
 
-    async fn run(self, cx: &Context<'_>, is_atomic: bool) -> Vec<Reply> {
+    async fn run(self, cx: &Context<'_>) -> Vec<Reply> {
         match self.acks.is_empty() {
-            true => write::add_all(cx, &self.adds, is_atomic).await,
+            true => write::add_all(cx, &self.adds).await,
             false => pending::ack_all(cx, &self.acks).await,
         }
     }
@@ -132,8 +117,8 @@ struct Connection {
     session: Session,
     /// The writes that have no reply yet.
     pipeline: Writes,
-    /// The writes since `MULTI`, or the first error among its commands.
-    transaction: Option<Result<Writes>>,
+    /// The commands since `MULTI`, or the first error among them.
+    transaction: Option<Result<Transaction>>,
     unauthenticated_requests: u32,
 }
 
@@ -178,7 +163,7 @@ impl Connection {
     async fn receive(&mut self) -> Result<Flow, Closed> {
         self.commit_pipeline().await;
         self.session.output.flush().await;
-        let queued_bytes = self.transaction.iter().flatten().map(|writes| writes.bytes).sum();
+        let queued_bytes = self.transaction.iter().flatten().map(|queued| queued.bytes).sum();
         let budget = self.session.identity.as_ref().map(|(caller, _)| caller.requests());
         tokio::select! {
             biased;
@@ -192,7 +177,7 @@ impl Connection {
     async fn commit_pipeline(&mut self) {
         let writes = std::mem::take(&mut self.pipeline);
         if let (1.., Ok(cx)) = (writes.bytes, self.session.context()) {
-            let replies = Box::pin(writes.run(&cx, false)).await;
+            let replies = Box::pin(writes.run(&cx)).await;
             replies.into_iter().for_each(|reply| cx.output.push(reply));
         }
     }
@@ -255,7 +240,7 @@ impl Connection {
                 session.authenticate(credentials).await.map(|()| Reply::OK)
             }
             Command::Multi => {
-                self.transaction = Some(Ok(Writes::default()));
+                self.transaction = Some(Ok(Transaction::default()));
                 Ok(Reply::OK)
             }
             Command::Exec => Err(Error::new("EXEC without MULTI")),
@@ -277,35 +262,52 @@ impl Connection {
 
     async fn continue_transaction(
         &mut self,
-        mut queued: Result<Writes>,
+        mut queued: Result<Transaction>,
         command: Result<Command>,
         bytes: usize,
     ) -> Result<Reply> {
         let accepted = match (command, &mut queued) {
             (Ok(Command::Discard), _) => return Ok(Reply::OK),
             (Ok(Command::Exec), _) => {
-                let writes = queued.map_err(|error| {
+                let transaction = queued.map_err(|error| {
                     let text = format!("Transaction discarded because of previous errors: {error}");
                     Error::with_code("EXECABORT", text)
                 })?;
-                let cx = self.session.context()?;
-                return Ok(Reply::Array(Box::pin(writes.run(&cx, true)).await));
+                return Box::pin(self.execute(transaction)).await;
             }
-            (Ok(Command::Write(_)), Err(_)) => Ok(()),
-            (Ok(Command::Write(_)), Ok(writes))
-                if writes.bytes + bytes > limits::REQUEST_BYTES_MAX =>
-            {
-                Err(Error::new("the transaction is too large; use a non-transactional pipeline"))
+            (Ok(command), Ok(transaction)) => {
+                transaction.push(command, bytes, self.session.shard.now())
             }
-            (Ok(Command::Write(write)), Ok(writes)) if writes.stays_atomic_with(&write) => {
-                writes.push(write, bytes);
-                Ok(())
-            }
-            (Ok(_), _) => Err(Error::new(TRANSACTION_RULE)),
+            (Ok(_), Err(_)) => Ok(()),
             (Err(error), _) => Err(error),
         };
-        self.transaction = Some(queued.and_then(|writes| accepted.clone().map(|()| writes)));
+        self.transaction = Some(queued.and_then(|queued| accepted.clone().map(|()| queued)));
         accepted.map(|()| Reply::Status("QUEUED"))
+    }
+
+    /// `EXEC`. If the commit fails, each command gets its error.
+    async fn execute(&mut self, transaction: Transaction) -> Result<Reply> {
+        let known = match transaction.commit(&self.session.context()?).await {
+            Ok(known) => known,
+            Err(error) => {
+                return Ok(Reply::Array(vec![Err(error).into(); transaction.commands.len()]));
+            }
+        };
+        let mut replies = Vec::with_capacity(known.len());
+        for (command, known) in transaction.commands.into_iter().zip(known) {
+            let reply = match (known, command) {
+                (Some(reply), _) => Ok(reply),
+                // As in Redis, a read in a transaction does not block.
+                (None, Command::Read(read)) => {
+                    let found = Reading::new(read).attempt(&mut self.session.context()?).await;
+                    found.map(|found| found.unwrap_or(Reply::NullArray))
+                }
+                (None, command) => self.run_alone(command).await,
+            };
+            replies.push(reply.into());
+            tokio::task::yield_now().await;
+        }
+        Ok(Reply::Array(replies))
     }
 
     /// Runs a read that may block. Returns None if the client disconnects meanwhile.

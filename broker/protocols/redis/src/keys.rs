@@ -49,7 +49,7 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             }
             Ok(Reply::Integer(count))
         }
-        KeyCommand::Expire(change) => Ok(Reply::Integer(expire(cx, change).await?.into())),
+        KeyCommand::Expire(change) => Ok(Reply::Integer(expire(cx, &change).await?.into())),
         KeyCommand::TimeToLive(key, format) => {
             let stream = Stream::find(cx.topology, &key, Right::Consume).await?;
             Ok(Reply::Integer(match stream.map(|stream| stream.record.expires_ts) {
@@ -103,13 +103,14 @@ async fn delete(cx: &Context<'_>, key: &str) -> Result<bool> {
 }
 
 /// Changes when a stream is [deleted](delete). Returns whether it exists and meets the conditions.
-async fn expire(cx: &Context<'_>, change: Expire) -> Result<bool> {
+pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
     let Some(stream) = Stream::find(cx.topology, &change.key, Right::Admin).await? else {
         return Ok(false);
     };
     stream.require_own()?;
     let at = change.at(cx.now());
-    let expiry = TopicExpiry { topic: stream.topic, id: stream.record.id, at, only: change.only };
+    let expiry =
+        TopicExpiry { topic: stream.topic, id: stream.record.id, at, only: change.only.clone() };
     let applied = cx.topology.apply(vec![Command::SetTopicExpiry(expiry)], Mode::Force).await;
     Ok(unless_missing(applied)?.is_some_and(|outcomes| outcomes[0].report.exists))
 }

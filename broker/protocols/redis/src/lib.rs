@@ -30,6 +30,7 @@ mod resp;
 mod session;
 mod socket;
 mod stream;
+mod transaction;
 mod view;
 mod write;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logmill_model::{Offset, Right, Timestamp};
-use logmill_service::{Batches, Discard, ErrorCode, Fault, Stored, Storing};
+use logmill_service::{AtomicWrite, Batches, Discard, ErrorCode, Fault, Stored, Storing};
 use tokio::time::sleep;
 
 use crate::command::{Add, NewId, Threshold, Trim};
@@ -24,15 +24,22 @@ enum Plan {
     Skip(Reply),
 }
 
-/// `XADD`s for one stream, whose entries have their place in the log but may not be durable yet.
-struct Submitted<'a> {
+/// `XADD`s for one stream, whose entries are part of a commit that may not be durable yet.
+pub(crate) struct Submitted<'a> {
     adds: &'a [&'a Add],
     plans: Vec<Plan>,
     storing: Option<(Stream, Storing)>,
 }
 
-/// Runs `XADD`s with one commit per stream. Unless they are atomic, one that is rejected does not affect the others.
-pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add], is_atomic: bool) -> Vec<Reply> {
+/// The result of an `XADD`.
+pub(crate) struct Added {
+    pub(crate) reply: Reply,
+    /// None if it has added no entry.
+    pub(crate) offset: Option<Offset>,
+}
+
+/// Runs `XADD`s with one commit per stream. One that is rejected does not affect the others.
+pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add]) -> Vec<Reply> {
     let mut by_key = BTreeMap::<&str, (Vec<usize>, Vec<&Add>)>::new();
     for (index, add) in adds.iter().enumerate() {
         let (indexes, adds) = by_key.entry(&add.key).or_default();
@@ -44,7 +51,7 @@ pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add], is_atomic: bool) -> 
     let mut submitted = Vec::new();
     for (_, adds) in &runs {
         match submit(cx, adds).await {
-            Err(Rejection::Record(_)) if !is_atomic && adds.len() > 1 => {
+            Err(Rejection::Record(_)) if adds.len() > 1 => {
                 for add in adds.chunks(1) {
                     submitted.push(submit(cx, add).await.unwrap_or_else(|why| why.of(add)));
                 }
@@ -55,8 +62,8 @@ pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add], is_atomic: bool) -> 
     let mut replies = vec![Reply::Null; adds.len()];
     let mut indexes = runs.iter().flat_map(|(indexes, _)| indexes);
     for run in submitted {
-        for (reply, index) in run.finish(cx).await.into_iter().zip(indexes.by_ref()) {
-            replies[*index] = reply;
+        for (added, index) in run.finish(cx).await.into_iter().zip(indexes.by_ref()) {
+            replies[*index] = added.reply;
         }
     }
     replies
@@ -70,8 +77,13 @@ enum Rejection {
 }
 
 impl Rejection {
-    fn of<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
+    fn into_error(self) -> Error {
         let (Self::Record(error) | Self::All(error)) = self;
+        error
+    }
+
+    fn of<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
+        let error = self.into_error();
         Submitted { adds, plans: vec![Plan::Skip(Err(error).into()); adds.len()], storing: None }
     }
 }
@@ -93,11 +105,46 @@ impl From<Fault> for Rejection {
 }
 
 async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'a>, Rejection> {
+    let mut tries = 0;
+    loop {
+        let (plans, entries) = prepare(cx, adds).await?;
+        let Some((stream, batches)) = entries else {
+            return Ok(Submitted { adds, plans, storing: None });
+        };
+        tries += 1;
+        match cx.caller.writer(&stream.topic)?.submit(batches).await {
+            Err(fault) if fault.code == ErrorCode::EndMoved && tries < APPEND_TRIES_MAX => {
+                sleep(Duration::from_millis(tries.into())).await;
+            }
+            storing => return Ok(Submitted { adds, plans, storing: Some((stream, storing?)) }),
+        }
+    }
+}
+
+/// Adds the `XADD`s for one stream to a transaction.
+pub(crate) async fn submit_in<'a>(
+    cx: &Context<'_>,
+    atomic: &mut AtomicWrite,
+    adds: &'a [&'a Add],
+) -> Result<Submitted<'a>> {
+    let (plans, entries) = prepare(cx, adds).await.map_err(Rejection::into_error)?;
+    let Some((stream, batches)) = entries else {
+        return Ok(Submitted { adds, plans, storing: None });
+    };
+    let storing = atomic.append(&cx.caller.writer(&stream.topic)?, batches).await?;
+    Ok(Submitted { adds, plans, storing: Some((stream, storing)) })
+}
+
+/// Decides the `XADD`s for one stream. If any adds an entry, also returns the stream, which is created if
+/// necessary, and the entries.
+async fn prepare(
+    cx: &Context<'_>,
+    adds: &[&Add],
+) -> Result<(Vec<Plan>, Option<(Stream, Batches)>), Rejection> {
     let found = Stream::find(cx.topology, &adds[0].key, Right::Produce).await?;
     let may_trim = found.as_ref().is_none_or(|stream| stream.record.policy.allow_discards);
     let explicit_ms = adds.iter().filter_map(|add| explicit_ms(add.id));
     let ahead_ms = explicit_ms.map(|ms| cx.now().ms_until(Timestamp(ms).plus_ms(1)));
-    let has_explicit_id = adds.iter().any(|add| add.id != NewId::Generated);
     if let Some(ms) = ahead_ms.filter(|ms| (1..=CLOCK_SKEW_MS).contains(ms)).max() {
         sleep(Duration::from_millis(ms + 1)).await;
     }
@@ -107,7 +154,7 @@ async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'
         None => {
             let plans = plan(adds, false, may_trim, EntryId::MIN, cx.now());
             if plans.iter().all(|plan| matches!(plan, Plan::Skip(_))) {
-                return Ok(Submitted { adds, plans, storing: None });
+                return Ok((plans, None));
             }
             if !cx.caller.creates_topics() {
                 let text = "no such key, and this broker creates no topics on first use; create the stream with XGROUP CREATE and MKSTREAM";
@@ -116,40 +163,32 @@ async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'
             Stream::create(cx, &adds[0].key).await?
         }
     };
-    let writer = cx.caller.writer(&stream.topic)?;
-    let mut tries = 0;
-    loop {
-        let (mut last, mut end) = (EntryId::MIN, Offset::ZERO);
-        if has_explicit_id {
-            let mut view = stream.view_of_ids(cx.caller).await?;
-            end = view.end();
-            last = view.id_before(end).await?;
-        }
-        let now = cx.now();
-        let plans = plan(adds, existed, may_trim, last, now);
-        let mut records = Vec::with_capacity(adds.len());
-        for (add, plan) in adds.iter().zip(&plans) {
-            let Plan::Append(id) = plan else { continue };
-            let mut record = entry::to_record(&add.fields, now);
-            let offset = Offset(end.0 + records.len() as u64);
-            record.headers.extend(id.map(|id| id.to_header(stream.record.identity(), offset)));
-            records.push(record);
-        }
-        if records.is_empty() {
-            return Ok(Submitted { adds, plans, storing: None });
-        }
-        let mut batches = Batches::new(&records, Some(0), 1)?;
-        if has_explicit_id {
-            batches.expect_end(end);
-        }
-        tries += 1;
-        match writer.submit(batches).await {
-            Err(fault) if fault.code == ErrorCode::EndMoved && tries < APPEND_TRIES_MAX => {
-                sleep(Duration::from_millis(tries.into())).await;
-            }
-            storing => return Ok(Submitted { adds, plans, storing: Some((stream, storing?)) }),
-        }
+
+    let has_explicit_id = adds.iter().any(|add| add.id != NewId::Generated);
+    let (mut last, mut end) = (EntryId::MIN, Offset::ZERO);
+    if has_explicit_id {
+        let mut view = stream.view_of_ids(cx.caller).await?;
+        end = view.end();
+        last = view.id_before(end).await?;
     }
+    let now = cx.now();
+    let plans = plan(adds, existed, may_trim, last, now);
+    let mut records = Vec::with_capacity(adds.len());
+    for (add, plan) in adds.iter().zip(&plans) {
+        let Plan::Append(id) = plan else { continue };
+        let mut record = entry::to_record(&add.fields, now);
+        let offset = Offset(end.0 + records.len() as u64);
+        record.headers.extend(id.map(|id| id.to_header(stream.record.identity(), offset)));
+        records.push(record);
+    }
+    if records.is_empty() {
+        return Ok((plans, None));
+    }
+    let mut batches = Batches::new(&records, Some(0), 1)?;
+    if has_explicit_id {
+        batches.expect_end(end);
+    }
+    Ok((plans, Some((stream, batches))))
 }
 
 fn explicit_ms(id: NewId) -> Option<u64> {
@@ -202,7 +241,7 @@ fn plan(
 
 impl Submitted<'_> {
     /// Waits until the entries are durable, and then trims the stream.
-    async fn finish(self, cx: &Context<'_>) -> Vec<Reply> {
+    pub(crate) async fn finish(self, cx: &Context<'_>) -> Vec<Added> {
         let (stream, storing) = self.storing.unzip();
         let mut published = match storing {
             None => Ok(Vec::new().into_iter()),
@@ -214,8 +253,10 @@ impl Submitted<'_> {
         let (mut replies, mut trims, mut trimming) = (Vec::new(), Vec::new(), Vec::new());
         for (add, plan) in self.adds.iter().zip(self.plans) {
             replies.push(match (plan, &mut published) {
-                (Plan::Skip(reply), _) => reply,
-                (Plan::Append(_), Err(error)) => Err(error.clone()).into(),
+                (Plan::Skip(reply), _) => Added { reply, offset: None },
+                (Plan::Append(_), Err(error)) => {
+                    Added { reply: Err(error.clone()).into(), offset: None }
+                }
                 (Plan::Append(id), Ok(published)) => {
                     let record = published.next().expect("each record has a position");
                     let append_ts = record.append_ts.unwrap_or_default();
@@ -224,7 +265,7 @@ impl Submitted<'_> {
                         trims.push((trim, record.offset.next()));
                         trimming.push((replies.len(), id));
                     }
-                    Reply::text(id)
+                    Added { reply: Reply::text(id), offset: Some(record.offset) }
                 }
             });
         }
@@ -233,7 +274,7 @@ impl Submitted<'_> {
         {
             for (index, id) in trimming {
                 let text = format!("entry {id} was added, but trimming failed: {error}");
-                replies[index] = Err(Error::new(text)).into();
+                replies[index].reply = Err(Error::new(text)).into();
             }
         }
         replies

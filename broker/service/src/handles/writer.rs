@@ -10,7 +10,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{
-    Ack, Discard, Error, Isolation, Produce, Producing, RoomPermit, StateError, TransactionError,
+    Ack, Discard, Error, Isolation, JointCommit, Produce, Producing, RoomPermit, StateError,
+    TransactionError,
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
@@ -32,7 +33,7 @@ use crate::{Result, limits, metrics};
 /// Produces to one topic.
 #[derive(Clone)]
 pub struct TopicWriter {
-    cx: Context,
+    pub(super) cx: Context,
     topic: TopicName,
     /// The queue that the records are addressed to, if any.
     queue: Option<DeploymentName>,
@@ -247,6 +248,25 @@ impl TopicWriter {
             .await
             .map_err(|error| cx.fault(error))?;
         Ok((durable.is_sequenced(), cx.acks(topic, durable, received)))
+    }
+
+    /// Like [`submit`](Self::submit), for partitions of this shard, as a part of a joint commit.
+    pub(super) async fn append_in(
+        &self,
+        joint: &mut JointCommit,
+        mut batches: Batches,
+    ) -> Result<Storing> {
+        let Self { cx, topic, .. } = self;
+        batches.keep_input_order();
+        let Batches { batches, indexes } = batches;
+        let sizes = sizes_of(&batches);
+        let received = self.admit(&batches).await?;
+        let durable = cx.engine().topics().produce_in(joint, topic, self.address(batches)).await;
+        let durable = durable.map_err(|error| cx.fault(error))?;
+        let acks = cx.clone().acks(topic.clone(), durable, received);
+        Ok(Box::pin(async move {
+            Ok(Stored::At(in_input_order(indexes, positions(&acks.await?, &sizes)).1))
+        }))
     }
 
     /// Waits for the token's quota, and charges it. Returns when the batches count as received.

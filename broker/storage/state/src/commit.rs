@@ -13,6 +13,7 @@ mod capacity;
 pub mod deferred;
 mod duplicates;
 mod handle;
+mod joint;
 mod keys;
 mod proposal;
 mod register;
@@ -38,6 +39,7 @@ use crate::{Commit, Committed, Outcome, Rejection};
 
 pub use capacity::is_backlogged;
 pub use handle::CommitHandle;
+pub use joint::{CommitPart, JointCommit};
 pub use proposal::Proposal;
 pub use validator::{CommitValidator, Sequenced};
 

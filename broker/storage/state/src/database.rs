@@ -53,7 +53,7 @@ use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Committed, Error, Outcome, Precondition, Rejection};
 
 pub use definitions::Followed;
-pub use discards::{Discard, Extent};
+pub use discards::{Discard, Extent, JointDiscards};
 pub use holds::StartHold;
 pub use read::Isolation;
 

@@ -21,7 +21,7 @@ use logmill_runtime::rules::order::InputOrder;
 use logmill_runtime::rules::route_only::Reach;
 use logmill_runtime::rules::table::RoutingTable;
 use logmill_runtime::rules::{OnFailure, with_records};
-use logmill_state::commit::Registrant;
+use logmill_state::commit::{CommitPart, JointCommit, Registrant};
 use logmill_state::fingerprints;
 use logmill_state::{Append, Commit, Outcome, Precondition, TransactionError};
 use tokio::sync::OwnedSemaphorePermit;
@@ -206,6 +206,17 @@ impl Topics {
         batches: Vec<Produce>,
         source: Source,
     ) -> BoxFuture<'a, Result<Producing, Error>> {
+        self.produce_to(None, topic, batches, source)
+    }
+
+    /// Builds the commit of produced batches, and proposes it or adds it to a `joint` one.
+    pub(super) fn produce_to<'a>(
+        &'a self,
+        joint: Option<&'a mut JointCommit>,
+        topic: &'a TopicName,
+        batches: Vec<Produce>,
+        source: Source,
+    ) -> BoxFuture<'a, Result<Producing, Error>> {
         Box::pin(async move {
             let db = &self.db;
             let traced = TracedProduce::begin(self, topic, &batches).await?;
@@ -230,7 +241,7 @@ impl Topics {
             let (_copying, reach) = self.copy(&mut draft, &table, topic).await?;
             let overflow = originals
                 .and_then(|all| all.allow(&table.catalog, topic, &mut draft.commit.appends));
-            Ok(Producing { overflow, ..self.sequence(draft, topic, reach, traced).await? })
+            Ok(Producing { overflow, ..self.sequence(joint, draft, topic, reach, traced).await? })
         })
     }
 
@@ -337,9 +348,10 @@ impl Topics {
             .await?)
     }
 
-    /// Proposes the commit, which fixes its place in the log.
+    /// Proposes the commit, which fixes its place in the log, or adds it to a `joint` one.
     async fn sequence(
         &self,
+        joint: Option<&mut JointCommit>,
         draft: Draft,
         topic: &TopicName,
         reach: Reach,
@@ -353,7 +365,6 @@ impl Topics {
             }
             self.check_aborted_ranges(producer, &commit.appends)?;
         }
-        let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed_bytes).await?;
         let id = commit.appends[..count].first().map(|append| append.partition.topic);
         let catalog = db.views.catalog();
         let remote = commit
@@ -363,7 +374,14 @@ impl Topics {
             .filter(|(_, append)| catalog.forwarded_to(append.partition).is_some());
         let remote =
             remote.map(|(at, append)| (at, append.partition, append.batch.span())).collect();
-        let handle = db.sequencer.propose_in(permit, commit).await?;
+        let handle = if let Some(joint) = joint {
+            let (part, handle) = CommitPart::new(commit);
+            joint.add(part);
+            handle
+        } else {
+            let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed_bytes).await?;
+            db.sequencer.propose_in(permit, commit).await?
+        };
         Ok(Producing {
             handle,
             count,

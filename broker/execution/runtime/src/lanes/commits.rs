@@ -122,7 +122,14 @@ impl Lane {
             let end = changes.before.next;
             commit.preconditions.push(Precondition::EndOffset { partition: home.source, end });
         }
-        LaneCommit { commit, timers, cursors, decisions: result.decisions.take(), unrouted: 0 }
+        LaneCommit {
+            commit,
+            timers,
+            cursors,
+            decisions: result.decisions.take(),
+            unrouted: 0,
+            joint: None,
+        }
     }
 
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {

@@ -9,13 +9,14 @@ use std::time::Instant;
 
 use logmill_matching::FailureCounter;
 use logmill_model::{Counts, DeploymentName, FailureReason, LaneId, PartitionId, RecordBatch};
-use logmill_state::commit::CommitHandle;
+use logmill_state::commit::{CommitHandle, CommitPart};
 use logmill_state::database::Database;
 use logmill_state::delivery::DeliveryChanges;
 use logmill_state::internal::DecisionsRecord;
 use logmill_state::{Append, Commit, Committed, Outcome, Rejection};
 use logmill_wire::Decision;
 use metrics::{counter, histogram};
+use tokio::sync::oneshot;
 
 use super::stream::upstream;
 use crate::limits::COMMITS_AHEAD_MAX;
@@ -60,6 +61,8 @@ pub(crate) struct LaneCommit {
     pub(crate) decisions: Option<DecisionsRecord>,
     /// The number of failed records that it drops because their route has no destination.
     pub(crate) unrouted: usize,
+    /// If set, the commit is sent here as a part of a joint commit, instead of being proposed.
+    pub(crate) joint: Option<oneshot::Sender<CommitPart>>,
 }
 
 /// The outcome of the oldest commit.
@@ -73,6 +76,19 @@ pub(crate) enum Completion<T> {
     },
     /// The broker is shutting down.
     Stopped,
+}
+
+/// Hands a commit over to a joint commit. Waits until it is sequenced or rejected, since the lane's next commit
+/// depends on it.
+async fn contribute(commit: Commit, joint: oneshot::Sender<CommitPart>) -> CommitHandle {
+    let (mut part, handle) = CommitPart::new(commit);
+    let sequenced = part.sequenced();
+    // If the request was canceled, the part is dropped, which rejects it.
+    drop(joint.send(part));
+    match sequenced.await {
+        Ok(()) => handle,
+        Err(_) => CommitHandle::rejected(Rejection::Late),
+    }
 }
 
 impl<T> CommitPipeline<T> {
@@ -113,6 +129,11 @@ impl<T> CommitPipeline<T> {
         }
     }
 
+    /// Whether the newest commit in flight is already known to be rejected.
+    pub(crate) fn is_newest_rejected(&self) -> bool {
+        self.in_flight.back().is_some_and(|commit| commit.handle.is_rejected())
+    }
+
     /// The payload of the newest commit in flight.
     pub(crate) fn newest_mut(&mut self) -> Option<&mut T> {
         self.in_flight.back_mut().map(|commit| &mut commit.payload)
@@ -144,7 +165,7 @@ impl<T> CommitPipeline<T> {
 
     /// Applies the rules of its topics to a commit, adds the cursor and the decisions, and proposes it.
     pub(crate) async fn propose(&mut self, contents: LaneCommit, payload: T) -> Result<(), Error> {
-        let LaneCommit { mut commit, timers, cursors, decisions, unrouted } = contents;
+        let LaneCommit { mut commit, timers, cursors, decisions, unrouted, joint } = contents;
         let applied = self.apply_rules(&mut commit).await?;
         if let Some((lane, changes)) = cursors.first()
             && let Some(progress) = &changes.before.stream
@@ -180,7 +201,10 @@ impl<T> CommitPipeline<T> {
         let (handle, reach) = match applied {
             // Its cursor is never written, so the sequencer rejects the later commits.
             Err(rejection) => (CommitHandle::rejected(rejection), Reach::default()),
-            Ok(reach) => (self.db.sequencer.propose_for_module(commit).await?, reach),
+            Ok(reach) => match joint {
+                None => (self.db.sequencer.propose_for_module(commit).await?, reach),
+                Some(joint) => (Box::pin(contribute(commit, joint)).await, reach),
+            },
         };
         self.in_flight.push_back(InFlight {
             handle,

@@ -293,6 +293,12 @@ impl QueueLane {
                     let outcomes = Box::pin(self.change_leases(change)).await;
                     self.next_commit.answered.push((reply, outcomes));
                 }
+                QueueRequest::JointAck(ack) => {
+                    // It is a commit of its own.
+                    done = QUEUE_STEP_MAX;
+                    // At shutdown, the lane stops after this step.
+                    let _ = Box::pin(self.ack_jointly(ack)).await;
+                }
                 QueueRequest::Disposition(answers, settling, reply) => {
                     done += 1 + answers.len();
                     let outcomes = self.settle_dispositions(answers, settling).await;

@@ -3,6 +3,19 @@
 //! The lane checks the conditions of a change when it makes it, so only one of several workers gets an old lease.
 
 use logmill_model::{Offset, Timestamp};
+use logmill_state::commit::CommitPart;
+use tokio::sync::oneshot;
+
+/// Acknowledgments that take effect only if a [joint commit](logmill_state::commit::JointCommit) does.
+#[derive(Debug)]
+pub struct JointAck {
+    /// The offsets of the records, at most [`ANSWERS_MAX`](logmill_wire::QueuePoll::ANSWERS_MAX).
+    pub offsets: Vec<Offset>,
+    /// Receives whether each record was leased.
+    pub leased: oneshot::Sender<Vec<bool>>,
+    /// Receives the lane's commit, if any was. The lane waits until that is proposed or dropped.
+    pub part: oneshot::Sender<CommitPart>,
+}
 
 /// A change of the leases at some offsets.
 #[derive(Debug, Clone)]

@@ -4,11 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use logmill_model::{CommitClass, Offset, OffsetSet, PartitionId, RecordBatch};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::Database;
+use crate::commit::{CommitPart, JointCommit};
 use crate::internal::DiscardsRecord;
 use crate::{Append, Commit, Error, Precondition, Rejection};
 
@@ -46,7 +48,15 @@ pub struct Extent {
 #[derive(Default)]
 pub(super) struct DiscardQueue {
     waiting: parking_lot::Mutex<Vec<Request>>,
-    turn: tokio::sync::Mutex<()>,
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Discards that are part of a [`JointCommit`]. No others are made until this is dropped, so keep it until that
+/// commit has its outcome.
+pub struct JointDiscards {
+    /// For each selection, how many of its records were not discarded yet.
+    pub counts: Vec<u64>,
+    _turn: OwnedMutexGuard<()>,
 }
 
 struct Request {
@@ -166,6 +176,40 @@ impl Database {
         }
     }
 
+    /// Adds the discards of single records to a joint commit.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryMemory`], [`Error::Quarantined`].
+    pub async fn discard_in(
+        &self,
+        joint: &mut JointCommit,
+        selections: Vec<(PartitionId, Vec<Offset>)>,
+    ) -> Result<JointDiscards, Error> {
+        let turn = Arc::clone(&self.discards.turn).lock_owned().await;
+        let end = self.views.discards().end();
+        let mut plans = BTreeMap::new();
+        let mut counts = Vec::new();
+        for (partition, offsets) in selections {
+            self.check_delivery_room(partition.topic)?;
+            counts.push(self.plan_for(&mut plans, partition)?.add(&Discard::Offsets(offsets)));
+        }
+        let records = records_of(&plans);
+        if !records.is_empty() {
+            joint.add(CommitPart::new(commit_of(&records, end)?).0);
+        }
+        Ok(JointDiscards { counts, _turn: turn })
+    }
+
+    fn plan_for<'a>(
+        &self,
+        plans: &'a mut BTreeMap<PartitionId, Plan>,
+        partition: PartitionId,
+    ) -> Result<&'a mut Plan, Error> {
+        let after = self.extent(partition)?;
+        let new = || Plan { before: after.discarded.clone(), after, changed: BTreeSet::new() };
+        Ok(plans.entry(partition).or_insert_with(new))
+    }
+
     /// Commits all waiting requests, and replies to them unless that fails.
     async fn commit_discards(&self) -> Result<(), Error> {
         let requests = std::mem::take(&mut *self.discards.waiting.lock());
@@ -173,23 +217,11 @@ impl Database {
         let mut plans = BTreeMap::new();
         let mut replies = Vec::new();
         for Request { partition, discards, reply } in requests {
-            let after = self.extent(partition)?;
-            let new = || Plan { before: after.discarded.clone(), after, changed: BTreeSet::new() };
-            let plan = plans.entry(partition).or_insert_with(new);
+            let plan = self.plan_for(&mut plans, partition)?;
             replies.push((reply, Vec::from_iter(discards.iter().map(|discard| plan.add(discard)))));
         }
-        let mut records = Vec::from_iter(plans.iter().flat_map(|(id, plan)| plan.records(*id)));
-        // No prefix of the records may delete a range before another one has absorbed it.
-        records.sort_by_key(|record| record.end.is_none());
-        for records in records.chunks(RECORDS_MAX) {
-            let partition = PartitionId::DISCARDS;
-            let batch = RecordBatch::from_records(&Vec::from_iter(
-                records.iter().map(DiscardsRecord::encode),
-            ))?;
-            // The commit of a canceled turn may still be in flight.
-            let preconditions = vec![Precondition::EndOffset { partition, end }];
-            let appends = vec![Append::new(partition, batch)];
-            self.commit(Commit { appends, preconditions, class: CommitClass::Progress }).await?;
+        for records in records_of(&plans).chunks(RECORDS_MAX) {
+            self.commit(commit_of(records, end)?).await?;
             end.0 += records.len() as u64;
         }
         for (reply, counts) in replies {
@@ -198,4 +230,21 @@ impl Database {
         }
         Ok(())
     }
+}
+
+fn records_of(plans: &BTreeMap<PartitionId, Plan>) -> Vec<DiscardsRecord> {
+    let mut records = Vec::from_iter(plans.iter().flat_map(|(id, plan)| plan.records(*id)));
+    // No prefix of the records may delete a range before another one has absorbed it.
+    records.sort_by_key(|record| record.end.is_none());
+    records
+}
+
+/// The commit of records that were planned when `_discards` ended at `end`.
+fn commit_of(records: &[DiscardsRecord], end: Offset) -> Result<Commit, Error> {
+    let partition = PartitionId::DISCARDS;
+    let batches = RecordBatch::pack(records.iter().map(DiscardsRecord::encode))?;
+    let appends = batches.into_iter().map(|batch| Append::new(partition, batch)).collect();
+    // The commit of a canceled turn may still be in flight.
+    let preconditions = vec![Precondition::EndOffset { partition, end }];
+    Ok(Commit { appends, preconditions, class: CommitClass::Progress })
 }

@@ -3,9 +3,10 @@
 use std::ops::RangeBounds;
 
 use logmill_model::{DeploymentId, DeploymentName, Offset, Right, Timestamp};
-use logmill_runtime::queues::takeover::{LeaseAction, LeaseChange};
+use logmill_runtime::queues::takeover::{JointAck, LeaseAction, LeaseChange};
 use logmill_runtime::queues::{QueueRequest, SettleOutcome};
 use logmill_runtime::rules::wait::FormatReason;
+use logmill_state::commit::JointCommit;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::QueuePoll;
 use tokio::sync::oneshot;
@@ -98,6 +99,45 @@ impl Queues {
         }
     }
 
+    /// Adds acknowledgments to a joint commit, and returns whether each record is leased. The queue serves no other
+    /// request until that commit is proposed or dropped, so add each queue once, in the order of their names.
+    ///
+    /// # Errors
+    /// As [`change_leases`](Self::change_leases).
+    pub async fn ack_in(
+        &self,
+        joint: &mut JointCommit,
+        principal: &Principal,
+        name: &DeploymentName,
+        offsets: Vec<Offset>,
+    ) -> Result<Vec<bool>, Error> {
+        check_count(name, &offsets)?;
+        let (leased, were_leased) = oneshot::channel();
+        let (part, contributed) = oneshot::channel();
+        let request = QueueRequest::JointAck(JointAck { offsets, leased, part });
+        self.send_to_lane(principal, name, request).await?;
+        let leased = were_leased.await.map_err(|_| restarting(name))?;
+        if leased.contains(&true) {
+            joint.add(contributed.await.map_err(|_| restarting(name))?);
+        }
+        Ok(leased)
+    }
+
+    /// Sends a request to the only lane of a queue. If that is not running, the request's reply fails.
+    async fn send_to_lane(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+        request: QueueRequest,
+    ) -> Result<(), Error> {
+        let running = self.queue(name).await?;
+        let id = self.lease_table(principal, name)?.queue;
+        if let Some((_, requests)) = running.lanes.iter().find(|(lane, _)| lane.deployment == id) {
+            drop(requests.send(request).await);
+        }
+        Ok(())
+    }
+
     /// Changes leases by their offsets. Returns whether each was changed, once that is durable.
     ///
     /// # Errors
@@ -113,22 +153,10 @@ impl Queues {
         if let LeaseAction::Transfer { worker, .. } = &change.action {
             check(&QueuePoll { worker: Some(worker.clone()), ..QueuePoll::new(name.clone()) })?;
         }
-        if change.offsets.len() > QueuePoll::ANSWERS_MAX {
-            return Err(rejected(&format!(
-                "changes at most {} leases at once",
-                QueuePoll::ANSWERS_MAX
-            )));
-        }
-        let running = self.queue(name).await?;
-        let id = self.lease_table(principal, name)?.queue;
+        check_count(name, &change.offsets)?;
         let (reply, replied) = oneshot::channel();
-        let request = QueueRequest::Change(change, reply);
-        match running.lanes.iter().find(|(lane, _)| lane.deployment == id) {
-            // If this fails, so does the reply.
-            Some((_, requests)) => drop(requests.send(request).await),
-            None => drop(request),
-        }
-        let outcomes = replied.await.map_err(|_| rejected("is being restarted; try again"))?;
+        self.send_to_lane(principal, name, QueueRequest::Change(change, reply)).await?;
+        let outcomes = replied.await.map_err(|_| restarting(name))?;
         let changed = outcomes.into_iter().map(|outcome| match outcome {
             SettleOutcome::Done => Ok(true),
             SettleOutcome::LeaseLost => Ok(false),
@@ -138,4 +166,18 @@ impl Queues {
         });
         changed.collect()
     }
+}
+
+fn check_count(name: &DeploymentName, offsets: &[Offset]) -> Result<(), Error> {
+    let max = QueuePoll::ANSWERS_MAX;
+    if offsets.len() > max {
+        return Err(Error::QueueRejected(format!(
+            "queue {name} changes at most {max} leases at once"
+        )));
+    }
+    Ok(())
+}
+
+fn restarting(name: &DeploymentName) -> Error {
+    Error::QueueRejected(format!("queue {name} is being restarted; try again"))
 }

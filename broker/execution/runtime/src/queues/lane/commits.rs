@@ -4,6 +4,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_model::{CommitClass, Timestamp};
 use logmill_state::Commit;
+use logmill_state::commit::CommitPart;
 use logmill_state::delivery::AttemptResult;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -18,6 +19,8 @@ use crate::rules::wait::WaitReason;
 #[derive(Default)]
 pub(crate) struct Replies {
     has_dead_letters: bool,
+    /// Whether the commit is part of a joint one, whose rejection says nothing about the queue.
+    is_joint: bool,
     pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
     pub(super) skipped: Vec<(oneshot::Sender<u64>, u64)>,
     pub(super) answered: Vec<(oneshot::Sender<Vec<SettleOutcome>>, Vec<SettleOutcome>)>,
@@ -65,6 +68,14 @@ impl Replies {
 impl QueueLane {
     /// Proposes the changes since the last commit. Breaks at shutdown.
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
+        self.commit_to(None).await
+    }
+
+    /// As [`commit`](Self::commit), or else sends the changes to a `joint` commit.
+    pub(super) async fn commit_to(
+        &mut self,
+        joint: Option<oneshot::Sender<CommitPart>>,
+    ) -> ControlFlow<()> {
         // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
         if !std::mem::take(&mut self.must_commit)
             && self.leasing.lessee == LesseeKind::Sender
@@ -98,11 +109,12 @@ impl QueueLane {
         if settles {
             self.commits.set_backlog(self.has_available());
         }
-        let replies = Replies { has_dead_letters, ..next };
+        let replies = Replies { has_dead_letters, is_joint: joint.is_some(), ..next };
         let decisions = self.decisions.take();
         let cursors = vec![(self.driver.id, changes)];
         let unrouted = std::mem::take(&mut self.unrouted);
-        let contents = LaneCommit { commit, cursors, decisions, unrouted, ..LaneCommit::default() };
+        let contents =
+            LaneCommit { commit, cursors, decisions, unrouted, joint, ..LaneCommit::default() };
         self.commits.propose(contents, replies).await.map_or(Break(()), Continue)?;
         if is_awaited {
             self.commits.report_backlog();
@@ -139,7 +151,7 @@ impl QueueLane {
                 if first.has_dead_letters {
                     self.driver.status.report(Some(why.clone()));
                     self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
-                } else {
+                } else if !first.is_joint {
                     self.pause_for(why.clone());
                 }
                 self.discard_changes();

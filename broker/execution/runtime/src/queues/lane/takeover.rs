@@ -1,5 +1,6 @@
 //! Applies a [`LeaseChange`] to the leases of a lane.
 
+use std::ops::ControlFlow::{self, Continue};
 use std::sync::Arc;
 
 use logmill_model::Timestamp;
@@ -8,7 +9,7 @@ use logmill_state::internal::{Lease, Lessee};
 
 use super::QueueLane;
 use crate::queues::SettleOutcome;
-use crate::queues::takeover::{LeaseAction, LeaseChange, TransferAttempt};
+use crate::queues::takeover::{JointAck, LeaseAction, LeaseChange, TransferAttempt};
 
 impl QueueLane {
     /// Returns [`LeaseLost`](SettleOutcome::LeaseLost) for each offset without an unlimited lease that meets the
@@ -52,6 +53,28 @@ impl QueueLane {
             outcomes.push(SettleOutcome::Done);
         }
         outcomes
+    }
+
+    /// Acknowledges records in a commit that has no other changes, so that its rejection affects no other worker.
+    /// Breaks at shutdown.
+    pub(super) async fn ack_jointly(&mut self, ack: JointAck) -> ControlFlow<()> {
+        self.commit().await?;
+        let mut leased = Vec::with_capacity(ack.offsets.len());
+        for offset in ack.offsets {
+            let lease = self.driver.delivery.lease_of(offset).map(|(lease, _)| lease);
+            let id = lease.filter(|lease| lease.is_unlimited()).map(|lease| lease.id);
+            if let Some(id) = id {
+                self.settle(id, offset, AttemptResult::Done { outputs: 0 }, String::new()).await;
+            }
+            leased.push(id.is_some());
+        }
+        // Fails only if the request was canceled, which also rejects the commit.
+        let _ = ack.leased.send(leased);
+        self.commit_to(Some(ack.part)).await?;
+        if self.commits.is_newest_rejected() {
+            self.outcomes().await?;
+        }
+        Continue(())
     }
 
     /// A new lease, after a commit if the next one has too many. None at shutdown.
