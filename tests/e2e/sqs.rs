@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use logmill_client::DeploymentStatus;
-use logmill_tests::{Broker, CommandResult, Connector, Setup, require_python, sqs, until};
+use logmill_tests::{Broker, CommandResult, Connector, Setup, http, require_python, sqs, until};
 use logmill_wire::DeployRequest;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -642,4 +642,57 @@ async fn tagging_a_queue_reverts_no_concurrent_change() {
         assert_eq!(settings.queue().unwrap().lease_ms, lease_ms);
         assert_eq!(settings.annotations["sqs.tag.round"], round.to_string());
     }
+}
+
+#[tokio::test]
+async fn a_message_that_is_released_again_and_again_starves_no_other() {
+    let broker = Broker::start(PROGRAM).await;
+    let fifo = json!({"FifoQueue": "true", "ContentBasedDeduplication": "true"});
+    for (name, attributes) in [("q.fifo", fifo), ("q", json!({}))] {
+        let create = json!({"QueueName": name, "Attributes": attributes});
+        let url = &call(&broker, "CreateQueue", create).await["QueueUrl"];
+        for body in ["a", "b"] {
+            let group = (name == "q.fifo").then_some(body);
+            let message = json!({"QueueUrl": url, "MessageBody": body, "MessageGroupId": group});
+            call(&broker, "SendMessage", message).await;
+        }
+        for expected in ["a", "b", "a", "b"] {
+            let received = call(&broker, "ReceiveMessage", json!({"QueueUrl": url})).await;
+            assert_eq!(received["Messages"][0]["Body"], expected, "{name}");
+            let handle = &received["Messages"][0]["ReceiptHandle"];
+            let release = json!({"QueueUrl": url, "ReceiptHandle": handle, "VisibilityTimeout": 0});
+            call(&broker, "ChangeMessageVisibility", release).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn responses_omit_empty_lists() {
+    let broker = Broker::start(PROGRAM).await;
+    assert_eq!(call(&broker, "ListQueues", json!({})).await, json!({}));
+    let queue = call(&broker, "CreateQueue", json!({"QueueName": "q"})).await;
+    for operation in ["ListQueueTags", "ListDeadLetterSourceQueues", "ReceiveMessage"] {
+        assert_eq!(call(&broker, operation, queue.clone()).await, json!({}), "{operation}");
+    }
+    let batch =
+        json!({"QueueUrl": queue["QueueUrl"], "Entries": [{"Id": "1", "MessageBody": "a"}]});
+    assert_eq!(call(&broker, "SendMessageBatch", batch).await.get("Failed"), None);
+}
+
+#[tokio::test]
+async fn a_message_keeps_the_trace_header_of_its_request() {
+    let broker = Broker::start(PROGRAM).await;
+    let url = &call(&broker, "CreateQueue", json!({"QueueName": "q"})).await["QueueUrl"];
+    let token = format!("Bearer {}", broker.token());
+    let headers = [
+        ("authorization", token.as_str()),
+        ("content-type", "application/x-amz-json-1.0"),
+        ("x-amz-target", "AmazonSQS.SendMessage"),
+        ("x-amzn-trace-id", "Root=1-2-3"),
+    ];
+    let message = json!({"QueueUrl": url, "MessageBody": "a"}).to_string();
+    assert_eq!(http(&broker, "POST /sqs", &headers, message.as_bytes()).await.status, 200);
+    let receive = json!({"QueueUrl": url, "AttributeNames": ["All"]});
+    let received = call(&broker, "ReceiveMessage", receive).await;
+    assert_eq!(received["Messages"][0]["Attributes"]["AWSTraceHeader"], "Root=1-2-3");
 }

@@ -51,6 +51,7 @@ pub fn sqs_request(input: &[u8]) -> bool {
             caller,
             url: "http://localhost/sqs".to_owned(),
             region: "us-east-1".to_owned(),
+            trace: None,
         };
         let api = Api::default();
         // This fails if an earlier input has changed the queue.
@@ -69,8 +70,12 @@ pub fn sns_request(input: &[u8]) -> bool {
     ];
     let Ok(request) = logmill_sns::Request::decode("", input) else { return false };
     with_engine(async |caller| {
-        let client =
-            Client { caller, url: "http://localhost/sns".to_owned(), region: "r".to_owned() };
+        let client = Client {
+            caller,
+            url: "http://localhost/sns".to_owned(),
+            region: "r".to_owned(),
+            trace: None,
+        };
         let api = logmill_sns::Api::default();
         for form in SETUP {
             // This fails if an earlier input has changed the topic or the subscription.

@@ -31,6 +31,10 @@ pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
 /// To complete a key run, a queue parks records of other keys only while fewer are parked or leased.
 pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
+/// The new records that precede a retry at [`BehindNext`](crate::queues::RetryPosition::BehindNext).
+pub(crate) const QUEUE_RECORDS_BEFORE_RETRY_MAX: u64 = 100;
+/// The key runs of new records that may precede a retry, if they were waiting before it was due.
+pub(crate) const QUEUE_RUNS_BEFORE_RETRY_MAX: u32 = 10;
 /// Minimum and maximum time between two checks of a backlog for expired and removed records, in
 /// milliseconds.
 pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);

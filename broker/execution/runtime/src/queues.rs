@@ -75,6 +75,8 @@ pub struct Settling {
     pub position: RetryPosition,
     /// Whether an ack counts only after the earlier records of its key; see [`QueuePoll::key_runs`](logmill_wire::QueuePoll::key_runs).
     pub is_in_order: bool,
+    /// See [`QueuePoll::resumes_expired`](logmill_wire::QueuePoll::resumes_expired).
+    pub resumes_expired: bool,
 }
 
 /// Where a record returns to when its worker requests a retry.
@@ -86,6 +88,8 @@ pub enum RetryPosition {
     /// Behind the records that are waiting in its partition. A queue with an order or with priorities uses `Front`
     /// instead.
     Back,
+    /// As `Back`, but behind only the next hundred records, so that a backlog does not delay it for long.
+    BehindNext,
 }
 
 /// The result of settling a lease, before its reason is formatted for the caller.

@@ -22,7 +22,6 @@ use super::sqs;
 
 const PATH: &str = "/sns";
 const XML: &str = "text/xml";
-const TRACE: &str = "x-amzn-trace-id";
 
 /// Adds the routes of SNS to those of SQS. A client may have one endpoint for both, so the service that a
 /// request is signed for overrides its path.
@@ -77,10 +76,8 @@ async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Respon
     } else {
         let sqs::Authenticated { caller, region, body, memory: _memory } =
             sqs::authenticate(visitor, &shard, &head, body).await?;
-        let mut request = logmill_sns::Request::decode(query, &body)?;
-        request.trace =
-            head.headers.get(TRACE).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let client = Client { caller, url, region };
+        let request = logmill_sns::Request::decode(query, &body)?;
+        let client = Client { caller, url, region, trace: sqs::trace_of(&head) };
         api.handle(&client, request).await?
     };
     let id = request_id();

@@ -128,11 +128,16 @@ async fn handle(
             .await;
     }
     let url = format!("{}{PATH}", origin(visitor, &head.headers));
-    let client = Client { caller, url, region };
+    let client = Client { caller, url, region, trace: trace_of(&head) };
     let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;
     Ok(Handled::Here(charged(json, memory)))
+}
+
+/// The X-Ray trace context of a request.
+pub(super) fn trace_of(head: &Parts) -> Option<String> {
+    head.headers.get("x-amzn-trace-id")?.to_str().ok().map(str::to_owned)
 }
 
 /// An authenticated request to the SQS or SNS API.

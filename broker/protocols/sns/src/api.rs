@@ -33,8 +33,6 @@ pub struct Api {
 pub struct Request {
     action: String,
     form: Form,
-    /// The value of its header `X-Amzn-Trace-Id`.
-    pub trace: Option<String>,
 }
 
 /// The response to a successful request.
@@ -57,7 +55,7 @@ impl Request {
             return Err(Error::parameter("Version", format!("must be {VERSION}")));
         }
         let missing = || Error::new(Kind::NoOperation, "the parameter Action is required");
-        Ok(Self { action: form.take("Action").ok_or_else(missing)?, form, trace: None })
+        Ok(Self { action: form.take("Action").ok_or_else(missing)?, form })
     }
 }
 
@@ -86,10 +84,10 @@ impl Api {
         request: Request,
     ) -> BoxFuture<'a, Result<Response, Error>> {
         Box::pin(async move {
-            let Request { action, form, trace } = request;
+            let Request { action, form } = request;
             let cx = Context::new(client)?;
             let publisher =
-                Publisher { cx: &cx, sequencer: &self.sequencer, trace: trace.as_deref() };
+                Publisher { cx: &cx, sequencer: &self.sequencer, trace: client.trace.as_deref() };
             let work = match action.as_str() {
                 "Publish" => with_result(publisher.one(form)),
                 "PublishBatch" => with_result(publisher.batch(form)),

@@ -15,6 +15,8 @@ pub struct Client {
     pub url: String,
     /// The region that the client is configured for.
     pub region: String,
+    /// The request's header `X-Amzn-Trace-Id`, which its messages keep as `AWSTraceHeader`.
+    pub trace: Option<String>,
 }
 
 impl Client {

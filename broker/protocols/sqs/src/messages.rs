@@ -91,7 +91,9 @@ impl NewMessage {
             ..Sent::default()
         };
         let mut headers = attributes::to_headers(&attributes);
-        headers.extend(system.into_values().map(|attribute| Header::new(TRACE, attribute.value)));
+        let own_trace =
+            system.into_values().next().map(|attribute| Header::new(TRACE, attribute.value));
+        headers.extend(own_trace.or_else(|| Some(Header::new(TRACE, client.trace.clone()?))));
         headers.extend(duplicate_id.map(|id| Header::new(Idempotency::HEADER, id)));
         headers.push(Header::new(SENDER_HEADER, client.caller.principal().name().to_owned()));
         let value = Some(self.message_body.into());

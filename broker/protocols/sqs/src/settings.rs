@@ -219,6 +219,12 @@ impl Attributes {
                     patch.delay_ms = Some(if is_fifo(queue) { number * 1000 } else { 0 });
                     patch.default_delay_ms = Some(if is_fifo(queue) { 0 } else { number * 1000 });
                 }
+                // The topic of a FIFO queue keeps messages for its whole dedupe window, so the queue must expire them.
+                RETENTION if is_fifo(queue) => {
+                    patch.ttl_ms =
+                        Some(Some(number * 1000).filter(|ms| *ms < DEDUPE_WINDOW_MS).into());
+                    patch.annotations.insert(format!("{PREFIX}{name}"), value);
+                }
                 POLICY => patch.policy = Some(value.into()),
                 MESSAGE_SIZE => patch.max_message_bytes = Some(number),
                 DEDUPE_SCOPE if value.as_deref() == Some(PER_GROUP) => {
@@ -594,5 +600,16 @@ mod tests {
         let tags = |count| (0..count).map(|tag: u32| (tag.to_string(), String::new())).collect();
         assert!(Attributes(BTreeMap::new()).set_tags(tags(50)).is_ok());
         assert!(Attributes(BTreeMap::new()).set_tags(tags(51)).is_err());
+    }
+
+    #[test]
+    fn a_fifo_queue_expires_messages_that_its_topic_keeps_for_deduplication() {
+        let queue = "q.fifo".parse().unwrap();
+        for (seconds, ttl_ms) in [("60", Some(60_000_u64)), ("300", None)] {
+            let mut attributes = Attributes::default();
+            attributes.set(&queue, RETENTION, seconds).unwrap();
+            assert_eq!(attributes.policy(&queue).retention_time_ms, Some(DEDUPE_WINDOW_MS));
+            assert_eq!(attributes.patch(&queue, attributes.names()).ttl_ms, Some(ttl_ms.into()));
+        }
     }
 }

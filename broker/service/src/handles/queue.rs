@@ -32,6 +32,10 @@ pub struct Queue {
     pub worker: Option<String>,
     /// Whether it leases and settles [key runs](QueuePoll::key_runs).
     pub key_runs: bool,
+    /// See [`QueuePoll::resumes_expired`].
+    pub resumes_expired: bool,
+    /// See [`QueuePoll::retries_last`].
+    pub retries_last: bool,
 }
 
 impl Caller {
@@ -64,7 +68,15 @@ impl Caller {
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
             cx.engine().queues().settings(&name).map_err(|error| open_fault(&cx, error))
         })?;
-        Ok(Queue { cx, name, settings, worker: None, key_runs: false })
+        Ok(Queue {
+            cx,
+            name,
+            settings,
+            worker: None,
+            key_runs: false,
+            resumes_expired: false,
+            retries_last: false,
+        })
     }
 
     /// Runs a [`QueuePurge`] in each shard of a queue.
@@ -202,6 +214,8 @@ impl Queue {
             max: 0,
             answers,
             key_runs: self.key_runs,
+            resumes_expired: self.resumes_expired,
+            retries_last: self.retries_last,
             ..QueuePoll::new(self.name.clone())
         };
         if let Some(parts) = self.parts() {

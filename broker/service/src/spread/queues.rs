@@ -62,7 +62,14 @@ impl Parts {
         let mut settling = Vec::new();
         for (shard, indices) in &by_shard {
             let answers = indices.iter().map(|at| answers[*at].clone()).collect();
-            let part = QueuePoll { answers, max: 0, ..QueuePoll::new(poll.queue.clone()) };
+            let part = QueuePoll {
+                answers,
+                max: 0,
+                key_runs: poll.key_runs,
+                resumes_expired: poll.resumes_expired,
+                retries_last: poll.retries_last,
+                ..QueuePoll::new(poll.queue.clone())
+            };
             settling.push(self.poll_shard(*shard, part, OWNER_WAIT));
         }
         let (settled, received) = tokio::join!(join_all(settling), self.receive(&poll));

@@ -43,6 +43,14 @@ pub struct QueuePoll {
     /// its lease is lost, and its record is delivered again after those.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub key_runs: bool,
+    /// Whether any of the `answers` may follow the expiry of its lease, as long as no other worker has received the
+    /// record. The expiry then does not count as an attempt. Otherwise only an ack may.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub resumes_expired: bool,
+    /// Whether the retries among the `answers` go behind up to 100 waiting records, in a queue without an order
+    /// or priorities. Otherwise they come first once they are due.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub retries_last: bool,
     /// The worker's name in the list of pending leases, of 1 to [`WORKER_BYTES_MAX`](Self::WORKER_BYTES_MAX)
     /// bytes. It is a label, and not authenticated. None uses `PROTOCOL://ADDRESS` of the connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,6 +81,8 @@ impl QueuePoll {
             wait_ms: 0,
             lease_ms: None,
             key_runs: false,
+            resumes_expired: false,
+            retries_last: false,
             worker: None,
         }
     }

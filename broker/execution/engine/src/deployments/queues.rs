@@ -18,7 +18,8 @@ use logmill_model::{
 };
 use logmill_runtime::limits::QUEUE_SWEEP_BYTES;
 use logmill_runtime::queues::{
-    Leased, Queue, QueueRequest, Receive, ReceiveMode, SettleOutcome, Settling, takes_default_delay,
+    Leased, Queue, QueueRequest, Receive, ReceiveMode, RetryPosition, SettleOutcome, Settling,
+    takes_default_delay,
 };
 use logmill_runtime::rules::wait::FormatReason;
 use logmill_runtime::supervisor::Supervisor;
@@ -263,7 +264,15 @@ impl Queues {
     }
 
     async fn settle_leased(&self, poll: &QueuePoll) -> Result<Vec<SettleOutcome>, Error> {
-        let settling = Settling { is_in_order: poll.key_runs, ..Settling::default() };
+        let settling = Settling {
+            position: if poll.retries_last {
+                RetryPosition::BehindNext
+            } else {
+                RetryPosition::Front
+            },
+            is_in_order: poll.key_runs,
+            resumes_expired: poll.resumes_expired,
+        };
         Ok(self.submit(&poll.queue, &poll.answers, settling).await?.await)
     }
 

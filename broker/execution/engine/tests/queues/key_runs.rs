@@ -1,7 +1,7 @@
 //! Leasing several records of a key together, and a queue's delay.
 
 use logmill_model::{Header, Record, RecordBatch};
-use logmill_wire::SettleOutcome::Done;
+use logmill_wire::SettleOutcome::{Done, LeaseLost};
 use logmill_wire::{Disposition, LeaseId, QueuePoll};
 
 use super::{Bench, LEASE_MS, ordered, queue, retry};
@@ -52,6 +52,34 @@ async fn a_record_of_a_run_returns_alone_once_no_earlier_one_is_leased() {
     assert_eq!(attempts(&receive(&bench, 10).await), [(1, 3)]);
     bench.mock_clock.advance(LEASE_MS);
     assert_eq!(attempts(&receive(&bench, 10).await), [(1, 4), (2, 2), (3, 1)]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_and_a_backlog_of_other_keys_do_not_starve_each_other() {
+    let bench = Bench::new(ordered()).await;
+    let keys = Vec::from_iter("a a b c d e f g h i j k l m".split(' '));
+    bench.produce(&keys).await;
+    let first = receive(&bench, 1).await[0];
+    assert_eq!(bench.answer(first, retry()).await, Done);
+    let mut offsets = Vec::new();
+    for _ in 0..12 {
+        offsets.push(receive(&bench, 1).await[0].offset.0);
+    }
+    assert_eq!(offsets, [2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 12]);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_lease_is_not_resumed_while_another_worker_has_its_key() {
+    let bench = Bench::new(ordered()).await;
+    bench.produce(&["a", "a"]).await;
+    let run = receive(&bench, 2).await;
+    bench.mock_clock.advance(LEASE_MS);
+    assert_eq!(attempts(&receive(&bench, 1).await), [(0, 2)]);
+    let answers = vec![(run[1], Disposition::Extend { lease_ms: LEASE_MS })];
+    let resume = QueuePoll { answers, max: 0, resumes_expired: true, ..QueuePoll::new(queue()) };
+    assert_eq!(bench.send(resume).await.unwrap().outcomes, [LeaseLost]);
     bench.engine.shutdown().await.unwrap();
 }
 

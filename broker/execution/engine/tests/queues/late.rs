@@ -3,7 +3,9 @@
 use logmill_engine::ScanQuota;
 use logmill_model::{DeploymentPatch, Offset, StartPosition};
 use logmill_wire::SettleOutcome::{Done, LeaseLost};
-use logmill_wire::{DeployRequest, Disposition, LeaseId, Mode, ResetRequest, TracedVerdict};
+use logmill_wire::{
+    DeployRequest, Disposition, LeaseId, Mode, QueuePoll, ResetRequest, TracedVerdict,
+};
 
 use super::{Bench, LEASE_MS, ordered, queue, retry, settings};
 use crate::harness::changes::Changes;
@@ -67,6 +69,25 @@ async fn a_late_retry_reject_release_or_extend_does_not_affect_a_newer_lease() {
     }
     assert_eq!((bench.receive(1).await, bench.dead_letters()), (Vec::new(), 0));
     assert_eq!(bench.answer(newer, Disposition::Extend { lease_ms: LEASE_MS }).await, Done);
+    bench.engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_lease_is_resumed_on_request_until_another_worker_has_its_record() {
+    let bench = Bench::new(settings()).await;
+    bench.produce(&[""]).await;
+    let late = expired_lease(&bench).await;
+    let extend = Disposition::Extend { lease_ms: LEASE_MS };
+    assert_eq!(bench.answer(late, extend.clone()).await, LeaseLost);
+
+    let answers = vec![(late, extend)];
+    let resume = QueuePoll { answers, max: 0, resumes_expired: true, ..QueuePoll::new(queue()) };
+    assert_eq!(bench.send(resume.clone()).await.unwrap().outcomes, [Done]);
+    assert_eq!(bench.receive(1).await, []);
+
+    bench.mock_clock.advance(LEASE_MS);
+    assert_eq!(bench.receive(1).await[0].0.attempt, 2, "both expiries ended one attempt");
+    assert_eq!(bench.send(resume).await.unwrap().outcomes, [LeaseLost]);
     bench.engine.shutdown().await.unwrap();
 }
 

@@ -95,6 +95,8 @@ pub(crate) struct QueueLane {
     requests: mpsc::Receiver<QueueRequest>,
     sessions: watch::Receiver<SessionsState>,
     dispatcher: Dispatcher,
+    /// The key runs of new records that have preceded the next retry.
+    runs_before_retry: u32,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,
     /// Whether a worker polled and got no record.
@@ -151,6 +153,7 @@ impl QueueLane {
             requests,
             sessions,
             dispatcher: Dispatcher::default(),
+            runs_before_retry: 0,
             delayed_until: None,
             is_awaited: true,
             has_standby: false,

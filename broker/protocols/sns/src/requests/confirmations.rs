@@ -141,9 +141,12 @@ impl LinkRequest<'_> {
                 .is_some_and(|found| accepts(&found) && found.region == *region)
         };
         match self.peer.authenticate_link(self.shard, &arn.binding(), verify) {
-            Ok(caller) => {
-                Ok(Some(Client { caller, url: self.url.to_owned(), region: region.clone() }))
-            }
+            Ok(caller) => Ok(Some(Client {
+                caller,
+                url: self.url.to_owned(),
+                region: region.clone(),
+                trace: None,
+            })),
             Err(fault) if fault.code == ErrorCode::Unauthenticated => Ok(None),
             Err(fault) => Err(fault.into()),
         }

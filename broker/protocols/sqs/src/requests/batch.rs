@@ -23,7 +23,9 @@ pub(crate) struct Batch<T> {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Results<T> {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) successful: Vec<T>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) failed: Vec<Failed>,
 }
 

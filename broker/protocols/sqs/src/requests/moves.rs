@@ -88,6 +88,7 @@ pub(crate) struct Canceled {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Tasks {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     results: Vec<TaskStatus>,
 }
 

@@ -334,6 +334,7 @@ impl List {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Listed {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     queue_urls: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next_token: Option<String>,
@@ -350,7 +351,7 @@ pub(crate) async fn list(client: &Client, request: List) -> Result<Listed, Error
 /// Like `Listed`, with the field names that AWS uses for this operation.
 #[derive(Debug, Serialize)]
 pub(crate) struct Sources {
-    #[serde(rename = "queueUrls")]
+    #[serde(rename = "queueUrls", skip_serializing_if = "Vec::is_empty")]
     queue_urls: Vec<String>,
     #[serde(rename = "NextToken", skip_serializing_if = "Option::is_none")]
     next_token: Option<String>,
@@ -369,6 +370,7 @@ pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Er
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct QueueAttributes {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<String, String>,
 }
 

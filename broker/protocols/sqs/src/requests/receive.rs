@@ -91,6 +91,7 @@ pub(crate) async fn receive(
     }
     if visibility == 0 && !polled.records.is_empty() {
         // Make the messages visible again immediately.
+        handle.retries_last = true;
         let retry = Disposition::Retry {
             after_ms: Some(0),
             reason: "its visibility timeout was 0".to_owned(),

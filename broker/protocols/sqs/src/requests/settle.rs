@@ -56,8 +56,17 @@ pub(crate) async fn change_batch(
     all(client, batch, Verb::Change).await
 }
 
+/// Opens a queue with the rules of SQS: a message's visibility can still be changed after its timeout, and a
+/// message that is made visible does not keep the others from being received.
+fn open(client: &Client, queue_url: &str) -> Result<(Handle, Queue), Error> {
+    let (mut handle, queue) = client.queue(queue_url, Right::Consume)?;
+    handle.resumes_expired = true;
+    handle.retries_last = true;
+    Ok((handle, queue))
+}
+
 async fn one(client: &Client, message: MessageRequest, verb: Verb) -> Result<(), Error> {
-    let (handle, queue) = client.queue(&message.queue_url, Right::Consume)?;
+    let (handle, queue) = open(client, &message.queue_url)?;
     let answer = verb.answer(&handle, &message)?;
     let outcomes = handle.settle(vec![answer]).await?;
     outcomes.into_iter().try_for_each(|outcome| verb.result(&queue, outcome))
@@ -68,7 +77,7 @@ async fn all(
     Batch { queue_url, entries }: Batch<MessageRequest>,
     verb: Verb,
 ) -> Result<Results<Settled>, Error> {
-    let (handle, queue) = client.queue(&queue_url, Right::Consume)?;
+    let (handle, queue) = open(client, &queue_url)?;
     batch::check(entries.iter().map(|entry| entry.id.as_str()))?;
     let mut results = Results::new();
     let mut ids = Vec::new();
@@ -128,7 +137,7 @@ impl Verb {
                 Err(Error::parameter("ReceiptHandle", "for this message", hint))
             }
             (SettleOutcome::LeaseLost, Self::Change) => {
-                let text = "the message is not in flight: its visibility timeout has expired, or it was deleted";
+                let text = "the message is not in flight: it was received again, or deleted";
                 Err(Error::new(Kind::NotInFlight, text))
             }
         }

@@ -2,7 +2,8 @@
 //! like the result of an attempt; an expired lease counts as a failed attempt.
 //!
 //! A lease covers all records that a worker received at once. Its ID is never reused, so a lease
-//! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count.
+//! that has ended cannot affect a later one. Only its [ack](Delivery::lease_for_ack) may still count, unless it is
+//! [resumed](Delivery::resume_lease) before there is a later one.
 
 use std::collections::BTreeSet;
 
@@ -190,6 +191,29 @@ impl Delivery {
         let record = self.unpark(offset)?;
         self.put_leased(offset, LeasedRecord { lease: Lease::own(id, Timestamp::ZERO), record });
         Some(id)
+    }
+
+    /// Returns a parked record to the worker that had it last, if that was under lease `id` and no other worker
+    /// has a record of its key. The attempt that ended with that lease continues, and must be extended or settled next.
+    pub fn resume_lease(&mut self, id: u64, offset: Offset, now: Timestamp) {
+        let Some(parked) = self.parked.get(offset) else { return };
+        let was_last = parked.ended_leases.as_deref().is_some_and(|ended| ended.last == id);
+        let key = self.parked.key_of(offset, parked);
+        let has_other_worker = self
+            .parked
+            .leased_with_key(key, Offset::ZERO)
+            .any(|leased| self.leased_record(id, leased).is_none());
+        if !was_last || has_other_worker {
+            return;
+        }
+        let Some(mut record) = self.unpark(offset) else { return };
+        record.requeued = None;
+        record.failed.take_if(|failed| failed.attempts <= 1);
+        if let Some(failed) = &mut record.failed {
+            failed.attempts -= 1;
+        }
+        let lease = Lease { since: now, ..Lease::own(id, now) };
+        self.put_leased(offset, LeasedRecord { lease, record });
     }
 
     /// Settles a leased record; `None` if its lease is lost.

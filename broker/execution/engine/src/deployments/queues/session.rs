@@ -243,7 +243,7 @@ impl Session {
         let poll = QueuePoll { answers, ..QueuePoll::new(self.name.clone()) };
         check(&poll)?;
         self.check_queue()?;
-        let settling = Settling { position: *self.retry_position.lock(), is_in_order: false };
+        let settling = Settling { position: *self.retry_position.lock(), ..Settling::default() };
         let submitted = self.queues.submit(&self.name, &poll.answers, settling).await?;
         // Freed now, so that the next receive can share the commit, but cannot overtake a retry.
         let mut freed = Vec::new();

@@ -7,7 +7,7 @@ use logmill_state::delivery::NextOfKey;
 
 use super::QueueLane;
 use super::lease::is_full;
-use crate::limits::{QUEUE_PASSED_OVER_MAX, QUEUE_SCAN_MAX};
+use crate::limits::{QUEUE_PASSED_OVER_MAX, QUEUE_RUNS_BEFORE_RETRY_MAX, QUEUE_SCAN_MAX};
 use crate::queues::{Leased, QueuedRecord, Receive};
 
 /// The progress of one receive.
@@ -48,14 +48,31 @@ impl QueueLane {
         }
     }
 
-    /// The first record of a key that is not blocked: the longest due, or else a new one. `None` if
+    /// The first record of a key that is not blocked: the longest due, or a new one. `None` if
     /// the caller should try again. Breaks if there is none.
     async fn begin_run(&mut self, filling: &mut Filling) -> ControlFlow<(), Option<QueuedRecord>> {
         filling.scanned += 1;
-        if let Some(offset) = self.due_records(false, filling.now, 1).pop_front() {
-            return self.read_parked(offset).await;
+        let Some(due) = self.due_records(false, filling.now, 1).pop_front() else {
+            return self.admit_new(filling.now).await;
+        };
+        if self.yields_to_new(due, filling).await
+            && let Continue(new) = self.admit_new(filling.now).await
+        {
+            self.runs_before_retry += u32::from(new.is_some());
+            return Continue(new);
         }
-        self.admit_new(filling.now).await
+        self.runs_before_retry = 0;
+        self.read_parked(due).await
+    }
+
+    /// Whether a due record is a retry that lets the next new record go first, because that has waited longer.
+    /// A record that fails again and again would otherwise starve all other keys. The limits keep a backlog from
+    /// starving the retry in turn.
+    async fn yields_to_new(&mut self, due: Offset, filling: &Filling) -> bool {
+        let Some(failed_ts) = self.driver.delivery.tried_ts(due) else { return false };
+        self.runs_before_retry < QUEUE_RUNS_BEFORE_RETRY_MAX
+            && filling.scanned < QUEUE_SCAN_MAX / 2
+            && self.next_new(filling.now).await.is_some_and(|new| new.append_ts <= failed_ts)
     }
 
     /// The next record with the key of `first`; `None` if its run ends. Breaks if a read fails.

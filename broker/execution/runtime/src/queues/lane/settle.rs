@@ -15,7 +15,7 @@ use super::records::StoredRecord;
 use super::routed::Routing;
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_WRITES_BYTES};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_RECORDS_BEFORE_RETRY_MAX, QUEUE_WRITES_BYTES};
 use crate::queues::{RetryPosition, SettleOutcome, SettledRecord, Settling};
 use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
@@ -36,15 +36,18 @@ impl QueueLane {
     pub(super) async fn settle_dispositions(
         &mut self,
         answers: Vec<(LeaseId, Disposition)>,
-        Settling { position, is_in_order }: Settling,
+        Settling { position, is_in_order, resumes_expired }: Settling,
     ) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(answers.len());
-        let moves_back = position == RetryPosition::Back && self.leasing.max_priority == 0;
+        let moves_back = position != RetryPosition::Front && self.leasing.max_priority == 0;
         for (LeaseId { mut lease, offset, .. }, answer) in answers {
             // At shutdown, the lane stops after this step.
             let _ = self.commit_if_changes_fill().await;
             let now = self.driver.db.clock.now();
             let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+            if resumes_expired && answer != Disposition::Ack {
+                self.driver.delivery.resume_lease(lease, offset, now);
+            }
             let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
             let is_retry = matches!(answer, Disposition::Retry { .. });
             let (result, detail) = match answer {
@@ -75,7 +78,12 @@ impl QueueLane {
             };
             let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
             if outcome == SettleOutcome::Done && is_retry && moves_back {
-                self.driver.delivery.move_to_back(offset, self.driver.source.end());
+                let mut end = self.driver.source.end();
+                if position == RetryPosition::BehindNext {
+                    let next = self.driver.delivery.cursor().next;
+                    end = end.min(Offset(next.0 + QUEUE_RECORDS_BEFORE_RETRY_MAX));
+                }
+                self.driver.delivery.move_to_back(offset, end);
             }
             outcomes.push(outcome);
         }
