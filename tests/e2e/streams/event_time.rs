@@ -102,6 +102,8 @@ async fn the_slowest_partition_closes_windows_after_the_grace() {
     assert_eq!(letters, ["rejected: window 1000", "invalid-record: say untimed"]);
     assert!(details[0] == "late" && details[1].contains("header:time"), "{details:?}");
     assert_eq!(fixture.describe("s").await.stream_lanes[0].future_records, 1);
+    // The module has accepted one of them, whose window was still open.
+    assert_eq!(fixture.describe("s").await.stream_lanes[0].late_records, 2);
 
     // The time of each partition and the open window survive.
     let fixture = fixture.restart_at(now.plus_ms(MINUTE_MS)).await;

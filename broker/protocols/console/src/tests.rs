@@ -66,7 +66,7 @@ fn described(name: &str) -> Value {
             "event_time": "create-time", "grace_ms": 5000});
         deployment["stream_lanes"] = json!([{"lane": 0, "watermark": 20_000, "next_event_timer": 50_000,
             "watermark_held_by": "in/0, which has no newer records", "is_stalled": false,
-            "timer_lag_ms": 0, "table_lag": 0, "future_records": 0}]);
+            "timer_lag_ms": 0, "table_lag": 0, "future_records": 0, "late_records": 0}]);
     }
     if name == "router" {
         deployment["world"] = json!("router");

@@ -224,6 +224,8 @@ catalog! {
             "Queues that were deleted because their lifetime had ended.";
         LANE_RECORDS = "logmill_lane_records_total", Counter, "records", [DEPLOYMENT, OUTCOME, DROP_REASON],
             "Handled records, by deployment and outcome.";
+        LATE_RECORDS = "logmill_late_records_total", Counter, "records", [DEPLOYMENT],
+            "Records that reached a stream module behind its watermark, whatever their outcome.";
         LANE_FAILED_ATTEMPTS = "logmill_lane_failed_attempts_total", Counter, "attempts", [DEPLOYMENT, CAUSE],
             "Failed attempts, by deployment and cause.";
         LANE_OUTPUTS = "logmill_lane_outputs_total", Counter, "records", [DEPLOYMENT],

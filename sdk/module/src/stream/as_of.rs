@@ -109,7 +109,7 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
     }
 
     /// Like [`left`](Self::left), for the right side. Of records with equal times, that with the highest
-    /// offset applies.
+    /// offset applies. One that is stored although it is behind the watermark logs a warning.
     #[track_caller]
     pub fn right(&self, message: &Message, value: R) -> Result<Verdict> {
         let start_ms = keyed::event_time_ms();
@@ -132,6 +132,13 @@ impl<L: Codec, R: Codec> AsOfJoin<L, R> {
                 self.store(Version { end_ms: Some(next.start_ms), ..new })?;
                 self.store(Version { is_first: false, ..next })?;
             }
+        }
+        let watermark_ms = keyed::watermark_ms();
+        if start_ms < watermark_ms {
+            crate::warn!(
+                "join {} has a late right record: the left records of its key from {start_ms} to {watermark_ms} ms were paired without it",
+                self.owner.0
+            );
         }
         Ok(Verdict::done([]))
     }

@@ -8,7 +8,7 @@ first name after a time is its version. A version expires at its end, after the 
 from collections.abc import Callable
 from typing import Generic, NamedTuple, TypeVar
 
-from . import _host, keyed
+from . import _host, keyed, log
 from ._codec import Codec, codec_for, decode, split_fields
 from ._join import Pair, Unmatched
 from ._message import Message, Output
@@ -79,7 +79,7 @@ class AsOfJoin(Owner, Generic[L, R]):
 
     def right(self, message: Message, value: R) -> Verdict:
         """Like `left`, for the right side. Of records with equal times, that with the highest
-        offset applies.
+        offset applies. One that is stored although it is behind the watermark logs a warning.
         """
         start_ms = keyed.event_time_ms()
         new = _Version(start_ms, None, _offset(message), True, self._right_codec.encode(value))
@@ -97,6 +97,11 @@ class AsOfJoin(Owner, Generic[L, R]):
         else:
             self._store(new._replace(end_ms=old.start_ms))
             self._store(old._replace(is_first=False))
+        if start_ms < (watermark_ms := keyed.watermark_ms()):
+            log.warn(
+                f"join {self.name} has a late right record: the left records of its key "
+                f"from {start_ms} to {watermark_ms} ms were paired without it"
+            )
         return DONE
 
     def resume(self, timer: Timer) -> Verdict:

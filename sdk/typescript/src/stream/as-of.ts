@@ -8,6 +8,7 @@
 
 import type { Bytes, Data } from "../bytes.js";
 import { checkInteger } from "../check.js";
+import { log } from "../services.js";
 import type { Message } from "../message.js";
 import { type Output, checkOutput } from "../output.js";
 import { type Verdict, done } from "../verdict.js";
@@ -94,6 +95,13 @@ export class AsOfJoin<L, R> extends Owner {
     } else {
       this.#store({ startMs, endMs: old.startMs, offset, isFirst: true, data });
       this.#store({ ...old, isFirst: false });
+    }
+    const watermarkMs = keyed.watermarkMs();
+    if (startMs < watermarkMs) {
+      log.warn(
+        `join ${this.name} has a late right record: the left records of its key ` +
+          `from ${startMs} to ${watermarkMs} ms were paired without it`,
+      );
     }
     return done([]);
   }

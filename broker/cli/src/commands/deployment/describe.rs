@@ -99,6 +99,7 @@ fn stream_lane(lane: &StreamLaneDescription) -> Vec<String> {
             .map(|ms| format!("timers are {} behind", quantity::format_duration(ms))),
         lane.timers_held_by.map(|shard| format!("timers wait for records from shard {shard}")),
         some(lane.table_lag).map(|lag| format!("tables are {} behind", counted(lag, "record"))),
+        some(lane.late_records).map(|count| counted(count, "late record")),
         some(lane.future_records)
             .map(|count| format!("{} from the future", counted(count, "record"))),
         lane.next_event_timer.map(|at| format!("next event-time timer at {}", format_time(at))),

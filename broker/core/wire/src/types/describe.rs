@@ -390,6 +390,9 @@ pub struct StreamLaneDescription {
     pub lost_table: Option<SkippedLane>,
     /// Records whose event time was too far ahead of their append time to move the watermark.
     pub future_records: u64,
+    /// Records that were behind the watermark when they arrived, whatever their outcome. The results that the module
+    /// had emitted by then do not reflect them.
+    pub late_records: u64,
 }
 
 /// A line of a module's log.

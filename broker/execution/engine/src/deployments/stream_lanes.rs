@@ -127,6 +127,7 @@ impl Reports {
                 timers_held_by: status.timers_held_by,
                 table_lag: status.table_lag,
                 lost_table: lost.and_then(|lost| describe_loss(catalog, lost)),
+                late_records: progress.map_or(0, |progress| progress.late_records),
                 future_records: progress.map_or(0, |progress| progress.future_records),
             });
         }

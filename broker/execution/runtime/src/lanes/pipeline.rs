@@ -44,6 +44,8 @@ struct InFlight<T> {
     /// The counts of its cursors, before and after it.
     counts: [Counts; 2],
     too_many_hops: u64,
+    /// None unless the lane is a stream module's.
+    late_records: Option<u64>,
     reach: Reach,
     unrouted: usize,
     payload: T,
@@ -179,7 +181,12 @@ impl<T> CommitPipeline<T> {
         commit.appends.extend(timers);
         commit.appends.extend(append_cursors(&cursors));
         let mut counts = [Counts::default(), Counts::default()];
+        let mut late_records = None;
         for (lane, changes) in &cursors {
+            if let Some(after) = &changes.after.stream {
+                let before = changes.before.stream.as_ref().map_or(0, |before| before.late_records);
+                late_records = Some(after.late_records.saturating_sub(before));
+            }
             commit.preconditions.push(changes.precondition(*lane));
             counts[0].add(&changes.before.counts);
             counts[1].add(&changes.after.counts);
@@ -212,6 +219,7 @@ impl<T> CommitPipeline<T> {
             proposed,
             counts,
             too_many_hops,
+            late_records,
             reach,
             unrouted,
             payload,
@@ -271,6 +279,10 @@ impl<T> CommitPipeline<T> {
                 counter!("logmill_lane_records_total", "deployment" => deployment(), "outcome" => outcome)
                     .increment(count);
             }
+        }
+        if let Some(late_records) = commit.late_records {
+            counter!("logmill_late_records_total", "deployment" => deployment())
+                .increment(late_records);
         }
         if too_many_hops > 0 {
             let reason = FailureReason::Hops.as_str();

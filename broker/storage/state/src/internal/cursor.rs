@@ -138,6 +138,9 @@ pub struct StreamProgress {
     /// The number of records whose event time was too far ahead of their append time to move a watermark.
     #[serde(default, skip_serializing_if = "is_default")]
     pub future_records: u64,
+    /// The number of records that were behind the watermark when they arrived, whatever their outcome.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub late_records: u64,
 }
 
 /// A request to advance a lane's watermark. It is due like a processing-time timer, so it overtakes no earlier record.

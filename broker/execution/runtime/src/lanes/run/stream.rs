@@ -315,6 +315,7 @@ impl Run {
         if !stream.context.reads_event_time() || !times.has_own_time {
             return;
         }
+        stream.progress.late_records += u64::from(times.event_ts < times.clocks.watermark);
         if let Some(event_ts) = call.watermark_time() {
             stream.watermarks.note_active(call.at.input, self.order.now);
             if delivery.raise_event_time(event_ts) {
