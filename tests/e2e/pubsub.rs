@@ -457,3 +457,25 @@ async fn malformed_and_unsupported_requests_get_a_status() {
     }
     publish(&client, &["still served"]).await;
 }
+
+#[tokio::test]
+async fn a_subscription_takes_no_name_in_another_project_and_none_that_is_in_use() {
+    let (broker, client) = start().await;
+    client.create_topic("own").await;
+    let push_config = Some(api::PushConfig {
+        push_endpoint: "https://example.com/".to_owned(),
+        ..Default::default()
+    });
+    client.subscribe("pushed", "top", Subscription { push_config, ..Default::default() }).await;
+    let tenant = broker.with_token("tenant", "--allow deploy --topic pubsub..p..own").await;
+    let tenant = Client::open(&tenant).await;
+    for (name, expected) in [
+        (subscription("free"), Ok(())),
+        (subscription("pushed"), Err(Code::AlreadyExists)),
+        ("projects/pay/subscriptions/free".to_owned(), Err(Code::PermissionDenied)),
+    ] {
+        let request = Subscription { name, topic: topic("own"), ..Default::default() };
+        let created = tenant.call::<Subscription>("Subscriber/CreateSubscription", request).await;
+        assert_eq!(created.map(drop).map_err(|status| status.code()), expected);
+    }
+}

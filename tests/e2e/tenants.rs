@@ -99,7 +99,9 @@ async fn topics_with_derived_names_need_rights() {
     sqs(&suffix, "CreateQueue", &json!({"QueueName": "jobs-eu"}))
         .await
         .rejected(403, "jobs-eu.dlq");
-    suffix.deploy("m", World::Consumer, &module, "--on in-eu --dlq dead-eu").await;
+    let flags = "--on in-eu --dlq dead-eu";
+    suffix.try_deploy("m", World::Consumer, &module, flags).await.rejected(1, "m.corrections");
+    broker.deploy("m", World::Consumer, &module, flags).await;
     suffix.run("replay m --from earliest --shadow").await.rejected(1, "dead-eu.replay-");
 }
 

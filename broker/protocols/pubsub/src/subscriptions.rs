@@ -1,7 +1,7 @@
 //! Creates, describes, changes, seeks and deletes subscriptions.
 
 use logmill_model::{DeploymentName, DeploymentSpec, Right, StartPosition, Timestamp};
-use logmill_service::{Caller, Queue, Topology, ops};
+use logmill_service::{Caller, Permission, Queue, Topology, ops};
 use logmill_wire::{Mode, ResetRequest};
 
 use crate::api::seek_request::Target;
@@ -107,6 +107,17 @@ pub(crate) async fn create(
             }
         }
         let topic = Topic::open(&topology, &Name::topic(&requested.topic)?, Right::Deploy).await?;
+        // A pull and a push subscription are different deployments, but cannot share a name.
+        if [false, true].into_iter().any(|is_push| topology.is_taken(&name.to_deployment(is_push)))
+        {
+            if name.project != Name::topic(&requested.topic)?.project {
+                caller.authorize(
+                    "module.deploy",
+                    &Permission::Topic(Right::Deploy, &name.to_topic()),
+                )?;
+            }
+            return Err(name.already_exists());
+        }
         deploy(&caller, &topic, requested.clone()).await
     };
     caller.retry_on_conflict(attempt).await

@@ -425,6 +425,14 @@ impl Topology {
         self.find("queue.open", &Permission::Authenticated, find).await
     }
 
+    /// Whether any deployment has this name, even one that the caller may not see. Reveal that only to a client
+    /// that could create it.
+    #[must_use]
+    pub fn is_taken(&self, name: &DeploymentName) -> bool {
+        self.cx.observe_deployment(name);
+        self.cx.engine().reports().displayed_settings(name).is_some()
+    }
+
     fn sees_subscriber(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
         match settings.queue() {
             Some(_) => any_right(&self.cx, name).is_some(),

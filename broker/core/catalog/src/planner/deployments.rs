@@ -1,6 +1,7 @@
 //! Deploys, rolls back, limits, pauses and resumes deployments.
 
 mod implicit;
+mod names;
 
 use logmill_model::internal::{CatalogRecord, DeploymentRecord, VersionRecord};
 use logmill_model::{
@@ -50,7 +51,12 @@ impl Planner<'_> {
         if request.queue_topic.is_some() {
             self.principal.require(Right::Admin, [&request.name.as_str().parse()?])?;
         }
-        self.deploy_as(self.principal, request, declared)
+        let is_new = self.catalog.deployment(&request.name).is_none();
+        self.deploy_as(self.principal, request, declared)?;
+        match self.catalog.settings(&request.name) {
+            Some(settings) if is_new => self.authorize_name(&request.name, settings),
+            _ => Ok(()),
+        }
     }
 
     /// Creates a deployment or a new version, which continues where the previous one stops. If the module and all

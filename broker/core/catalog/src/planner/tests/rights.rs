@@ -34,6 +34,31 @@ fn a_deploy_needs_rights_on_each_topic_that_it_uses() {
 }
 
 #[test]
+fn a_new_deployment_needs_rights_on_all_that_its_name_occupies() {
+    let mut fixture = Fixture::new(&[topic("pay.jobs")]);
+    fixture.authenticate(Rights::new([Right::Deploy], "*ads*".parse().unwrap()));
+    let reader = |name: &str, source: &str| queue(name).on(source).with("dlq", "ads.dlq");
+    fixture.assert_accepted(&[
+        reader("ads.workers", "ads.in"),
+        reader("pull..ads..s", "pubsub..ads..t"),
+        reader("pull..shop..s", "pubsub..shop..ads"),
+        reader("pull..ads2..s", "pubsub..ads..t"),
+    ]);
+    fixture.assert_rejected(
+        Forbidden,
+        &[
+            (reader("pull..pay..s", "pubsub..ads..t"), "on topic pubsub..pay..s"),
+            (reader("push..pay..s", "ads.in"), "on topic pubsub..pay..s"),
+            (reader("group..pay..g", "ads.in"), "on topic group..pay..g"),
+            (reader("queue..pay..q", "ads.in"), "on topic queue..pay..q"),
+            (reader("pay.future", "ads.in"), "on topic pay.future"),
+            (reader("pay.jobs", "ads.in"), "on topic pay.jobs"),
+            (consumer("pay.m").on("ads.in").with("dlq", "ads.dlq"), "on topic pay.m.corrections"),
+        ],
+    );
+}
+
+#[test]
 fn a_denial_does_not_name_the_topics_of_another_tenant() {
     let mut fixture = Fixture::new(&[
         queue("foreign").on("b.in"),

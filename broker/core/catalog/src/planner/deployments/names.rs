@@ -1,0 +1,58 @@
+//! Authorizes the name of a new deployment.
+//!
+//! A token without grants on deployments may choose any name, since a name as such gives access to nothing. But
+//! some names also occupy a topic, or a place in the namespace of another protocol. Taking one of those could
+//! deprive another tenant of its name, or receive the requests of its clients.
+
+use logmill_model::{
+    DeploymentName, DeploymentSpec, ForeignName, ResourceKind, Right, TopicName, World,
+};
+
+use crate::Error;
+use crate::planner::Planner;
+
+impl Planner<'_> {
+    /// Requires the right to deploy on all that the name occupies. The topics among its settings, such as the
+    /// dead-letter topic, are authorized with each version.
+    pub(super) fn authorize_name(
+        &self,
+        name: &DeploymentName,
+        settings: &DeploymentSpec,
+    ) -> Result<(), Error> {
+        let principal = self.principal;
+        if settings.world() == World::Consumer {
+            principal.require(Right::Deploy, [&name.corrections_topic()])?;
+        }
+        // The clients of SQS and AMQP reach a queue and the topic of its name as one.
+        let namesake: TopicName = name.as_str().parse()?;
+        if settings.world() == World::Queue && self.needs_namesake(name, &namesake) {
+            principal.require(Right::Deploy, [&namesake])?;
+        }
+        if ForeignName::is_reserved(name) && !self.is_in_own_namespace(name, settings) {
+            principal
+                .require(Right::Deploy, [&ForeignName::topic_beside(name).unwrap_or(namesake)])?;
+        }
+        Ok(())
+    }
+
+    /// Whether a queue needs the right on the topic of its name. Until that exists, a grant that covers the queue
+    /// or its default dead-letter topic also shows that the name is meant for this principal.
+    fn needs_namesake(&self, name: &DeploymentName, namesake: &TopicName) -> bool {
+        let is_meant = self.is_granted(name)
+            || self.principal.allows(Right::Deploy, &name.dead_letter_topic());
+        self.catalog.topic(namesake).is_some() || !(is_meant || ForeignName::is_reserved(name))
+    }
+
+    /// Whether a grant names the deployment, or it is named after a source on which the principal may deploy.
+    fn is_in_own_namespace(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
+        self.is_granted(name)
+            || settings.on.iter().any(|source| ForeignName::is_in_namespace_of(name, source))
+    }
+
+    /// Whether the principal has an explicit grant to deploy under this name.
+    fn is_granted(&self, name: &DeploymentName) -> bool {
+        let kind = ResourceKind::Deployment;
+        self.principal.restricts(kind)
+            && self.principal.allows_name(Right::Deploy, kind, name.as_str())
+    }
+}
