@@ -223,3 +223,24 @@ async fn github_deliveries_need_only_a_signature_and_are_deduplicated() {
     let is_logged = async || broker.stderr().contains("--secrets-key").then_some(());
     until("the cause is logged", is_logged).await;
 }
+
+#[tokio::test]
+async fn an_idempotency_key_that_is_reused_for_another_record_is_rejected() {
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create t --partitions 4 --dedupe-window 1h").await.ok();
+    let key = [("idempotency-key", "payment-1")];
+    for (query, is_duplicate) in [("key=ada", false), ("key=ada&header=attempt=2", true)] {
+        let sent = send(&broker, &format!("POST /topics/t/records?{query}"), &key, "10").await;
+        assert_eq!(sent.json::<Value>(200)[0]["duplicate"], is_duplicate);
+    }
+    for (query, value) in [("key=ada", "9999"), ("key=bob", "10"), ("key=ada&tombstone", "")] {
+        let sent = send(&broker, &format!("POST /topics/t/records?{query}"), &key, value).await;
+        sent.rejected(422, "was used for a record with another key or value");
+    }
+    let own_header = "POST /topics/t/records?header=idempotency-key=payment-1";
+    assert_eq!(
+        send(&broker, own_header, &[], "9999").await.json::<Value>(200)[0]["duplicate"],
+        true
+    );
+    assert_eq!(broker.values("t").await, ["10"]);
+}

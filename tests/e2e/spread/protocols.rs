@@ -71,7 +71,21 @@ async fn http_and_kafka_clients_reach_every_partition() {
         assert_eq!(created.shards.len(), 4, "any broker spreads a new topic");
     }
     let first = &cluster.brokers[&cluster.owner_of(0).await];
+    check_reused_idempotency_keys(first).await;
     check_full_partition(first).await;
+}
+
+/// The original of a duplicate may be in a shard of another broker.
+async fn check_reused_idempotency_keys(broker: &Broker) {
+    broker.run("topic create once --partitions 4 --dedupe-window 1h --dedupe-scope key").await.ok();
+    let bearer = format!("Bearer {}", broker.token());
+    let headers = [("authorization", bearer.as_str()), ("idempotency-key", "1")];
+    for key in 0..8 {
+        let post = format!("POST /topics/once/records?key=k{key}");
+        for (value, status) in [("10", 200), ("10", 200), ("9999", 422)] {
+            assert_eq!(http(broker, &post, &headers, value.as_bytes()).await.status, status);
+        }
+    }
 }
 
 /// The controller shard accepts a list, although its records for another shard must wait.

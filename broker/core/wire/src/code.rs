@@ -189,6 +189,8 @@ codes! {
     QueueLocked = 59 "queue locked" no_retry no_effect;
     /// The queue has an exclusive consumer, or has consumers and so cannot get an exclusive one.
     ConsumerConflict = 60 "consumer conflict" no_retry no_effect;
+    /// The `Idempotency-Key` of an HTTP request was already used for a record with another key or value.
+    IdempotencyKeyReused = 61 "idempotency key reused" no_retry no_effect;
 }
 
 impl fmt::Display for ErrorCode {

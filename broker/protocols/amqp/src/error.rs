@@ -93,6 +93,7 @@ impl Code {
             | E::LeaseLost
             | E::UnknownKey
             | E::RecordFailed
+            | E::IdempotencyKeyReused
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired => Self::PreconditionFailed,

@@ -130,9 +130,11 @@ pub fn status_for(code: ErrorCode) -> StatusCode {
         E::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
         E::BatchTooLarge | E::RecordTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         E::OffsetOutOfRange => StatusCode::RANGE_NOT_SATISFIABLE,
-        E::RouterRejected | E::ModuleRejected | E::DeploymentRejected | E::RecordFailed => {
-            StatusCode::UNPROCESSABLE_ENTITY
-        }
+        E::RouterRejected
+        | E::ModuleRejected
+        | E::DeploymentRejected
+        | E::RecordFailed
+        | E::IdempotencyKeyReused => StatusCode::UNPROCESSABLE_ENTITY,
         E::DiskFull | E::TopicFull => StatusCode::INSUFFICIENT_STORAGE,
         E::Internal | E::Unknown | E::Corrupt | E::FilterFailed | E::Unlisted(_) => {
             StatusCode::INTERNAL_SERVER_ERROR

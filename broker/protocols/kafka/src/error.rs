@@ -113,6 +113,7 @@ pub fn topic_error_code(code: ErrorCode) -> i16 {
         | E::ConsumerConflict
         | E::UnknownKey
         | E::RecordFailed
+        | E::IdempotencyKeyReused
         | E::UnknownDeployment
         | E::UnknownModule
         | E::ModuleRejected

@@ -88,6 +88,7 @@ impl From<Fault> for Error {
             | E::NotMember
             | E::LeaseLost
             | E::RecordFailed
+            | E::IdempotencyKeyReused
             | E::GroupInUse
             | E::ConfirmationRequired => Code::FailedPrecondition,
             E::Internal | E::Corrupt | E::FilterFailed | E::Unlisted(_) => Code::Internal,

@@ -82,6 +82,7 @@ impl From<Fault> for Error {
             | E::LeaseLost
             | E::UnknownKey
             | E::RecordFailed
+            | E::IdempotencyKeyReused
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired

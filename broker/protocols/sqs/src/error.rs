@@ -167,6 +167,7 @@ impl From<Fault> for Error {
             | E::ConsumerConflict
             | E::UnknownKey
             | E::RecordFailed
+            | E::IdempotencyKeyReused
             | E::UnknownGroup
             | E::GroupInUse
             | E::ConfirmationRequired => Kind::BadParameter,

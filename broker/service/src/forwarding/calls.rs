@@ -127,6 +127,9 @@ calls! {
     Produce: produce(topic: TopicName, record: Record) -> RecordSource = caller.produce_here(&topic, &record).await;
     /// Appends batches in one commit. The sender has charged the quota.
     Publish: publish(topic: TopicName, batches: SentBatches) -> Vec<Published> = caller.writer(&topic)?.publish_here(batches).await;
+    /// Reads the record of which a producer has sent a duplicate.
+    Original: original(topic: TopicName, partition: u32, offset: Offset) -> Option<Record> =
+        caller.writer(&topic)?.read_here(partition, offset).await;
     /// Replaces the value of a dead letter.
     Edit: edit(edit: DeadLetterEdit, value: Bytes) -> Offset = caller.call(DlqEdit { edit, value }).await;
     /// Returns the ID and the metrics of the shard's owner, with the chart of this deployment.

@@ -15,8 +15,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
-    DeploymentName, PartitionId, PrivateName, Record, RecordBatch, Right, ShardId, Timestamp,
-    TopicName,
+    DeploymentName, Offset, PartitionId, PrivateName, Record, RecordBatch, Right, ShardId,
+    Timestamp, TopicName,
 };
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::time::timeout;
@@ -568,6 +568,18 @@ impl TopicWriter {
     /// Unknown topic, corrupt.
     pub async fn original(&self, record: Published) -> Result<Option<Record>> {
         let Published { partition, offset, append_ts: None, .. } = record else { return Ok(None) };
+        let shard = self.shard_of(partition);
+        if shard == self.cx.shard.id() {
+            return self.read_here(partition, offset).await;
+        }
+        self.cx
+            .caller
+            .call_shard(shard, &Call::original(self.topic.clone(), partition, offset))
+            .await
+    }
+
+    /// The record at a position in this shard; None if retention has removed it.
+    pub(crate) async fn read_here(&self, partition: u32, offset: Offset) -> Result<Option<Record>> {
         let topics = self.cx.engine().topics();
         let chunk = match topics
             .read_partition(&self.topic, partition, offset, 1, Isolation::Committed)

@@ -31,7 +31,7 @@ const UNKNOWN_PARTITION: Cause = (ErrorCode::UnknownPartition, "The partition do
 const TOPIC_REPLACED: Cause =
     (ErrorCode::TopicReplaced, "The topic was deleted and created again during the request.");
 
-const PRODUCE_ERRORS: [Cause; 12] = [
+const PRODUCE_ERRORS: [Cause; 13] = [
     UNKNOWN_TOPIC,
     UNKNOWN_PARTITION,
     TOPIC_REPLACED,
@@ -40,6 +40,10 @@ const PRODUCE_ERRORS: [Cause; 12] = [
     (ErrorCode::RecordTooLarge, "The body or a record is too large."),
     (ErrorCode::BatchTooLarge, "The records are too many or too large for one commit."),
     (ErrorCode::RouterRejected, "A router of the topic rejected the records."),
+    (
+        ErrorCode::IdempotencyKeyReused,
+        "The topic has a different record with this `Idempotency-Key`.",
+    ),
     (ErrorCode::RouterNotReady, "A router of the topic cannot run yet."),
     (ErrorCode::Unavailable, "A list spans shards, and one of them accepts no records now."),
     (ErrorCode::DiskFull, "The broker's disk is full."),
@@ -110,7 +114,8 @@ fn produce_headers() -> Vec<ParameterBuilder> {
         header(
             IDEMPOTENCY_KEY,
             "order-4711",
-            "A topic with a dedupe window stores only the first record with this key. Not for lists.",
+            "A topic with a dedupe window stores only the first record with this key, and rejects a repeat whose \
+             record key or value differs. Not for lists.",
         ),
         header(TTL_HEADER, "1h", "Expires the records after these milliseconds or this duration."),
         header(

@@ -8,9 +8,11 @@ use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use logmill_model::limits::VALUE_BYTES_MAX;
-use logmill_model::{DeliverAt, Header, Offset, Pointer, Record, Right, Timestamp};
-use logmill_service::{Batches, Permission, Published, Stored, ops};
-use logmill_wire::{Fault, ScheduleRequest};
+use logmill_model::{
+    DeliverAt, Header, Offset, Pointer, Record, RecordBatch, RecordRef, Right, Timestamp,
+};
+use logmill_service::{Batches, Permission, Published, Stored, TopicWriter, ops};
+use logmill_wire::{ErrorCode, Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -77,6 +79,8 @@ pub(super) async fn produce(
     let definition = writer.record();
     let key_from = definition.as_ref().and_then(|topic| topic.webhook_key.clone());
     let has_window = definition.is_none_or(|topic| topic.policy.dedupe_window_ms.is_some());
+    // A provider may change the body when it repeats a delivery.
+    let has_request_key = provider.is_none() && head.headers.contains_key(IDEMPOTENCY_KEY);
     let is_small = body.len() <= INLINE_BYTES_MAX;
     let decode = move || match provider {
         Some(provider) => {
@@ -108,7 +112,34 @@ pub(super) async fn produce(
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
-    Ok(ack(respond(topic.as_str(), writer.store(batches).await?, is_list, has_window)))
+    let sent = batches.iter().next().filter(|_| has_request_key).cloned();
+    let stored = writer.store(batches).await?;
+    if let (Some(sent), Stored::At(published)) = (sent, &stored) {
+        Box::pin(reject_reused_key(&writer, &sent, published[0])).await?;
+    }
+    Ok(ack(respond(topic.as_str(), stored, is_list, has_window)))
+}
+
+/// Fails if the only record of `sent` was dropped as the duplicate of a different one, as the IETF draft "The
+/// Idempotency-Key HTTP Header Field" requires. Headers are not compared, since a retry may have another trace.
+async fn reject_reused_key(
+    writer: &TopicWriter,
+    sent: &RecordBatch,
+    published: Published,
+) -> Result<(), Failure> {
+    let Some(original) = writer.original(published).await? else { return Ok(()) };
+    let records = sent.decompressed()?;
+    let is_same = |record: RecordRef<'_>| {
+        record.key == original.key.as_deref() && record.value == original.value.as_deref()
+    };
+    if records.iter().all(is_same) {
+        return Ok(());
+    }
+    let Published { partition, offset, .. } = published;
+    let text = format!(
+        "this Idempotency-Key was used for a record with another key or value, at offset {offset} of partition {partition}; nothing was stored, so send this record with a new Idempotency-Key"
+    );
+    Err(Fault::new(ErrorCode::IdempotencyKeyReused, text).into())
 }
 
 fn respond(topic: &str, stored: Stored, is_list: bool, has_window: bool) -> Response {
