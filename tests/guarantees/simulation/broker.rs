@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Options, SecretsKey, StateBudget};
+use logmill_engine::{Budgets, Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
-use logmill_model::{ModuleDigest, Record, ShardId, TopicName};
+use logmill_model::{BudgetKind, ModuleDigest, Record, ShardId, TopicName};
 use logmill_service::{Batches, Caller, Fault, Handler, Service, Stored, hash_token, ops};
 use logmill_wire::Protocol;
 use tempfile::TempDir;
@@ -43,6 +43,8 @@ pub(crate) struct Machine {
     pub(crate) data_dir: TempDir,
     /// Whether a few entries exhaust the memory for module state.
     pub(crate) spills: bool,
+    /// The size of each memory budget, in bytes.
+    pub(crate) budget_bytes: fn(BudgetKind) -> u64,
 }
 
 impl Machine {
@@ -53,6 +55,7 @@ impl Machine {
             storage: FaultyStorage::new(),
             data_dir: tempfile::tempdir().unwrap(),
             spills: false,
+            budget_bytes: Budgets::default_bytes,
         }
     }
 
@@ -63,6 +66,7 @@ impl Machine {
     fn options(&self, disk: &Disk) -> Options {
         let mut options = Options {
             create_topics: false,
+            budgets: Budgets::new(self.budget_bytes),
             shared_code_cache: Some(logmill_tests::caches::code()),
             clock: Clock::new(Box::new(self.clock.clone())),
             retention_interval: clock::TICK,

@@ -3,6 +3,7 @@
 //! The clock moves only when a step advances it, so no lease ends by itself.
 
 mod bounds;
+mod budgets;
 mod takeover;
 
 use logmill_engine::{Engine, Error, Polled, Principal, WaitReason};
