@@ -3,11 +3,16 @@
 //! It is derived from the secrets key, so all brokers of a cluster have the same one after every restart, and
 //! the log has no copy. Another release may derive another key. Receivers then fetch its certificate, because
 //! the file name changes with it.
+//!
+//! Two libraries hold the key. `ring` signs five times as fast as `rsa`, but can neither derive a key nor sign with
+//! SHA-1, which SNS's default signature version 1 uses.
 
 use std::convert::Infallible;
 
 use logmill_state::secrets_key::SecretsKey;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use ring::rand::SystemRandom;
+use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use rsa::PrivateKey;
 use rsa::pkcs8::EncodePrivateKey as _;
 use rsa::rand_core::{TryCryptoRng, TryRng};
@@ -29,6 +34,10 @@ pub struct SigningCertificate {
 pub(super) enum KeyError {
     #[error("RSA failed: {0}")]
     Rsa(rsa::Error),
+    #[error("the key is not usable with SHA-256: {0}")]
+    Rejected(ring::error::KeyRejected),
+    #[error("signing with SHA-256 failed")]
+    Sha256,
     #[error("cannot encode the key: {0}")]
     Encoding(rsa::pkcs8::Error),
     #[error("cannot create the certificate: {0}")]
@@ -36,7 +45,8 @@ pub(super) enum KeyError {
 }
 
 pub(super) struct Signer {
-    key: PrivateKey,
+    for_sha1: PrivateKey,
+    for_sha256: RsaKeyPair,
     pub(super) certificate: SigningCertificate,
 }
 
@@ -53,16 +63,20 @@ impl Signer {
         let pem = parameters.self_signed(&pair).map_err(KeyError::Certificate)?.pem();
         let hash = hex::encode(&Sha256::digest(&pem)[..16]);
         let file_name = format!("SimpleNotificationService-{hash}.pem");
-        Ok(Self { key, certificate: SigningCertificate { file_name, pem } })
+        let for_sha256 = RsaKeyPair::from_pkcs8(encoded.as_bytes()).map_err(KeyError::Rejected)?;
+        Ok(Self { for_sha1: key, for_sha256, certificate: SigningCertificate { file_name, pem } })
     }
 
     /// Signs with PKCS #1 v1.5, and SHA-256 or else SHA-1.
     pub(super) fn sign(&self, text: &[u8], is_sha256: bool) -> Result<Vec<u8>, KeyError> {
-        let signature = match is_sha256 {
-            true => self.key.pkcs1v15_sign::<rsa::sha2::Sha256>(text),
-            false => self.key.pkcs1v15_sign::<sha1::Sha1>(text),
-        };
-        signature.map_err(KeyError::Rsa)
+        if !is_sha256 {
+            return self.for_sha1.pkcs1v15_sign::<sha1::Sha1>(text).map_err(KeyError::Rsa);
+        }
+        let mut signature = vec![0; KEY_BITS / 8];
+        let signed =
+            self.for_sha256.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), text, &mut signature);
+        signed.map_err(|_| KeyError::Sha256)?;
+        Ok(signature)
     }
 }
 
