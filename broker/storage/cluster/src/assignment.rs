@@ -58,9 +58,9 @@ pub(crate) struct Member {
     /// The shards that it is unable to serve at the moment, whether or not it owns them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) impaired: BTreeSet<ShardId>,
-    /// Whether it is impaired, or was so recently. Otherwise it is healthy.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_on_probation: bool,
+    /// The shards that it is unable to serve, or was so recently. It is healthy if there are none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) probation: BTreeSet<ShardId>,
     /// The ID of a peer that does not respond to its probes, although another one does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unreachable_peer: Option<u32>,
@@ -204,7 +204,7 @@ impl<'a> View<'a> {
 /// The brokers that are not on probation.
 fn healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
     let mut healthy = brokers.clone();
-    healthy.retain(|_, member| !member.is_on_probation);
+    healthy.retain(|_, member| member.probation.is_empty());
     healthy
 }
 
@@ -212,6 +212,16 @@ fn healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
 fn prefer_healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
     let healthy = healthy(brokers);
     if healthy.is_empty() { brokers.clone() } else { healthy }
+}
+
+/// The brokers to which an impaired owner may hand a shard. One that is on probation for other shards only is
+/// a last resort: a shard that no broker can open puts all on probation, and must not keep the others from moving.
+fn rescuers<'a>(takers: &Brokers<'a>, shard: ShardId) -> Brokers<'a> {
+    let mut able = takers.clone();
+    able.retain(|_, member| {
+        !member.probation.contains(&shard) && member.impaired.is_disjoint(&member.owns)
+    });
+    prefer_healthy(&able)
 }
 
 /// Computes the plan. `since` holds the time at which this broker acquired each shard that it may
@@ -237,11 +247,18 @@ pub(crate) fn plan(
     let has_waited = now >= begin + MOVE_DELAY;
     if !takers.contains_key(&id) {
         balance::give_away(me, movable, &prefer_healthy(&takers), &mut plan.handoffs);
-    } else if !me.impaired.is_disjoint(&me.owns) && !healthy.is_empty() {
+    } else if me.impaired.intersection(&me.owns).any(|shard| !rescuers(&takers, *shard).is_empty())
+    {
         plan.move_wanted_since = Some(begin);
         if has_waited {
-            let impaired = movable.filter(|shard| me.impaired.contains(shard));
-            balance::give_away(me, impaired, &healthy, &mut plan.handoffs);
+            for shard in movable.filter(|shard| me.impaired.contains(shard)) {
+                balance::give_away(
+                    me,
+                    std::iter::once(shard),
+                    &rescuers(&takers, shard),
+                    &mut plan.handoffs,
+                );
+            }
         }
     } else if is_at_rest(view, &active, &takers)
         && let Some(next) = balance::next_move(&healthy).filter(|next| next.from == id)
@@ -302,7 +319,12 @@ fn next_owner(shard: ShardId, takers: &Brokers<'_>, counts: &BTreeMap<u32, usize
     let mixed =
         |id: u32| (u64::from(id) ^ u64::from(shard.0) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let best = takers.iter().min_by_key(|(id, member)| {
-        (member.impaired.contains(&shard), member.is_on_probation, counts.get(id), mixed(**id))
+        let health = (
+            member.impaired.contains(&shard),
+            member.probation.contains(&shard),
+            !member.probation.is_empty(),
+        );
+        (health, counts.get(id), mixed(**id))
     });
     best.map(|(id, _)| *id)
 }
@@ -498,5 +520,13 @@ mod tests {
         ) {
             simulate(count, &initial, &noise);
         }
+    }
+
+    #[test]
+    fn a_probation_for_another_shard_does_not_keep_a_broker_from_rescuing_one() {
+        let on_probation = Member { probation: [ShardId(1)].into(), ..Member::default() };
+        let takers = Brokers::from([(7, &on_probation)]);
+        assert_eq!(rescuers(&takers, ShardId(0)).len(), 1);
+        assert!(rescuers(&takers, ShardId(1)).is_empty());
     }
 }

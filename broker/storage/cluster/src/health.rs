@@ -8,7 +8,7 @@
 //! A fault may affect all brokers, and a broker that has given its shard away no longer notices
 //! faults of that shard. So that shards do not move back and forth, an impaired broker stays on
 //! *probation* after its symptoms end, for longer each time. On probation, it keeps its shards, but
-//! gets others only if their owner is gone and no healthy broker is left.
+//! gets others only if no healthy broker is left, and their owner is gone or impaired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,7 +107,7 @@ impl Health {
         // A shard that failed to open is not served at all, so there is nothing to wait for.
         let has_lasted = now >= episode.first_symptom + IMPAIRED_AFTER;
         if episode.impairment.is_none() && (has_lasted || cause == Impairment::OpenFailed) {
-            tracing::warn!(?scope, %cause, "this broker is impaired; a healthy one will take over");
+            tracing::warn!(?scope, %cause, "this broker is impaired; a healthy one takes over, if there is one");
             episode.impairment = Some(cause);
             history.begin_probation(now);
         }
@@ -142,14 +142,18 @@ impl Health {
 
     /// Whether the broker is unable to serve this shard.
     pub(crate) fn is_impaired(&self, shard: ShardId) -> bool {
-        let scopes = [Scope::Broker, Scope::Shard(shard)];
-        let mut histories = scopes.iter().filter_map(|scope| self.histories.get(scope));
-        histories.any(|history| history.impairment().is_some())
+        self.affecting(shard).any(|history| history.impairment().is_some())
     }
 
-    /// Whether the broker is impaired, or was so recently.
-    pub(crate) fn is_on_probation(&self) -> bool {
-        self.histories.values().any(|history| !history.probation.is_zero())
+    /// Whether the broker is unable to serve this shard, or was so recently.
+    pub(crate) fn is_on_probation(&self, shard: ShardId) -> bool {
+        self.affecting(shard).any(|history| !history.probation.is_zero())
+    }
+
+    fn affecting(&self, shard: ShardId) -> impl Iterator<Item = &History> {
+        [Scope::Broker, Scope::Shard(shard)]
+            .into_iter()
+            .filter_map(|scope| self.histories.get(&scope))
     }
 
     /// Whether the broker as a whole has had recent symptoms. If a peer then misses heartbeats, it

@@ -32,8 +32,6 @@ use crate::ownership::boot_ms;
 mod contents;
 mod retirement;
 mod shown;
-#[cfg(test)]
-mod simulation;
 mod state;
 
 use contents::Known;
@@ -54,6 +52,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(2);
 const TIMELY_ROUND: Duration = READ_LEASE.checked_div(2).expect("the divisor is not zero");
 /// The number of consecutive failed rounds after which a broker stops its heartbeats.
 const FAILED_ROUNDS_MAX: u32 = 3;
+/// How long an impaired broker stops its heartbeats after one has failed: until healthy peers consider
+/// it dead. A handoff takes several rounds, which an erratic connection may not complete for minutes.
+const STEP_DOWN_SILENCE: Duration = Duration::from_secs(6);
 
 /// This broker's cluster membership.
 #[derive(Debug)]
@@ -208,6 +209,7 @@ impl Members {
         let mut beat = 0;
         let mut written = None;
         let mut failed_rounds = 0;
+        let mut last_attempt = Instant::now();
         if let Some(members) = members.upgrade() {
             // The object of an earlier process.
             written = members.state.lock().revision.checked_sub(1);
@@ -219,7 +221,12 @@ impl Members {
                 if failed_rounds >= FAILED_ROUNDS_MAX {
                     members.trial_round().await?;
                 }
-                members.round(beat, &mut written).await
+                if failed_rounds > 0 && members.state.lock().should_step_down(members.id) {
+                    members.stay_silent(last_attempt + STEP_DOWN_SILENCE).await;
+                }
+                let result = members.round(beat, &mut written).await;
+                last_attempt = Instant::now();
+                result
             };
             let is_fast = match round.await {
                 Ok(()) => {
@@ -258,6 +265,14 @@ impl Members {
         self.state.lock().drained = drained;
         self.decide(begin, &member, revision, found);
         Ok(())
+    }
+
+    /// Sends no heartbeat until `end`, and remains impaired meanwhile.
+    async fn stay_silent(&self, end: Instant) {
+        while Instant::now() < end {
+            self.state.lock().health.record(Scope::Broker, Impairment::Store, now());
+            sleep_until(end.min(Instant::now() + HEARTBEAT_INTERVAL)).await;
+        }
     }
 
     /// Makes the requests of a round, but writes an object that peers ignore.
@@ -445,3 +460,6 @@ fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
         is_new
     });
 }
+
+#[cfg(test)]
+mod simulation;

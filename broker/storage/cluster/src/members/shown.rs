@@ -162,8 +162,11 @@ impl Cluster for Members {
     fn impairment(&self) -> Option<Impairment> {
         let state = self.state.lock();
         match state.health.impairment()? {
-            // Without its caches, a broker still accepts and delivers records. That is better than no broker.
-            Impairment::DataDirectory if !state.view(self.id, now()).has_healthy_peer() => None,
+            // Without its caches, or with a slow store, a broker still accepts and delivers records. That is
+            // better than no broker, which a load balancer would leave if all had the fault.
+            Impairment::DataDirectory | Impairment::Store if !state.had_healthy_peer(self.id) => {
+                None
+            }
             impairment => Some(impairment),
         }
     }

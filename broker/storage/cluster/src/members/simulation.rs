@@ -259,7 +259,8 @@ async fn a_healthy_broker_takes_over_whatever_impairs_the_owner() {
                 let owner =
                     cluster.brokers.iter().find(|broker| broker.has_log(ShardId(0))).unwrap();
                 *owner.fault.lock() = Some(fault);
-                let mut was_unready = false;
+                // A broker learns that it cannot open a shard only if it is asked to.
+                let mut was_unready = fault == Fault::CannotOpen;
                 let is_over = || {
                     was_unready |= !owner.is_ready();
                     was_unready && cluster.is_available()

@@ -98,6 +98,17 @@ impl State {
         }
     }
 
+    /// Whether a peer of broker `id` was able to take its shards when the peers were last seen.
+    pub(super) fn had_healthy_peer(&self, id: u32) -> bool {
+        self.view(id, self.observed_at).has_healthy_peer()
+    }
+
+    /// Whether broker `id` owns a shard that it cannot serve, although a peer could.
+    pub(super) fn should_step_down(&self, id: u32) -> bool {
+        self.me.owns.iter().any(|shard| self.health.is_impaired(*shard))
+            && self.had_healthy_peer(id)
+    }
+
     /// Whether a shard waits for another round before it is opened.
     pub(super) fn is_announcing(&self) -> bool {
         self.shards.values().any(|wanted| wanted.since.is_some() && !wanted.is_announced)
@@ -164,10 +175,13 @@ impl State {
         health.advance(now, |shard| view.shard_status(shard));
 
         let shards = (0..self.shard_count).map(ShardId);
-        let impaired: BTreeSet<_> = shards.filter(|shard| health.is_impaired(*shard)).collect();
-        if self.me.impaired != impaired || self.me.is_on_probation != health.is_on_probation() {
+        let impaired: BTreeSet<_> =
+            shards.clone().filter(|shard| health.is_impaired(*shard)).collect();
+        let probation: BTreeSet<_> =
+            shards.filter(|shard| health.is_on_probation(*shard)).collect();
+        if self.me.impaired != impaired || self.me.probation != probation {
             self.me.impaired = impaired;
-            self.me.is_on_probation = health.is_on_probation();
+            self.me.probation = probation;
             self.revision += 1;
         }
         self.health = health;
