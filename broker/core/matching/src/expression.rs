@@ -4,7 +4,7 @@
 //! therefore rejects constructs that could build large values, and `cost.rs` limits the work of loops.
 
 mod check;
-mod cost;
+pub(crate) mod cost;
 
 use std::sync::{Arc, LazyLock};
 use std::thread;

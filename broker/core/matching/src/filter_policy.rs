@@ -22,7 +22,7 @@ const COMBINATIONS_MAX: usize = 150;
 /// The maximum size of a dotted path. AWS has no such limit, but each leaf stores its own.
 const PATH_BYTES_MAX: usize = 1024;
 /// The maximum work for one record. A step visits a value, or applies a rule to one.
-pub(super) const STEPS_MAX: usize = 1 << 20;
+const STEPS_MAX: usize = 1 << 20;
 /// A value that is larger than any message of SNS gets this many steps per byte instead.
 const STEPS_PER_BYTE: usize = 4;
 /// A text takes another step for this many bytes.

@@ -20,9 +20,10 @@ pub mod shared_map;
 
 use logmill_model::{RecordConditions, SnsProtocol, TopicName};
 
+pub use expression::cost::yield_with;
 pub use expression::{Expression, InvalidExpression, TooCostly};
 pub use failures::FailureCounter;
-use filter_policy::{FilterPolicy, STEPS_MAX};
+use filter_policy::FilterPolicy;
 pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
 pub use input::{MatchInput, sns_message_bytes};
 use key_pattern::{KeyPattern, WORDS_MAX};
@@ -62,7 +63,7 @@ pub enum InvalidBinding {
 pub(crate) enum OverBudget {
     #[error(transparent)]
     Expression(#[from] TooCostly),
-    #[error("the filter policy needs more than {STEPS_MAX} steps")]
+    #[error("the filter policy needs too many steps for this record")]
     FilterPolicy,
 }
 

@@ -108,7 +108,7 @@ pub enum Error {
     /// The request is invalid for these dead letters. Nothing was changed.
     #[error("dead-letter request rejected: {0}")]
     LettersRejected(String),
-    /// A subscription's expression timed out on a record.
+    /// A subscription's expression needs too many steps for a record.
     #[error("filter failed at offset {offset}: {why}")]
     TooCostly {
         /// The record's offset.

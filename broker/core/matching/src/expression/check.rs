@@ -175,6 +175,8 @@ impl Check<'_> {
         let body_nodes = i64::from(self.summary.nodes - nodes_before);
         let body_nodes = IdedExpr { id, expr: Expr::Literal(LiteralValue::Int(body_nodes.into())) };
         wrap(&mut each.iter_range, cost::ITERATE, Some(body_nodes));
+        // Free for a boolean, but gives each iteration a chance to yield.
+        wrap(&mut each.loop_cond, cost::SCAN, None);
         self.summary.has_loops = true;
         Ok(())
     }

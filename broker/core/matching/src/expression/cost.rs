@@ -6,6 +6,9 @@
 //!
 //! `check.rs` wraps operands in the functions of this module. Each spends steps, and returns its
 //! operand unchanged. A loop pays for all its iterations before it starts.
+//!
+//! A long expression may still take seconds for a large record, so the functions also let other
+//! work [take the core](yield_with).
 
 use std::cell::Cell;
 
@@ -26,6 +29,12 @@ const NODES_MIN: u64 = 100_000;
 const NODES_MAX: u64 = 1 << 26;
 const NODES_PER_ELEMENT_MAX: u64 = 32;
 
+/// The calls of this module's functions between two yields.
+const CALLS_PER_YIELD: u32 = 64;
+/// A paused evaluation keeps its parsed value in memory, so one on a larger value does not yield. This
+/// covers every record of the default maximum size.
+const YIELDING_ELEMENTS_MAX: u64 = 1 << 20;
+
 // No expression can contain the names of these functions.
 
 /// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
@@ -41,6 +50,21 @@ thread_local! {
     /// The steps that the running evaluation has left; `None` once it has exceeded them. CEL passes
     /// no context to a function.
     static REMAINING: Cell<Option<u64>> = const { Cell::new(None) };
+    static YIELD: Cell<fn()> = const { Cell::new(|| ()) };
+    static MAY_YIELD: Cell<bool> = const { Cell::new(false) };
+    static CALLS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Makes the loops of expressions on this thread call `yield_now` every few dozen iterations.
+pub fn yield_with(yield_now: fn()) {
+    YIELD.set(yield_now);
+}
+
+fn yield_if_due() {
+    CALLS.set((CALLS.get() + 1) % CALLS_PER_YIELD);
+    if CALLS.get() == 0 && MAY_YIELD.get() {
+        YIELD.get()();
+    }
 }
 
 /// Runs the evaluation of an expression of `nodes` nodes, on a value of `elements` [elements](count_elements).
@@ -51,6 +75,7 @@ pub(super) fn limit<T>(
 ) -> Result<T, TooCostly> {
     let two_passes = (2 * nodes * elements).min(NODES_MAX.max(NODES_PER_ELEMENT_MAX * elements));
     REMAINING.set(Some((NODES_MIN + two_passes) * NODE_STEPS));
+    MAY_YIELD.set(elements <= YIELDING_ELEMENTS_MAX);
     let result = evaluate();
     match REMAINING.take() {
         Some(_) => Ok(result),
@@ -89,6 +114,7 @@ fn spend<'b, 'v>(
     mut operands: Vec<CowVal<'b, 'v>>,
     steps: impl FnOnce(&(dyn Val + 'v)) -> u64,
 ) -> Result<CowVal<'b, 'v>, ExecutionError> {
+    yield_if_due();
     let operand = operands.swap_remove(0);
     let remaining = REMAINING.get().and_then(|left| left.checked_sub(steps(operand.as_ref())));
     REMAINING.set(remaining);

@@ -250,3 +250,12 @@ fn both_integer_conversions_truncate_the_exact_quotient() {
         assert_eq!(result(&source, &record), Ok(true), "{source}");
     }
 }
+
+#[test]
+fn a_long_loop_yields_its_core() {
+    thread_local!(static YIELDS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
+    cost::yield_with(|| YIELDS.set(YIELDS.get() + 1));
+    let zeros = batch(None, &format!("[{}0]", "0,".repeat(1000)), &[]);
+    assert!(matches!(result("value.all(n, n == 0)", &zeros), Ok(true)));
+    assert!(YIELDS.get() >= 10, "{}", YIELDS.get());
+}

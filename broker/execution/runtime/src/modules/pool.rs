@@ -241,6 +241,7 @@ impl Shared {
     fn work(self: &Arc<Self>) {
         // On failure, guests merely compete with the broker for CPU.
         let _ = logmill_platform::current().lower_thread_priority(self.niceness);
+        logmill_matching::yield_with(|| yield_if_preempted(&|| false));
         let mut state = self.lock();
         loop {
             if let Some((payer, job)) = state.granted.pop_front() {

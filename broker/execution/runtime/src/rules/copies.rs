@@ -121,7 +121,7 @@ impl<'a> Copier<'a> {
             }))
         });
         order.visit(sources, |source, record| {
-            // Expressions cannot be preempted, so yield between records.
+            // Only the loops of expressions yield by themselves, so also yield between records.
             yield_if_preempted(&|| false);
             copier.copy(source, record)
         })?;
