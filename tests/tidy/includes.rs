@@ -9,6 +9,8 @@ pub(crate) fn check(repository: &Repository) -> Vec<String> {
     let mut violations = Vec::new();
     for page in repository.files.iter().filter(|file| file.is_markdown()) {
         match inline(repository, page) {
+            // Another test may have regenerated the page since it was read, and blessing would undo that.
+            Ok(text) if text == page.text => {}
             Ok(text) => generated::check(&page.path, &text),
             Err(violation) => violations.push(violation),
         }
