@@ -26,7 +26,7 @@ const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 #[derive(Debug)]
 pub(crate) struct TlsIdentity {
     certified: CertifiedKey,
-    /// That of the leaf.
+    /// When the leaf certificate is valid.
     pub(crate) validity: Validity,
     /// Derived from the private key.
     secret: hmac::Key,

@@ -338,7 +338,8 @@ async fn open_reader(
         topic_id: options.topic_id,
     };
     let opening = |connection| partition_reader::open(connection, open.clone());
-    // Otherwise, the application is waiting for `subscribe` to return.
+    // A later partition, or one that a group has assigned, is opened in the background and outlasts any outage.
+    // The first one of a plain subscription gives up, since the application waits for `subscribe` to return.
     let is_running = options.topic_id.is_some() || options.group.is_some();
     let mut catching_up = Retry::new(client.clone(), ADDED_PARTITION_WAIT);
     let ((stream, opened), owner) = loop {

@@ -47,7 +47,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 pub(super) struct Standing {
     /// Set when the connection becomes a client.
     permit: SetOnce<ConnectionPermit>,
-    /// Has a receiver while a body arrives that can only be authenticated at its end.
+    /// Has a receiver for each request that is authenticated only after its body has arrived, here or at the
+    /// broker that it is forwarded to. `closed` waits until there is none.
     unverified_bodies: watch::Sender<()>,
 }
 

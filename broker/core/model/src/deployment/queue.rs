@@ -68,8 +68,8 @@ pub struct QueueSpec {
 }
 
 impl QueueSpec {
-    /// The annotation that makes a queue a Redis consumer group. Its value is the group's name, which that of the
-    /// queue may only have as a hash.
+    /// The annotation that makes a queue a Redis consumer group. Its value is the group's name, which cannot be
+    /// recovered from a queue name that was hashed for its length.
     pub const REDIS_GROUP_ANNOTATION: &str = "redis-group";
 
     /// Its lease and the optional settings that it has, as names and texts for people.

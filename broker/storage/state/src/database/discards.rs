@@ -24,13 +24,13 @@ pub enum Discard {
     Offsets(Vec<Offset>),
     /// The oldest ones.
     Oldest {
-        /// Those from this offset on stay.
+        /// Only the records before this offset are considered.
         end: Offset,
-        /// So do this many before it that are not discarded yet.
+        /// How many of the newest undiscarded records before `end` stay.
         keep: u64,
         /// The most that are discarded.
         max: u64,
-        /// Those from this offset on stay too, but count toward `keep`.
+        /// No record from this offset on is discarded, even if more than `keep` then stay.
         spare_from: Option<Offset>,
     },
 }
