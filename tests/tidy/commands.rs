@@ -62,6 +62,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/storage/state/src/delivery/lane.rs", "module deploy"),
     ("broker/storage/state/src/secrets_key.rs", "serve"),
     ("broker/server/src/config.rs", "serve"),
+    ("broker/cli/src/commands/demo.rs", "module new"),
     ("broker/protocols/http/src/guard.rs", "serve"),
     ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),
     ("broker/service/src/caller.rs", "serve"),
