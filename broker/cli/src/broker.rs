@@ -130,6 +130,7 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
         secrets_key: None,
         http_client: None,
         webhook_formats: &[],
+        reader_namings: &[],
         tracer: None,
         before_call: hooks.before_call.clone(),
         before_lane_poll: hooks.before_lane_poll.clone(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use logmill_engine::TaskFuture;
 use logmill_kafka::split_host;
+use logmill_model::ReaderNaming;
 use logmill_service::{NamedWebhookFormat, Service};
 use logmill_wire::Protocol;
 use tokio::net::TcpListener;
@@ -56,6 +57,10 @@ pub(crate) const LISTENERS: &[Listener] = &[
 
 /// The formats in which protocols push messages. Their webhooks run even while their listeners are off.
 pub(crate) const WEBHOOK_FORMATS: &[NamedWebhookFormat] = &[logmill_pubsub::PUSH_FORMAT];
+
+/// The names of subscriptions and consumer groups, which are protected even while their listeners are off.
+pub(crate) const READER_NAMINGS: &[ReaderNaming] =
+    &[logmill_pubsub::SUBSCRIPTION_NAMING, logmill_redis::GROUP_NAMING];
 
 /// A listener that is not off.
 pub(crate) struct BoundListener {

@@ -189,6 +189,7 @@ impl Bound {
             http_client,
             tracer,
             webhook_formats,
+            reader_namings: listeners::READER_NAMINGS,
             ..options
         }
     }

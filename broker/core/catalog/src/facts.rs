@@ -6,7 +6,7 @@ use std::sync::Arc;
 use logmill_model::internal::TokenRecord;
 use logmill_model::{
     CronName, DeploymentName, DeploymentSpec, GroupName, ModuleDescription, ModuleDigest, Offset,
-    PartitionId, SealedSecret, Secret, Timestamp, TokenName, TopicName,
+    PartitionId, ReaderNaming, SealedSecret, Secret, Timestamp, TokenName, TopicName,
 };
 use logmill_wire::CronEntry;
 
@@ -23,6 +23,8 @@ pub struct Environment {
     pub memory_bytes: u64,
     /// Whether a deploy creates the topics that it needs.
     pub create_topics: bool,
+    /// How the protocols name the readers of their topics.
+    pub reader_namings: &'static [ReaderNaming],
     /// The partition count of a topic that a cron entry creates, if it may.
     pub partitions_on_demand: Option<u32>,
 }

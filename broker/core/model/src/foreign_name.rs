@@ -18,9 +18,12 @@
 //! A longer result than 96 bytes is truncated, and ends with `_h` and 128 bits of a SHA-256 hash. The
 //! `NAME` of a binding or subscription is only such a hash. A subscriber has `_s` instead of `_h`.
 
+mod readers;
+
 use sha2::{Digest as _, Sha256};
 
 use crate::{DeploymentName, ExchangeKind, PrivateName, TopicName, limits};
+pub use readers::{ReaderNaming, ReaderScope};
 
 /// Leaves room for a queue on the dead-letter topic.
 const BYTES_MAX: usize = limits::DEPLOYMENT_NAME_BYTES_MAX - ".dlq".len();
@@ -71,48 +74,10 @@ impl ForeignName<'_> {
         matches!(name.as_str().split_once(SEPARATOR), Some(("binding" | "subscription", _)))
     }
 
-    /// Whether a name has the form that is reserved for the resources of other protocols.
+    /// Whether a name has the prefix of a queue, subscriber, binding or subscription.
     pub fn is_reserved(name: &DeploymentName) -> bool {
         let kind = name.as_str().split_once(SEPARATOR).map(|(kind, _)| kind);
-        matches!(
-            kind,
-            Some("queue" | "topic" | "binding" | "subscription" | "group" | "pull" | "push")
-        )
-    }
-
-    /// Whether a deployment is named as a reader of `source`: a subscription in the project of a Pub/Sub topic, or a
-    /// consumer group of a Redis stream.
-    pub fn is_in_namespace_of(name: &DeploymentName, source: &TopicName) -> bool {
-        let Some((kind, rest)) = name.as_str().split_once(SEPARATOR) else { return false };
-        let namespace = match (kind, source.as_str().split_once(SEPARATOR)) {
-            ("pull" | "push", Some(("pubsub", topic))) => {
-                topic.split_once(SEPARATOR).map_or(topic, |(project, _)| project).to_owned()
-            }
-            // These two escapes occur only at the end of a name.
-            ("group", Some(("stream", key))) => {
-                key.replace(".dl_71", ".dlq").replace(".timer_73", ".timers")
-            }
-            ("group", _) => escape(source.as_str()),
-            _ => return false,
-        };
-        // Either name may have been truncated to make room for a hash. This much of the namespace remains behind the
-        // longest prefixes, `pubsub..` and `stream..`.
-        let kept =
-            BYTES_MAX - HASH_MARKER.len() - 2 * HASH_BYTES - "pubsub..".len() - SEPARATOR.len();
-        let mut prefix = namespace + SEPARATOR;
-        if rest.contains(HASH_MARKER) || source.as_str().contains(HASH_MARKER) {
-            prefix.truncate(kept);
-        }
-        rest.starts_with(&prefix)
-    }
-
-    /// For a Pub/Sub subscription, the topic that has the same ID in its project.
-    pub fn topic_beside(name: &DeploymentName) -> Option<TopicName> {
-        let rest = name
-            .as_str()
-            .strip_prefix("pull..")
-            .or_else(|| name.as_str().strip_prefix("push.."))?;
-        format!("pubsub..{rest}").parse().ok()
+        matches!(kind, Some("queue" | "topic" | "binding" | "subscription"))
     }
 
     /// Whether a name has the prefix of a subscription.
@@ -378,28 +343,6 @@ mod tests {
                     // No client can reach the resource by using its encoded name.
                     let again = Queue(deployment.as_str()).deployment("");
                     prop_assert!(again != deployment || deployment.as_str() == second);
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn a_reader_is_in_the_namespace_of_its_source_whatever_is_escaped_or_hashed() {
-        let long = (40..100).map(|length| "n".repeat(length));
-        for namespace in long.chain(["a:b".to_owned(), "a:b.dlq".to_owned()]) {
-            for id in ["g".to_owned(), "g".repeat(99)] {
-                let stream = ForeignName::Prefixed("stream", &namespace).topic("");
-                let topic = ForeignName::Prefixed("pubsub", &id).topic(&namespace);
-                for (kind, source) in [("group", stream), ("pull", topic)] {
-                    let reader = ForeignName::Prefixed(kind, &id);
-                    assert!(
-                        ForeignName::is_in_namespace_of(&reader.deployment(&namespace), &source),
-                        "{source}"
-                    );
-                    assert!(
-                        !ForeignName::is_in_namespace_of(&reader.deployment("a"), &source),
-                        "{source}"
-                    );
                 }
             }
         }

@@ -90,7 +90,7 @@ pub use envelope::{BatchOrigin, ENVELOPE_BYTES, Envelope, ProducerStamp};
 pub use error::Error;
 pub use exchange::{Exchange, ExchangeKind, ExchangeRef};
 pub use expiry::{TTL_HEADER, expiry};
-pub use foreign_name::ForeignName;
+pub use foreign_name::{ForeignName, ReaderNaming, ReaderScope};
 pub use forms::{UnknownName, find_by_name, is_default};
 pub use header::{Header, HeaderRef, HeaderRole};
 pub use http_grants::HttpGrants;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{Cluster, LogStore};
+use logmill_model::ReaderNaming;
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::InFlightFile;
 use logmill_runtime::modules::pool;
@@ -63,6 +64,8 @@ pub struct Options {
     pub http_client: Option<Arc<dyn HttpClient>>,
     /// The formats that webhooks can have.
     pub webhook_formats: &'static [NamedWebhookFormat],
+    /// How the protocols name the readers of their topics.
+    pub reader_namings: &'static [ReaderNaming],
     /// Receives tracing spans. If `None`, tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
     /// For tests and benchmarks: called before each call of a consumer, on the same thread.
@@ -98,6 +101,7 @@ impl Options {
             secrets_key: None,
             http_client: None,
             webhook_formats: &[],
+            reader_namings: &[],
             tracer: None,
             before_call: None,
             before_lane_poll: None,

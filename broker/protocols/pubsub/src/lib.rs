@@ -35,6 +35,7 @@ mod topics;
 use googleapis_tonic_google_pubsub_v1::google::pubsub::v1 as api;
 
 pub use connection::serve;
+pub use names::SUBSCRIPTION_NAMING;
 pub use push::PUSH_FORMAT;
 
 /// For fuzzing: whether bytes are a valid filter, `PublishRequest` or `Subscription`.

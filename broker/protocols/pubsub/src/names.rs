@@ -8,13 +8,16 @@
 
 use std::fmt;
 
-use logmill_model::{DeploymentName, ForeignName, TopicName};
+use logmill_model::{DeploymentName, ForeignName, ReaderNaming, ReaderScope, TopicName};
 use tonic::Code;
 
 use crate::error::{Error, Result};
 use crate::limits::PAGE_SIZE_MAX;
 
 pub(crate) const TOPIC_KIND: &str = "pubsub";
+/// How the deployments of subscriptions are named.
+pub const SUBSCRIPTION_NAMING: ReaderNaming =
+    ReaderNaming { kinds: &["pull", "push"], topic_kind: TOPIC_KIND, scope: ReaderScope::Project };
 const ID_BYTES: std::ops::RangeInclusive<usize> = 3..=255;
 
 /// `projects/PROJECT/COLLECTION/ID`

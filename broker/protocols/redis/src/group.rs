@@ -1,18 +1,25 @@
 //! An open consumer group, which is the queue `group..KEY..NAME`.
 
-use logmill_model::{DeploymentName, DeploymentSpec, ForeignName, Offset, Right};
+use logmill_model::{
+    DeploymentName, DeploymentSpec, ForeignName, Offset, ReaderNaming, ReaderScope, Right,
+};
 use logmill_service::{Caller, LeaseAction, LeaseChange, LeaseTable, Queue};
 use logmill_wire::QueuePoll;
 
 use crate::command::GroupName;
 use crate::error::{Error, Result};
 use crate::session::Context;
-use crate::stream::Stream;
+use crate::stream::{self, Stream};
 use crate::view::View;
+
+const KIND: &str = "group";
+/// How the queues of consumer groups are named.
+pub const GROUP_NAMING: ReaderNaming =
+    ReaderNaming { kinds: &[KIND], topic_kind: stream::KIND, scope: ReaderScope::Topic };
 
 impl GroupName {
     pub(crate) fn queue(&self) -> DeploymentName {
-        ForeignName::Prefixed("group", &self.group).deployment(&self.key)
+        ForeignName::Prefixed(KIND, &self.group).deployment(&self.key)
     }
 
     pub(crate) fn missing(&self) -> Error {

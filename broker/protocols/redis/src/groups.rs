@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use logmill_model::{
-    Backoff, DeliverySpec, DeploymentPatch, FailureAction, Offset, QueueSpec, Right, StartPosition,
+    Backoff, DeliverySpec, DeploymentPatch, FailureAction, Offset, Right, StartPosition,
 };
 use logmill_service::{Caller, ErrorCode, LeaseTable, Topology, ops};
 use logmill_wire::{DeployRequest, Mode};
@@ -19,6 +19,9 @@ use crate::resp::Reply;
 use crate::session::Context;
 use crate::stream::Stream;
 
+/// The annotation with the name of a group, which cannot be recovered from a queue name that was hashed.
+const NAME_ANNOTATION: &str = "redis-group";
+
 /// The groups of a stream on which the caller has a right, by name.
 pub(crate) async fn list(
     topology: &Topology,
@@ -27,7 +30,7 @@ pub(crate) async fn list(
 ) -> Result<Vec<GroupName>> {
     let queues = topology.subscribers(Some(&stream.topic)).await?.into_iter();
     let groups = queues.filter_map(|(queue, settings)| {
-        let group = settings.annotations.get(QueueSpec::REDIS_GROUP_ANNOTATION)?.clone();
+        let group = settings.annotations.get(NAME_ANNOTATION)?.clone();
         let name = GroupName { key: key.to_owned(), group };
         (name.queue() == queue && is_group_of(stream, &settings)).then_some(name)
     });
@@ -129,8 +132,7 @@ async fn create(
             skip_discarded: Some(true),
             ..DeploymentPatch::default()
         };
-        let patch = patch
-            .annotated([(QueueSpec::REDIS_GROUP_ANNOTATION.to_owned(), name.group.clone())].into());
+        let patch = patch.annotated([(NAME_ANNOTATION.to_owned(), name.group.clone())].into());
         let deploy = ops::ModuleDeploy(Box::new(DeployRequest::queue(name.queue(), None, patch)));
         caller.change(deploy.into(), Mode::default()).await?;
         Ok(Reply::OK)

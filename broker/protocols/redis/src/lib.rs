@@ -35,6 +35,7 @@ mod view;
 mod write;
 
 pub use connection::serve;
+pub use group::GROUP_NAMING;
 
 /// For fuzzing: whether bytes have a valid request, or are the stored fields of an entry.
 #[doc(hidden)]

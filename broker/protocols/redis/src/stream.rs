@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::session::Context;
 use crate::view::View;
 
-const KIND: &str = "stream";
+pub(crate) const KIND: &str = "stream";
 /// The label with the key of a stream that a Redis client has created. Only those can be deleted.
 const KEY_LABEL: &str = "redis-stream";
 

@@ -1,11 +1,12 @@
-//! Deletes a topic at a set time, as Redis's `EXPIRE` does with a key.
+//! Deletes a topic at a set time.
 //!
-//! An expiry is a deferred deletion of the topic and its consumer groups. It can therefore be set only by a
+//! An expiry is a deferred deletion of the topic and its *groups*, the queues with unlimited leases that
+//! are named after it. It can therefore be set only by a
 //! principal that could delete them now. If another deployment has come to use the topic when the time arrives,
 //! the expiry is canceled: it would otherwise strike whenever that deployment is removed.
 
 use logmill_model::internal::TopicRecord;
-use logmill_model::{DeploymentName, QueueSpec, Timestamp, TopicId, TopicName};
+use logmill_model::{DeploymentName, Timestamp, TopicId, TopicName};
 use logmill_wire::ops;
 
 use crate::Error;
@@ -97,7 +98,8 @@ impl Planner<'_> {
         let is_group = |name: &&DeploymentName| {
             self.catalog.settings(name).is_some_and(|settings| {
                 settings.on.len() == 1
-                    && settings.annotations.contains_key(QueueSpec::REDIS_GROUP_ANNOTATION)
+                    && settings.queue().is_some_and(|queue| queue.unlimited_leases)
+                    && self.is_named_after(name, topic)
             })
         };
         let readers = self.catalog.readers_of(topic).map(|(name, _)| name);

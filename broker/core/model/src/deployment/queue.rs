@@ -68,10 +68,6 @@ pub struct QueueSpec {
 }
 
 impl QueueSpec {
-    /// The annotation that makes a queue a Redis consumer group. Its value is the group's name, which cannot be
-    /// recovered from a queue name that was hashed for its length.
-    pub const REDIS_GROUP_ANNOTATION: &str = "redis-group";
-
     /// Its lease and the optional settings that it has, as names and texts for people.
     pub fn summary(&self) -> impl Iterator<Item = (&'static str, String)> {
         let delay = |ms: u64| (ms > 0).then(|| format_duration(ms));

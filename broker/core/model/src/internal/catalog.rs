@@ -48,7 +48,7 @@ pub struct TopicRecord {
     /// When the broker deletes it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub lifetime: TopicLifetime,
-    /// When the broker deletes it with its Redis consumer groups, as `EXPIRE` has requested.
+    /// When the broker deletes it together with the queues that are named after it, if a client has set a time.
     pub expires_ts: Option<Timestamp>,
     /// Its settings as an exchange, if it was declared as one.
     pub exchange: Option<Exchange>,

@@ -82,6 +82,7 @@ impl Executor {
             shard_count: request.shards.unwrap_or_else(|| self.db.directory.shard_count()),
             memory_bytes: *MEMORY_BYTES,
             create_topics: self.options.create_topics,
+            reader_namings: self.options.reader_namings,
             partitions_on_demand: self
                 .options
                 .topics_on_demand

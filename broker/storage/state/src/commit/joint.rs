@@ -1,6 +1,6 @@
 //! One atomic commit that is made of the commits of several writers.
 //!
-//! A Redis transaction may append to topics, acknowledge records of queues and discard records. Each of those has
+//! A client's transaction may append to topics, acknowledge records of queues and discard records. Each of those has
 //! its own writer, and a queue's cursor may be changed only by its lane. So each writer builds its commit as usual,
 //! but hands it over as a [`CommitPart`] instead of proposing it. It gets the outcome through an ordinary
 //! [`CommitHandle`], in which the appends are numbered as in its own commit.

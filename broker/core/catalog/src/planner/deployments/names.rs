@@ -5,7 +5,8 @@
 //! deprive another tenant of its name, or receive the requests of its clients.
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, ForeignName, ResourceKind, Right, TopicName, World,
+    DeploymentName, DeploymentSpec, ForeignName, ReaderNaming, ResourceKind, Right, TopicName,
+    World,
 };
 
 use crate::Error;
@@ -28,11 +29,29 @@ impl Planner<'_> {
         if settings.world() == World::Queue && self.needs_namesake(name, &namesake) {
             principal.require(Right::Deploy, [&namesake])?;
         }
-        if ForeignName::is_reserved(name) && !self.is_in_own_namespace(name, settings) {
-            principal
-                .require(Right::Deploy, [&ForeignName::topic_beside(name).unwrap_or(namesake)])?;
+        if self.is_reserved(name) && !self.is_in_own_namespace(name, settings) {
+            let beside = self.reader_naming(name).and_then(|naming| naming.topic_beside(name));
+            principal.require(Right::Deploy, [&beside.unwrap_or(namesake)])?;
         }
         Ok(())
+    }
+
+    fn reader_naming(&self, name: &DeploymentName) -> Option<&ReaderNaming> {
+        self.environment.reader_namings.iter().find(|naming| naming.strip_kind(name).is_some())
+    }
+
+    /// Whether a name has a form that another protocol gives to its resources.
+    fn is_reserved(&self, name: &DeploymentName) -> bool {
+        ForeignName::is_reserved(name) || self.reader_naming(name).is_some()
+    }
+
+    /// Whether a protocol would give this name to a reader of `topic`.
+    pub(in crate::planner) fn is_named_after(
+        &self,
+        name: &DeploymentName,
+        topic: &TopicName,
+    ) -> bool {
+        self.reader_naming(name).is_some_and(|naming| naming.is_in_namespace_of(name, topic))
     }
 
     /// Whether a queue needs the right on the topic of its name. Until that exists, a grant that covers the queue
@@ -40,13 +59,12 @@ impl Planner<'_> {
     fn needs_namesake(&self, name: &DeploymentName, namesake: &TopicName) -> bool {
         let is_meant = self.is_granted(name)
             || self.principal.allows(Right::Deploy, &name.dead_letter_topic());
-        self.catalog.topic(namesake).is_some() || !(is_meant || ForeignName::is_reserved(name))
+        self.catalog.topic(namesake).is_some() || !(is_meant || self.is_reserved(name))
     }
 
     /// Whether a grant names the deployment, or it is named after a source on which the principal may deploy.
     fn is_in_own_namespace(&self, name: &DeploymentName, settings: &DeploymentSpec) -> bool {
-        self.is_granted(name)
-            || settings.on.iter().any(|source| ForeignName::is_in_namespace_of(name, source))
+        self.is_granted(name) || settings.on.iter().any(|source| self.is_named_after(name, source))
     }
 
     /// Whether the principal has an explicit grant to deploy under this name.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use logmill_model::internal::TokenRecord;
 use logmill_model::{
     CronName, DeploymentName, DeploymentSpec, GroupName, ModuleDescription, ModuleDigest, Offset,
-    PartitionId, Rights, SealedSecret, Secret, Timestamp, TokenName, TopicName, World,
+    PartitionId, ReaderNaming, ReaderScope, Rights, SealedSecret, Secret, Timestamp, TokenName,
+    TopicName, World,
 };
 use logmill_wire::{CronEntry, ErrorCode, Fault, ImpactKind, Mode};
 
@@ -54,6 +55,18 @@ impl Fixture {
                 shard_count,
                 memory_bytes: 4096 * MIB,
                 create_topics: true,
+                reader_namings: &[
+                    ReaderNaming {
+                        kinds: &["pull", "push"],
+                        topic_kind: "feed",
+                        scope: ReaderScope::Project,
+                    },
+                    ReaderNaming {
+                        kinds: &["group"],
+                        topic_kind: "stream",
+                        scope: ReaderScope::Topic,
+                    },
+                ],
                 partitions_on_demand: None,
             },
             groups: Vec::new(),

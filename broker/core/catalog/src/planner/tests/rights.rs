@@ -40,15 +40,15 @@ fn a_new_deployment_needs_rights_on_all_that_its_name_occupies() {
     let reader = |name: &str, source: &str| queue(name).on(source).with("dlq", "ads.dlq");
     fixture.assert_accepted(&[
         reader("ads.workers", "ads.in"),
-        reader("pull..ads..s", "pubsub..ads..t"),
-        reader("pull..shop..s", "pubsub..shop..ads"),
-        reader("pull..ads2..s", "pubsub..ads..t"),
+        reader("pull..ads..s", "feed..ads..t"),
+        reader("pull..shop..s", "feed..shop..ads"),
+        reader("pull..ads2..s", "feed..ads..t"),
     ]);
     fixture.assert_rejected(
         Forbidden,
         &[
-            (reader("pull..pay..s", "pubsub..ads..t"), "on topic pubsub..pay..s"),
-            (reader("push..pay..s", "ads.in"), "on topic pubsub..pay..s"),
+            (reader("pull..pay..s", "feed..ads..t"), "on topic feed..pay..s"),
+            (reader("push..pay..s", "ads.in"), "on topic feed..pay..s"),
             (reader("group..pay..g", "ads.in"), "on topic group..pay..g"),
             (reader("queue..pay..q", "ads.in"), "on topic queue..pay..q"),
             (reader("pay.future", "ads.in"), "on topic pay.future"),
