@@ -160,8 +160,7 @@ async fn long_running_python_handles_a_large_record_and_a_large_window_with_the_
     let file = fs::read_to_string(project.dir.join("logmill.toml")).unwrap();
     let (module, _) = file.split_once("[deploy]").unwrap();
     let deploy = "[deploy]\non = ['in']\nout = ['items', 'medians']\nevent_time = 'create-time'\nmax_attempts = 1\n";
-    let file = module.replace("\"consumer\"", "\"stream\"") + deploy;
-    fs::write(project.dir.join("logmill.toml"), file).unwrap();
+    fs::write(project.dir.join("logmill.toml"), [module, deploy].concat()).unwrap();
     let (broker, _dev) = project.deploy().await;
     broker.run("topic alter in --max-record-size 16MiB").await.ok();
 
@@ -173,7 +172,14 @@ async fn long_running_python_handles_a_large_record_and_a_large_window_with_the_
         drop(producer.send(record).await.unwrap());
     }
     producer.flush().await.unwrap();
-    let failures = broker.settled("m").await.counts.dead_lettered;
+    // An unoptimized broker needs longer for all readings than one wait may take.
+    for done in (0..=90_000).step_by(5000) {
+        broker.described("m", |module| module.counts.done >= done).await;
+    }
+    // The window's timer follows the 90,002 records.
+    let closed =
+        broker.described("m", |module| module.counts.done + module.counts.dead_lettered > 90_002);
+    let failures = closed.await.counts.dead_lettered;
     assert_eq!(failures, 0, "{}", broker.run("module logs m").await);
     assert_eq!(broker.values("items").await.len(), 60_000);
     assert_eq!(broker.values("medians").await, ["45000"]);
