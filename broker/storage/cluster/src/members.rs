@@ -236,12 +236,13 @@ impl Members {
                 Err(error) => {
                     failed_rounds += 1;
                     members.warn_unreachable(beat, &error);
-                    members.state.lock().health.record(Scope::Broker, Impairment::Store, now());
+                    members.state.lock().record_failed_round(now());
                     false
                 }
             };
             let next = begin + if is_fast { FAST_POLL_INTERVAL } else { HEARTBEAT_INTERVAL };
             tokio::select! {
+                biased;
                 () = sleep_until(next) => {}
                 () = members.changed.notified() => {}
             }

@@ -101,6 +101,7 @@ impl Broker {
                     sleep(Duration::from_secs(1)).await;
                 };
                 tokio::select! {
+                    biased;
                     () = self.use_log(shard) => {}
                     () = revoked => {}
                 }
@@ -284,7 +285,9 @@ async fn no_shard_moves_back_while_all_brokers_have_the_same_fault() {
             cluster.forget_moves();
             cluster.set_all(Some(fault));
             cluster.run_for(Duration::from_secs(180)).await;
-            for ids in cluster.openings.lock().values() {
+            for ids in cluster.openings.lock().values_mut() {
+                // An owner that reopens its own shard has not moved it.
+                ids.dedup();
                 let has_returned = (1..ids.len()).any(|index| ids[..index].contains(&ids[index]));
                 assert!(!has_returned, "{name}: a shard was opened by {ids:?}");
             }

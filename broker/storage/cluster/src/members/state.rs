@@ -187,6 +187,15 @@ impl State {
         self.health = health;
     }
 
+    /// Records a failed heartbeat round, and starts the silence of the live peers over. A peer with the
+    /// same fault stops its heartbeats, and taking its shards would help no client.
+    pub(super) fn record_failed_round(&mut self, now: Duration) {
+        self.health.record(Scope::Broker, Impairment::Store, now);
+        for peer in self.others.values_mut().filter(|peer| !peer.is_dead(self.observed_at)) {
+            peer.changed = self.observed_at;
+        }
+    }
+
     /// Counts a peer's silence only for the time in which this broker was watching. Otherwise, the
     /// first broker to recover from an outage of the store would consider all others dead.
     fn excuse_unobserved_time(&mut self, now: Duration) {
