@@ -21,7 +21,7 @@ const CHUNKS_MAX: usize = 256;
 /// A TCP relay that delays each request by 20 to 50 ms, until it is dropped.
 #[derive(Debug)]
 pub struct SlowRelay {
-    /// Where it listens.
+    /// The address on which the relay listens.
     pub address: SocketAddr,
     extra_delay: Arc<Mutex<Duration>>,
     _tasks: JoinSet<()>,
@@ -96,7 +96,7 @@ async fn delay(
 /// it passes on what the server sends only once neither side sends more.
 #[derive(Debug)]
 pub struct LockstepRelay {
-    /// Where it listens.
+    /// The address on which the relay listens.
     pub address: SocketAddr,
     round_trips: Arc<AtomicU64>,
     _tasks: JoinSet<std::io::Result<()>>,

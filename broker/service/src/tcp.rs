@@ -323,7 +323,7 @@ impl Acceptor {
 /// long as no other client needs its memory.
 ///
 /// # Errors
-/// Those of the stream; [`ErrorKind::TimedOut`] if the client stalls.
+/// Any error of writing to `writer`; [`ErrorKind::TimedOut`] if the client stalls.
 pub async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
     mut response: &[u8],

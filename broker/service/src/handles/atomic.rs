@@ -80,7 +80,8 @@ impl AtomicWrite {
     /// Commits the changes, and waits until they are durable.
     ///
     /// # Errors
-    /// Those of any change. Unless the error is that the outcome is unknown, none has taken effect.
+    /// If any change is rejected, for example because its topic is full or its queue is restarting.
+    /// Unless the error is that the outcome is unknown, no change has taken effect.
     pub async fn commit(self) -> Result<AtomicCounts> {
         let Self { cx, mut joint, discards, acks, ack_calls } = self;
         let Some(cx) = cx else {

@@ -505,7 +505,7 @@ impl Topology {
     /// since the expiry was authorized when it was set.
     ///
     /// # Errors
-    /// Those of a commit.
+    /// If the change of the catalog cannot be committed, for example during a shutdown.
     pub async fn delete_if_expired(&self, topic: &TopicName) -> Result<()> {
         let deleted = self.cx.engine().executor().delete_if_expired(topic).await;
         deleted.map_err(|error| self.cx.fault(error))

@@ -87,7 +87,7 @@ pub enum TopicSet {
     Limited,
     /// Those that remove processed records.
     RemovingProcessed,
-    /// Those that are deleted at a [set time](TopicRecord::expires_ts).
+    /// The topics that are deleted at a [set time](TopicRecord::expires_ts).
     Expiring,
     /// Those with a [`PrivateName`].
     Private,

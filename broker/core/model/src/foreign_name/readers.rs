@@ -50,7 +50,10 @@ impl ReaderNaming {
 
     /// For a reader in a project, the topic that has the same ID there.
     pub fn topic_beside(&self, name: &DeploymentName) -> Option<TopicName> {
-        let rest = self.strip_kind(name).filter(|_| self.scope == ReaderScope::Project)?;
+        if self.scope != ReaderScope::Project {
+            return None;
+        }
+        let rest = self.strip_kind(name)?;
         [self.topic_kind, rest].join(SEPARATOR).parse().ok()
     }
 

@@ -157,7 +157,7 @@ impl Executor {
     /// Deletes a topic whose expiry has passed. If a deployment uses it by now, cancels the expiry instead.
     ///
     /// # Errors
-    /// Those of a commit.
+    /// If the change of the catalog cannot be committed, for example during a shutdown.
     pub async fn delete_if_expired(&self, topic: &TopicName) -> Result<(), Error> {
         let now = self.db.clock.confirmed_now();
         let find =

@@ -95,7 +95,7 @@ pub(crate) struct QueueLane {
     requests: mpsc::Receiver<QueueRequest>,
     sessions: watch::Receiver<SessionsState>,
     dispatcher: Dispatcher,
-    /// The key runs of new records that have preceded the next retry.
+    /// How many key runs of new records were leased ahead of a due retry since a parked record last began one.
     runs_before_retry: u32,
     /// No new record is leased before this time, because of the queue's delay.
     delayed_until: Option<Timestamp>,

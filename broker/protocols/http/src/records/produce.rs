@@ -112,7 +112,7 @@ pub(super) async fn produce(
     let bytes = batches.iter().map(|batch| batch.bytes().len()).sum();
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
-    let sent = batches.iter().next().filter(|_| has_request_key).cloned();
+    let sent = if has_request_key { batches.iter().next().cloned() } else { None };
     let stored = writer.store(batches).await?;
     if let (Some(sent), Stored::At(published)) = (sent, &stored) {
         Box::pin(reject_reused_key(&writer, &sent, published[0])).await?;

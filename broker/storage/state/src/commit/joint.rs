@@ -88,7 +88,9 @@ impl JointCommit {
         let mut writers = Vec::new();
         for (part, share) in self.parts.iter_mut().zip(shares) {
             writers.extend(part.outcome.take().map(|writer| (writer, share)));
-            if let Some(sequenced) = part.sequenced.take().filter(|_| !proposed.is_rejected()) {
+            if let Some(sequenced) = part.sequenced.take()
+                && !proposed.is_rejected()
+            {
                 let _ = sequenced.send(());
             }
         }
