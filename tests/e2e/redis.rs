@@ -413,11 +413,15 @@ async fn clients_that_never_read_do_not_delay_another_token_at_their_address() {
     let evictions = || broker.stderr().matches("timed out").count();
     until("their memory is used up", async || (evictions() > 0).then_some(())).await;
 
-    // Each read would otherwise have to wait until some of them are disconnected.
     for _ in 0..20 {
         assert_eq!(ids(&redis.call("XRANGE small - +").await).len(), 1);
     }
-    assert!(evictions() < 20, "{}", evictions());
+
+    // A client is evicted only while another waits for memory. Had the reads queued with those of the
+    // stalled clients, they would have ended after the last eviction.
+    let during_reads = evictions();
+    let is_contended = async || (evictions() > during_reads).then_some(());
+    until("the stalled clients prove to be still waiting for memory", is_contended).await;
 }
 
 #[tokio::test]
