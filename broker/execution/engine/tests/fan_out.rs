@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use logmill_engine::{Ack, Engine, Error, Options, Principal, Produce};
+use logmill_engine::{Ack, Engine, Error, JointCommit, Options, Principal, Produce};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
+use logmill_model::limits::COMMIT_BYTES_MAX;
 use logmill_model::{
     DeliverAt, DeploymentPatch, Header, OutputGrant, ProducerStamp, Record, RecordBatch,
     RecordConditions, TopicName, TopicPolicy, TransactionalId,
@@ -204,5 +205,23 @@ async fn a_delayed_record_does_not_wait_for_the_copies_of_another_topic() {
     delay(other.clone(), 1).await;
     until("the other record is delivered", || end(&engine, &other) == 1).await;
     assert!(more.iter().any(|name| end(&engine, name) == 0));
+    engine.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joint_commit_stops_collecting_once_its_copies_exceed_one_commit() {
+    const COPIES: usize = 3;
+    let (_machine, engine) = Machine::new().await;
+    let source: TopicName = "source".parse().unwrap();
+    bind(&engine, "few", source.clone(), destinations().skip(1).take(COPIES)).await;
+
+    let mut joint = JointCommit::default();
+    let mut rejection = None;
+    for _ in 0..=COMMIT_BYTES_MAX / (COPIES * PADDING_BYTES) {
+        let batches = vec![Produce::new(0, batch("a", PADDING_BYTES))];
+        rejection = Box::pin(engine.topics().produce_in(&mut joint, &source, batches)).await.err();
+    }
+    let rejection = format!("{:?}", rejection.expect("the last part does not fit"));
+    assert!(rejection.contains("TooLarge"), "{rejection}");
     engine.shutdown().await.unwrap();
 }

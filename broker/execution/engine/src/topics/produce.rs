@@ -377,6 +377,7 @@ impl Topics {
         let handle = if let Some(joint) = joint {
             let (part, handle) = CommitPart::new(commit);
             joint.add(part);
+            joint.check_size().map_err(|rejection| db.views.to_error(rejection))?;
             handle
         } else {
             let permit = db.sequencer.reserve(commit.batch_bytes() + decompressed_bytes).await?;

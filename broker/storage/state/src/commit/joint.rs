@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use logmill_model::limits::COMMIT_BYTES_MAX;
 use logmill_model::{CommitClass, DuplicateRecord};
 use tokio::sync::oneshot;
 
@@ -55,12 +56,27 @@ impl Drop for CommitPart {
 #[derive(Debug, Default)]
 pub struct JointCommit {
     parts: Vec<CommitPart>,
+    /// The total size of the batches in `parts`.
+    batch_bytes: usize,
 }
 
 impl JointCommit {
     /// Adds a part. Its preconditions are checked against the state before all parts.
     pub fn add(&mut self, part: CommitPart) {
+        self.batch_bytes += part.commit.batch_bytes();
         self.parts.push(part);
+    }
+
+    /// Checks that the batches so far could fit one commit. Routers and bindings can make a small request
+    /// arbitrarily large, so its writer must stop adding parts long before the sequencer would reject them.
+    ///
+    /// # Errors
+    /// [`Rejection::TooLarge`].
+    pub fn check_size(&self) -> Result<(), Rejection> {
+        if self.batch_bytes > COMMIT_BYTES_MAX {
+            return Err(Rejection::TooLarge { bytes: self.batch_bytes, max: COMMIT_BYTES_MAX });
+        }
+        Ok(())
     }
 
     /// Whether it has no part.
