@@ -259,6 +259,24 @@ async fn a_stream_expires_with_its_groups() {
 }
 
 #[tokio::test]
+async fn renewing_an_expiry_does_not_fill_the_audit_log() {
+    let (broker, mut redis) = start().await;
+    let audited =
+        async || broker.run("audit -o json").await.ok().stdout.matches("expires=").count();
+    redis.pipeline(&["XADD s * f v", "EXPIREAT s 9000000000"]).await;
+    let after_first = audited().await;
+    assert!(after_first > 0);
+
+    let renewals = ["EXPIREAT s 9000000000", "EXPIREAT s 9000000001", "EXPIREAT s 9000000002 XX"];
+    assert_eq!(json!(redis.pipeline(&renewals).await), json!([1, 1, 1]));
+    assert_eq!(redis.call("EXPIRETIME s").await, 9_000_000_002_u64);
+    assert_eq!(audited().await, after_first);
+
+    assert_eq!(redis.call("EXPIRE s 100").await, 1);
+    assert!(audited().await > after_first);
+}
+
+#[tokio::test]
 async fn only_a_stream_that_could_be_deleted_expires() {
     let (broker, mut redis) = start().await;
     broker.create_topic("native", 1).await;

@@ -36,6 +36,10 @@ pub(super) fn rows() -> Vec<Row> {
         read("EXISTS acme.s"),
         row("KEYS *", "topic.ls").access(Authenticated).shows("acme.s"),
         row("SCAN 0 COUNT 1000", "topic.ls").access(Authenticated).shows("acme.s"),
+        row("EXPIRE acme.s 9000", "topic.alter").audited(),
+        row("EXPIRE acme.s 9999", "topic.alter"),
+        read("TTL acme.s"),
+        row("PERSIST acme.s", "topic.alter").audited(),
         row("DEL acme.s", "topic.delete").audited(),
         row("INFO", "").access(Authenticated),
     ]

@@ -1,7 +1,7 @@
 //! The commands on keys. Every key is a stream.
 
 use logmill_model::Right;
-use logmill_service::{Caller, Command, Permission, TopicExpiry, ops, unless_missing};
+use logmill_service::{Caller, Command, ExpireIf, Permission, TopicExpiry, ops, unless_missing};
 use logmill_wire::Mode;
 use regex_lite::Regex;
 
@@ -111,6 +111,24 @@ pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
     let at = change.at(cx.now());
     let expiry =
         TopicExpiry { topic: stream.topic, id: stream.record.id, at, only: change.only.clone() };
+    let is_no_earlier = at.zip(stream.record.expires_ts).is_some_and(|(new, old)| new >= old);
+    let is_renewal = is_no_earlier && matches!(change.only[..], [] | [ExpireIf::Set]);
+    if !is_renewal {
+        return set_expiry(cx, expiry).await;
+    }
+
+    // The condition proves to the broker that the change is harmless, so it needs no audit entry.
+    if set_expiry(cx, TopicExpiry { only: vec![ExpireIf::Later], ..expiry }).await? {
+        return Ok(true);
+    }
+    // If the stream still exists, it has this expiry already, or a concurrent command has set a later
+    // one. The result is as if that command had followed this one.
+    let current = Stream::find(cx.topology, &change.key, Right::Admin).await?;
+    Ok(current.is_some_and(|current| current.record.id == stream.record.id))
+}
+
+/// Returns whether the topic exists and meets the conditions.
+async fn set_expiry(cx: &Context<'_>, expiry: TopicExpiry) -> Result<bool> {
     let applied = cx.topology.apply(vec![Command::SetTopicExpiry(expiry)], Mode::Force).await;
     Ok(unless_missing(applied)?.is_some_and(|outcomes| outcomes[0].report.exists))
 }

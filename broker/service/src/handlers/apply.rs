@@ -98,8 +98,8 @@ impl Context {
                     permission.subject().filter(|_| !is_dry_run && cx.service().is_clustered()),
                 );
             }
-            if is_dry_run {
-                let result = cx.execute(commands, mode, shards, &[]).await;
+            if is_dry_run || is_renewal(&commands) {
+                let result = cx.execute(commands, mode, shards, &subjects).await;
                 if let Err(Fault {
                     code: code @ ErrorCode::Forbidden, index: Some(index), ..
                 }) = result
@@ -161,11 +161,16 @@ impl Context {
             }
         })?;
         if !is_dry_run {
-            self.wait_for_replicas(&before | &affected()).await.map_err(|error| {
-let fault = Fault::from(error);
-if secrets.is_empty() && outcomes.iter().all(|outcome| outcome.report.secret.is_none()) { return fault; }
-after_change(fault, "the new secrets are lost, so revoke and recreate the new tokens, and rotate the new webhooks")
-})?;
+            if let Err(error) = self.wait_for_replicas(&before | &affected()).await {
+                let fault = Fault::from(error);
+                let has_webhook_secret =
+                    outcomes.iter().any(|outcome| outcome.report.secret.is_some());
+                if secrets.is_empty() && !has_webhook_secret {
+                    return Err(fault);
+                }
+                let advice = "the new secrets are lost, so revoke and recreate the new tokens, and rotate the new webhooks";
+                return Err(after_change(fault, advice));
+            }
             for (index, secret) in secrets {
                 outcomes[index].report.token = Some(secret);
             }
@@ -332,4 +337,10 @@ fn outcome_detail(outcome: &Outcome) -> String {
         json!({"version": report.deployed.as_ref().map(|deployed| deployed.version)}),
         json!({"records": (*ready > 0).then_some(ready), "confirmed": (!report.impacts.is_empty()).then_some(true)}),
     ])
+}
+
+/// Whether the commands only postpone the expiry of a topic. That is audited only if it is denied: applications
+/// renew an expiry with every write, which would push all other entries out of the audit log.
+fn is_renewal(commands: &[Command]) -> bool {
+    matches!(commands, [Command::SetTopicExpiry(expiry)] if expiry.is_renewal())
 }

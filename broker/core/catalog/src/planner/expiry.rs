@@ -25,6 +25,14 @@ pub struct TopicExpiry {
     pub only: Vec<ExpireIf>,
 }
 
+impl TopicExpiry {
+    /// Whether this can only move an existing expiry to a later time.
+    #[must_use]
+    pub fn is_renewal(&self) -> bool {
+        self.at.is_some() && self.only.contains(&ExpireIf::Later)
+    }
+}
+
 /// A condition on a topic's current expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpireIf {
