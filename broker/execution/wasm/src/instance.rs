@@ -167,7 +167,7 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
-        let returned = self.call(call, InputSize::of(&message.record), |guest, store| {
+        let returned = self.call(call, InputSize::from_record(&message.record), |guest, store| {
             guest.handle(message, store)
         });
         self.conclude(returned, &message.record)
@@ -230,7 +230,7 @@ impl Instance {
             log: &mut log,
             state: None,
         };
-        let input = InputSize::of(driver.attempt().record);
+        let input = InputSize::from_record(driver.attempt().record);
         let mut batch = Some(Batch::new(driver, self.limits));
         let returned = self.call(call, input, |guest, store| {
             mem::swap(&mut store.data_mut().batch, &mut batch);
@@ -267,9 +267,10 @@ impl Instance {
         message: &Message,
         call: CallContext<'_>,
     ) -> Result<Vec<Output>, Failure> {
-        let outputs = self.call(call, InputSize::of(&message.record), |guest, store| {
-            guest.route(message, store)
-        })?;
+        let outputs =
+            self.call(call, InputSize::from_record(&message.record), |guest, store| {
+                guest.route(message, store)
+            })?;
         let bytes_max = self.limits.output_bytes;
         let mut outputs =
             from_guest::outputs(&outputs, bytes_max).inspect_err(|_| self.running = None)?;
@@ -282,7 +283,7 @@ impl Instance {
     /// # Errors
     /// See [`Failure`].
     pub fn matches(&mut self, message: &Message, call: CallContext<'_>) -> Result<bool, Failure> {
-        Ok(self.call(call, InputSize::of(&message.record), |guest, store| {
+        Ok(self.call(call, InputSize::from_record(&message.record), |guest, store| {
             guest.matches(message, store)
         })?)
     }

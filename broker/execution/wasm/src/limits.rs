@@ -69,7 +69,7 @@ impl InputSize {
     const ENTRY_OVERHEAD_BYTES: usize = 128;
 
     #[inline]
-    pub(crate) fn of(record: &impl RecordView) -> Self {
+    pub(crate) fn from_record(record: &impl RecordView) -> Self {
         Self { bytes: record.value().map_or(0, <[u8]>::len) }
     }
 

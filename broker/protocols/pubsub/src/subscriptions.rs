@@ -48,7 +48,7 @@ impl Subscription {
         }
         let mut queue = caller.queue(subscription.deployment.clone(), Some(Right::Consume))?;
         queue.key_runs = subscription.settings.enable_message_ordering;
-        // Without a retry policy, a message that is nacked again and again would starve the others.
+        // Without a retry policy, a message that is nacked repeatedly would starve the others.
         queue.retries_last = subscription.settings.retry_policy.is_none();
         Ok((subscription, queue))
     }

@@ -40,7 +40,7 @@ enum Place {
 }
 
 impl Place {
-    fn of(command: &Command, now: Timestamp) -> Result<Self> {
+    fn for_command(command: &Command, now: Timestamp) -> Result<Self> {
         Ok(match command {
             Command::Constant(_) | Command::Connection(_) => Self::Anywhere,
             Command::Keys(KeyCommand::Expire(change))
@@ -94,7 +94,7 @@ pub(crate) struct Transaction {
 impl Transaction {
     /// Queues a command whose request had this size.
     pub(crate) fn push(&mut self, command: Command, bytes: usize, now: Timestamp) -> Result<()> {
-        let place = Place::of(&command, now)?;
+        let place = Place::for_command(&command, now)?;
         self.bytes += bytes.max(COMMAND_BYTES);
         self.reads += usize::from(place != Place::BeforeReads);
         if let Some(problem) = self.problem(&command, place) {

@@ -53,10 +53,12 @@ pub(crate) async fn add_all(cx: &Context<'_>, adds: &[Add]) -> Vec<Reply> {
         match submit(cx, adds).await {
             Err(Rejection::Record(_)) if adds.len() > 1 => {
                 for add in adds.chunks(1) {
-                    submitted.push(submit(cx, add).await.unwrap_or_else(|why| why.of(add)));
+                    submitted.push(
+                        submit(cx, add).await.unwrap_or_else(|rejection| rejection.reject_all(add)),
+                    );
                 }
             }
-            result => submitted.push(result.unwrap_or_else(|why| why.of(adds))),
+            result => submitted.push(result.unwrap_or_else(|rejection| rejection.reject_all(adds))),
         }
     }
     let mut replies = vec![Reply::Null; adds.len()];
@@ -82,7 +84,7 @@ impl Rejection {
         error
     }
 
-    fn of<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
+    fn reject_all<'a>(self, adds: &'a [&'a Add]) -> Submitted<'a> {
         let error = self.into_error();
         Submitted { adds, plans: vec![Plan::Skip(Err(error).into()); adds.len()], storing: None }
     }

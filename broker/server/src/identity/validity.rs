@@ -16,7 +16,7 @@ pub(crate) struct Validity {
 
 impl Validity {
     /// Reads the validity of a DER-encoded X.509 certificate.
-    pub(crate) fn of(certificate: &[u8]) -> ASN1Result<Self> {
+    pub(crate) fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
         yasna::parse_der(certificate, |reader| {
             reader.read_sequence(|parts| {
                 let validity = parts.next().read_sequence(Self::find)?;
@@ -86,7 +86,7 @@ mod tests {
         parameters.not_before = date_time_ymd(2020, 2, 3);
         parameters.not_after = date_time_ymd(2060, 4, 5);
         let certificate = parameters.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        let validity = Validity::of(certificate.der()).unwrap();
+        let validity = Validity::from_der(certificate.der()).unwrap();
         let early = validity.problem(Timestamp::ZERO).unwrap();
         assert_eq!(early, "is not valid until 2020-02-03T00:00:00Z");
         assert_eq!(validity.problem(validity.not_after), None);

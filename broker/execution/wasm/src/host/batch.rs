@@ -185,7 +185,7 @@ impl Host {
         }
         let attempt = driver.attempt();
         let now = attempt.now;
-        let input = InputSize::of(attempt.record);
+        let input = InputSize::from_record(attempt.record);
         let next = convert(&attempt);
         self.begin(now, deadline_ms);
         self.set_input(input);

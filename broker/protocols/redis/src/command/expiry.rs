@@ -35,7 +35,7 @@ pub(crate) struct TimeFormat {
 
 impl TimeFormat {
     /// The prefix `P` means milliseconds, and the suffixes `AT` and `TIME` mean Unix time.
-    fn of(command: &str) -> Self {
+    fn for_command(command: &str) -> Self {
         let unit_ms = if command.starts_with('p') { 1 } else { 1000 };
         Self { unit_ms, is_absolute: command.ends_with("at") || command.ends_with("time") }
     }
@@ -52,7 +52,7 @@ impl TimeFormat {
 }
 
 pub(super) fn expire(args: &mut Arguments) -> Result<KeyCommand> {
-    let format = TimeFormat::of(args.command());
+    let format = TimeFormat::for_command(args.command());
     let key = args.name()?;
     let number = args.integer()?;
     if number.checked_mul(format.unit_ms).is_none() {
@@ -83,5 +83,5 @@ pub(super) fn persist(args: &mut Arguments) -> Result<KeyCommand> {
 }
 
 pub(super) fn time_to_live(args: &mut Arguments) -> Result<KeyCommand> {
-    Ok(KeyCommand::TimeToLive(args.name()?, TimeFormat::of(args.command())))
+    Ok(KeyCommand::TimeToLive(args.name()?, TimeFormat::for_command(args.command())))
 }

@@ -66,7 +66,7 @@ impl QueueLane {
     }
 
     /// Whether a due record is a retry that lets the next new record go first, because that has waited longer.
-    /// A record that fails again and again would otherwise starve all other keys. The limits keep a backlog from
+    /// A record that keeps failing would otherwise starve all other keys. The limits keep a backlog from
     /// starving the retry in turn.
     async fn yields_to_new(&mut self, due: Offset, filling: &Filling) -> bool {
         let Some(failed_ts) = self.driver.delivery.tried_ts(due) else { return false };
