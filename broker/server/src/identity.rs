@@ -71,7 +71,7 @@ impl TlsIdentity {
                 "contains no PEM certificate; if the broker created it, delete it to get a new one";
             return Err(Error::content(chain, problem));
         }
-        let validity = Validity::from_der(&certificates[0]).map_err(|cause| {
+        let validity = Validity::from_chain(&certificates).map_err(|cause| {
             Error::content(chain, format!("is not an X.509 certificate: {cause}"))
         })?;
         let private = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|cause| {

@@ -1,6 +1,7 @@
 //! The period in which a certificate is valid (RFC 5280, section 4.1.2.5).
 
 use logmill_model::Timestamp;
+use rustls::pki_types::CertificateDer;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, BERReaderSeq, Tag};
 
@@ -15,8 +16,20 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
+    /// The period in which both the leaf of a chain and its issuer are valid. Further certificates do not
+    /// count: bundles often end with an expired cross-signature, which clients do not need.
+    pub(crate) fn from_chain(chain: &[CertificateDer<'_>]) -> ASN1Result<Self> {
+        let mut common = Self { not_before: Timestamp::ZERO, not_after: Timestamp(u64::MAX) };
+        for certificate in chain.iter().take(2) {
+            let own = Self::from_der(certificate)?;
+            common.not_before = common.not_before.max(own.not_before);
+            common.not_after = common.not_after.min(own.not_after);
+        }
+        Ok(common)
+    }
+
     /// Reads the validity of a DER-encoded X.509 certificate.
-    pub(crate) fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
+    fn from_der(certificate: &[u8]) -> ASN1Result<Self> {
         yasna::parse_der(certificate, |reader| {
             reader.read_sequence(|parts| {
                 let validity = parts.next().read_sequence(Self::find)?;
@@ -92,6 +105,19 @@ mod tests {
         assert_eq!(validity.problem(validity.not_after), None);
         let late = validity.problem(Timestamp(u64::MAX)).unwrap();
         assert_eq!(late, "expired at 2060-04-05T00:00:00Z");
+    }
+
+    #[test]
+    fn a_chain_expires_with_its_leaf_or_the_issuer_of_that() {
+        for years in [[2030, 2040, 2020], [2040, 2030, 2020]] {
+            let chain = years.map(|year| {
+                let mut parameters = CertificateParams::default();
+                parameters.not_after = date_time_ymd(year, 1, 1);
+                parameters.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
+            });
+            let end = Validity::from_chain(&chain).unwrap().not_after;
+            assert_eq!(end.to_rfc3339(), "2030-01-01T00:00:00Z");
+        }
     }
 
     #[test]
