@@ -309,6 +309,7 @@ async fn a_transaction_adds_acknowledges_deletes_trims_and_reads() {
             "XADD t 2-1 f v, XADD u 3-1 f v, XTRIM t MAXLEN 1, EXPIRE u 99",
             json!(["2-1", "3-1", 1, 1]),
         ),
+        ("EXPIRE u 500 NX, PERSIST u, TTL u", json!([0, 1, -1])),
         ("XTRIM t MAXLEN 0, XADD t 4-1 f v, XLEN t", json!([1, "4-1", 1])),
         ("XACK s none 1-1, XDEL none 1-1, XREAD BLOCK 0 STREAMS t $", json!([0, 0, null])),
     ] {

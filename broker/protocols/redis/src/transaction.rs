@@ -12,7 +12,7 @@ use logmill_model::{Offset, Right, Timestamp};
 use logmill_service::{AtomicWrite, ErrorCode, Permission};
 use tokio::time::sleep;
 
-use crate::command::{Add, Command, GroupCommand, KeyCommand, NewId, StreamCommand, Write};
+use crate::command::{Add, Command, Expire, GroupCommand, KeyCommand, NewId, StreamCommand, Write};
 use crate::error::{Error, Result};
 use crate::group::Group;
 use crate::limits::{APPEND_TRIES_MAX, REQUEST_BYTES_MAX};
@@ -245,19 +245,30 @@ impl Transaction {
                 Command::Keys(KeyCommand::Expire(change)) => {
                     let topic = topic_name(&change.key);
                     cx.caller.authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))?;
-                    // An earlier expiry could otherwise pass after the commit, and take the new entries with it.
-                    let stream = Stream::find(cx.topology, &change.key, Right::Admin).await?;
-                    if stream.is_some_and(|stream| stream.record.expires_ts.is_some())
-                        && keys::expire(cx, change).await?
-                    {
-                        staged.replies[index] = Some(Reply::Integer(1));
-                    }
+                    staged.replies[index] = change_existing_expiry(cx, change).await?;
                 }
                 _ => {}
             }
         }
         Ok(staged)
     }
+}
+
+/// Runs an `EXPIRE` before the commit if its stream has an expiry, which could otherwise pass after the commit and take the
+/// new entries with it. Returns None if the command is still to be run.
+async fn change_existing_expiry(cx: &Context<'_>, change: &Expire) -> Result<Option<Reply>> {
+    let has_expiry = async || -> Result<bool> {
+        let stream = Stream::find(cx.topology, &change.key, Right::Admin).await?;
+        Ok(stream.is_some_and(|stream| stream.record.expires_ts.is_some()))
+    };
+    if !has_expiry().await? {
+        return Ok(None);
+    }
+    if keys::expire(cx, change).await? {
+        return Ok(Some(Reply::Integer(1)));
+    }
+    // Either its condition does not hold, or the stream has just expired and the commit may create it again.
+    Ok(has_expiry().await?.then_some(Reply::Integer(0)))
 }
 
 /// The writes of a transaction, by the indexes of their commands.
