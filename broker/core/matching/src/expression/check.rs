@@ -150,8 +150,13 @@ impl Check<'_> {
         }
         let mut parts = call.target.as_deref_mut().into_iter().chain(&mut call.args);
         parts.try_for_each(|part| self.visit(part, depth))?;
-        if !self.variables.is_empty() {
+
+        let is_in_loop = !self.variables.is_empty();
+        if is_in_loop {
             charge_operands(call);
+        }
+        if call.func_name == operators::IN && (is_in_loop || !call.args.iter().any(is_constant)) {
+            cost::IS_MEMBER.clone_into(&mut call.func_name);
         }
         Ok(())
     }
@@ -186,24 +191,24 @@ impl Check<'_> {
 fn charge_operands(call: &mut CallExpr) {
     use operators::{EQUALS, GREATER, GREATER_EQUALS, IN, INDEX, LESS, LESS_EQUALS, NOT_EQUALS};
 
-    let is_constant = |operand: &IdedExpr| matches!(operand.expr, Expr::Literal(_) | Expr::List(_));
     let charge = |operand: &mut IdedExpr, function| {
         if !is_constant(operand) {
             wrap(operand, function, None);
         }
     };
     match (call.func_name.as_str(), &mut call.args[..]) {
-        // A comparison reads no more than its smaller operand, so either one bounds it.
-        (EQUALS | NOT_EQUALS | LESS | LESS_EQUALS | GREATER | GREATER_EQUALS, [left, right])
-            if !is_constant(right) =>
-        {
+        (EQUALS | NOT_EQUALS, [_, right]) if is_constant(right) => {}
+        // CEL copies operands of different types into an error, so even a comparison with a number
+        // may take as long as its larger operand.
+        (EQUALS | NOT_EQUALS | LESS | LESS_EQUALS | GREATER | GREATER_EQUALS, [left, right]) => {
             charge(left, cost::COMPARE);
+            charge(right, cost::COMPARE);
         }
-        (IN, [item, container]) if !is_constant(container) => {
+        (IN, [item, container]) => {
             charge(item, cost::COMPARE);
             charge(container, cost::SEARCH);
         }
-        (INDEX, [_, key]) => charge(key, cost::COMPARE),
+        (INDEX, [_, key]) => wrap(key, cost::LOOK_UP, None),
         (name, arguments) if FUNCTIONS.contains(&name) => {
             for operand in call.target.as_deref_mut().into_iter().chain(arguments) {
                 charge(operand, cost::SCAN);
@@ -211,6 +216,10 @@ fn charge_operands(call: &mut CallExpr) {
         }
         _ => {}
     }
+}
+
+fn is_constant(operand: &IdedExpr) -> bool {
+    matches!(operand.expr, Expr::Literal(_) | Expr::List(_))
 }
 
 /// Replaces `node` by `function(node)` or `function(node, second)`.

@@ -12,12 +12,14 @@
 
 use std::cell::Cell;
 
-use cel::common::types::{self, CelBytes, CelInt, CelList, CelMap, CelMapKey, CelString};
+use cel::common::types::{
+    self, CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelString,
+};
 use cel::common::value::{CowVal, Val};
 use cel::{Env, ExecutionError};
 
 use super::TooCostly;
-use crate::number::Function;
+use crate::number::{Function, Number};
 
 /// The steps to evaluate one node of an expression, or to copy one element. Comparing an element takes one.
 const NODE_STEPS: u64 = 8;
@@ -39,12 +41,16 @@ const YIELDING_ELEMENTS_MAX: u64 = 1 << 20;
 
 /// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
 pub(super) const ITERATE: &str = "@iterate";
-/// Pays for comparing all of a value.
+/// Pays for comparing all of a value, which may copy it.
 pub(super) const COMPARE: &str = "@compare";
 /// Pays for searching a list. A lookup in a map is free.
 pub(super) const SEARCH: &str = "@search";
 /// Pays for scanning a text. Other values are free.
 pub(super) const SCAN: &str = "@scan";
+/// Pays for using a value as a key or an index.
+pub(super) const LOOK_UP: &str = "@look_up";
+/// Replaces the operator `in`, and spends nothing; see [`is_member`].
+pub(super) const IS_MEMBER: &str = "@is_member";
 
 thread_local! {
     /// The steps that the running evaluation has left; `None` once it has exceeded them. CEL passes
@@ -84,7 +90,7 @@ pub(super) fn limit<T>(
 }
 
 pub(super) fn declare_functions(env: &mut Env) {
-    let functions: [(&str, usize, Function); 4] = [
+    let functions: [(&str, usize, Function); 6] = [
         (ITERATE, 2, |operands| {
             let nodes = operands[1]
                 .downcast_ref::<CelInt>()
@@ -94,7 +100,7 @@ pub(super) fn declare_functions(env: &mut Env) {
                 (count_items(range) * nodes + count_elements(range)) * NODE_STEPS
             })
         }),
-        (COMPARE, 1, |operands| spend(operands, count_elements)),
+        (COMPARE, 1, |operands| spend(operands, steps_to_copy)),
         (SEARCH, 1, |operands| {
             spend(operands, |container| match container.downcast_ref::<CelMap<'_>>() {
                 Some(_) => 0,
@@ -102,10 +108,35 @@ pub(super) fn declare_functions(env: &mut Env) {
             })
         }),
         (SCAN, 1, |operands| spend(operands, text_elements)),
+        (LOOK_UP, 1, |operands| {
+            // CEL's own error for such an index contains a copy of the list.
+            let double = operands[0].downcast_ref::<CelDouble>().map(|double| *double.inner());
+            if double.is_some_and(|double| !matches!(Number::from(double), Number::Int(_))) {
+                return Err(ExecutionError::function_error("index", "not an integer"));
+            }
+            spend(operands, steps_to_copy)
+        }),
+        (IS_MEMBER, 2, |operands| {
+            let is_member = is_member(operands[0].as_ref(), operands[1].as_ref())?;
+            Ok(CowVal::owned(CelBool::from(is_member)))
+        }),
     ];
     for (name, arity, function) in functions {
         let operands = (0..arity).map(|_| types::DYN_TYPE).collect();
         env.add_overload(name, name, operands, function).expect("each name is declared once");
+    }
+}
+
+/// Evaluates `item in container` in linear time. CEL itself would copy the item once for each number in a list.
+fn is_member(item: &(dyn Val + '_), container: &(dyn Val + '_)) -> Result<bool, ExecutionError> {
+    if let Some(list) = container.downcast_ref::<CelList<'_>>() {
+        let size = count_elements(item);
+        let mut same_size = list.inner().iter().filter(|other| count_elements(&***other) == size);
+        return Ok(same_size.any(|other| other.equals(item)));
+    }
+    match container.as_container() {
+        Some(map) => map.contains(item),
+        None => Err(ExecutionError::function_error("in", "needs a list or a map")),
     }
 }
 
@@ -138,6 +169,12 @@ pub(super) fn count_elements(value: &(dyn Val + '_)) -> u64 {
         }
     }
     count
+}
+
+/// The steps to copy a value. A text is a single allocation, so that is no slower than comparing it.
+fn steps_to_copy(value: &(dyn Val + '_)) -> u64 {
+    let steps_per_element = if count_items(value) > 0 { NODE_STEPS } else { 1 };
+    count_elements(value) * steps_per_element
 }
 
 /// The number of iterations of a loop over a value.
