@@ -9,6 +9,10 @@
 //!    it has been passed. If there is no room, the reader drops it, waits, and reads it again.
 //!    Reads of ordinary batches never wait for this.
 //!
+//! The readers of one topic may keep their batches for long, as webhooks do whose receiver hangs.
+//! So that they do not block other topics, part of the memory is a *reserve*, in which each topic
+//! may have only one batch.
+//!
 //! A reader may need a second large batch before it can drop its first, as a join does. So that
 //! this cannot deadlock, the first reader in line may exceed the budget if nothing is freed for a
 //! while. That while doubles as the excess grows.
@@ -19,9 +23,9 @@ use std::time::Duration;
 
 use logmill_log::StoredBatch;
 use logmill_model::limits::BATCH_BYTES_MAX;
-use logmill_model::{Compression, RecordBatch};
+use logmill_model::{Compression, RecordBatch, TopicId};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
 /// Smaller batches are not worth sharing.
@@ -34,20 +38,34 @@ const PATIENCE: Duration = Duration::from_millis(500);
 pub(crate) struct ReadMemory {
     /// Has one permit for each [`BATCH_BYTES_MAX`].
     loads: Semaphore,
-    large_bytes_max: usize,
-    /// The sum of all [`Charge`]s.
-    large_bytes: watch::Sender<usize>,
-    /// Held by the first reader in line. The others wait for it in the order of their arrival.
-    line: tokio::sync::Mutex<()>,
+    /// The memory for the large batches of any topic.
+    common: Pool,
+    /// The memory for one large batch per topic, if `common` is full.
+    reserve: Pool,
+    /// For each topic, the lock of the reader that uses `reserve` or waits for it.
+    turns: Mutex<HashMap<TopicId, Weak<AsyncMutex<()>>>>,
     /// The batches in use that later readers can share, by checksum.
     in_use: Mutex<HashMap<u32, Weak<SharedBatch>>>,
 }
 
-/// The memory of large batches. Dropping it frees that memory.
+/// A budget for large batches, which serves its readers in the order of their arrival.
+#[derive(Debug)]
+struct Pool {
+    bytes_max: usize,
+    /// The sum of all [`Charge`]s.
+    used: watch::Sender<usize>,
+    /// Held by the first reader in line.
+    line: AsyncMutex<()>,
+}
+
+/// The memory of a large batch. Dropping it frees that memory.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    large_bytes: watch::Sender<usize>,
+    /// The total of its pool.
+    used: watch::Sender<usize>,
     bytes: usize,
+    /// Its topic's turn, if it is in the reserve.
+    turn: Option<OwnedMutexGuard<()>>,
 }
 
 /// The one copy of a batch that its readers share.
@@ -74,9 +92,9 @@ impl ReadMemory {
         let half = (bytes / 2).max(1);
         Self {
             loads: Semaphore::new(half.div_ceil(BATCH_BYTES_MAX)),
-            large_bytes_max: half,
-            large_bytes: watch::Sender::new(0),
-            line: tokio::sync::Mutex::default(),
+            common: Pool::new(half.div_ceil(2)),
+            reserve: Pool::new(half.div_ceil(2)),
+            turns: Mutex::default(),
             in_use: Mutex::default(),
         }
     }
@@ -116,7 +134,7 @@ impl ReadMemory {
     ) -> Result<(), NoRoom> {
         let mut charge = |bytes| match reserved.take() {
             Some(reserved) => Ok(reserved),
-            None => self.try_charge(bytes),
+            None => self.common.try_charge(bytes),
         };
         let stored_bytes = batch.bytes().len();
         if batch.is_large() && batch.compression() != Compression::None {
@@ -149,24 +167,56 @@ impl ReadMemory {
         shared
     }
 
+    /// Waits for the memory that a read of `topic` has lacked.
+    pub(crate) async fn wait_for(&self, topic: TopicId, NoRoom(bytes): NoRoom) -> Charge {
+        let from_reserve = async {
+            let turn = self.turn_lock(topic).lock_owned().await;
+            let mut charge = self.reserve.wait_for(bytes).await;
+            charge.turn = Some(turn);
+            charge
+        };
+        tokio::select! {
+            biased;
+            charge = self.common.wait_for(bytes) => charge,
+            charge = from_reserve => charge,
+        }
+    }
+
+    fn turn_lock(&self, topic: TopicId) -> Arc<AsyncMutex<()>> {
+        let mut turns = self.turns.lock();
+        if let Some(lock) = turns.get(&topic).and_then(Weak::upgrade) {
+            return lock;
+        }
+        turns.retain(|_, lock| lock.strong_count() > 0);
+        let lock = Arc::default();
+        turns.insert(topic, Arc::downgrade(&lock));
+        lock
+    }
+}
+
+impl Pool {
+    fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, used: watch::Sender::new(0), line: AsyncMutex::default() }
+    }
+
     fn fits(&self, used: usize, bytes: usize) -> bool {
-        used == 0 || used + bytes <= self.large_bytes_max
+        used == 0 || used + bytes <= self.bytes_max
     }
 
     /// Charges `bytes` if they are free, and no other reader waits for them.
     fn try_charge(&self, bytes: usize) -> Result<Charge, NoRoom> {
         let _first_in_line = self.line.try_lock().map_err(|_| NoRoom(bytes))?;
-        let used = *self.large_bytes.borrow();
+        let used = *self.used.borrow();
         if self.fits(used, bytes) { Ok(self.charge(bytes)) } else { Err(NoRoom(bytes)) }
     }
 
-    /// Waits for the memory that a read has lacked.
-    pub(crate) async fn wait_for(&self, NoRoom(bytes): NoRoom) -> Charge {
+    /// Waits until `bytes` are free, or nothing has been freed for too long.
+    async fn wait_for(&self, bytes: usize) -> Charge {
         let _first_in_line = self.line.lock().await;
-        let mut changes = self.large_bytes.subscribe();
+        let mut changes = self.used.subscribe();
         loop {
             let used = *changes.borrow_and_update();
-            let doublings = 2 * used.saturating_sub(self.large_bytes_max) / self.large_bytes_max;
+            let doublings = 2 * used.saturating_sub(self.bytes_max) / self.bytes_max;
             let patience = PATIENCE * (1 << doublings.min(10));
             if self.fits(used, bytes) || timeout(patience, changes.changed()).await.is_err() {
                 return self.charge(bytes);
@@ -175,14 +225,14 @@ impl ReadMemory {
     }
 
     fn charge(&self, bytes: usize) -> Charge {
-        self.large_bytes.send_modify(|used| *used += bytes);
-        Charge { large_bytes: self.large_bytes.clone(), bytes }
+        self.used.send_modify(|used| *used += bytes);
+        Charge { used: self.used.clone(), bytes, turn: None }
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.large_bytes.send_modify(|used| *used -= self.bytes);
+        self.used.send_modify(|used| *used -= self.bytes);
     }
 }
 
@@ -195,6 +245,7 @@ mod tests {
     use crate::testing::stored_batch;
 
     const MIB: usize = 1 << 20;
+    const TOPIC: TopicId = TopicId(100);
 
     fn batch(byte: u8, bytes: usize) -> RecordBatch {
         let record = Record { value: Some(vec![byte; bytes].into()), ..Record::default() };
@@ -210,7 +261,7 @@ mod tests {
 
     #[test]
     fn readers_of_one_batch_share_its_memory() {
-        let memory = ReadMemory::new(8 * MIB);
+        let memory = ReadMemory::new(16 * MIB);
         for bytes in [MIB, 3 * MIB] {
             let [first, second] =
                 [(); 2].map(|()| load(&memory, batch(1, bytes)).unwrap().value.unwrap());
@@ -221,10 +272,11 @@ mod tests {
     #[tokio::test]
     async fn a_large_record_is_charged_until_it_is_dropped_and_delays_no_ordinary_one() {
         for compression in [Compression::None, Compression::Lz4] {
-            let memory = ReadMemory::new(8 * MIB);
+            let memory = ReadMemory::new(16 * MIB);
             let first = load(&memory, batch(1, 3 * MIB).compress(compression)).unwrap();
             let no_room = load(&memory, batch(2, 3 * MIB)).map(drop).unwrap_err();
-            let mut waiting = Box::pin(memory.wait_for(no_room));
+            let _in_reserve = memory.wait_for(TOPIC, no_room).await;
+            let mut waiting = Box::pin(memory.wait_for(TOPIC, NoRoom(3 * MIB)));
             assert!((&mut waiting).now_or_never().is_none());
             assert!(load(&memory, batch(3, MIB)).is_ok());
 
@@ -235,8 +287,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_reader_that_holds_the_whole_budget_still_gets_its_next_batch() {
-        let memory = ReadMemory::new(8 * MIB);
+        let memory = ReadMemory::new(16 * MIB);
         let _first = load(&memory, batch(1, 3 * MIB)).unwrap();
-        timeout(100 * PATIENCE, memory.wait_for(NoRoom(3 * MIB))).await.unwrap();
+        let _second = memory.wait_for(TOPIC, NoRoom(3 * MIB)).await;
+        timeout(100 * PATIENCE, memory.wait_for(TOPIC, NoRoom(3 * MIB))).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_waiting_readers_of_one_topic_do_not_delay_another_topic() {
+        let memory = ReadMemory::new(32 * MIB);
+        let read = |topic| Box::pin(memory.wait_for(topic, NoRoom(3 * MIB)));
+        let mut readers = [TOPIC; 10].map(read);
+        let held = Vec::from_iter(readers.iter_mut().filter_map(|reader| reader.now_or_never()));
+        assert_eq!(held.len(), 3);
+
+        assert!(read(TopicId(101)).now_or_never().is_some());
     }
 }

@@ -91,7 +91,7 @@ impl Database {
                 }
                 Err(no_room) => {
                     drop(permit);
-                    reserved = Some(Box::pin(memory.wait_for(no_room)).await);
+                    reserved = Some(Box::pin(memory.wait_for(partition.topic, no_room)).await);
                 }
             }
         }
