@@ -101,7 +101,7 @@ table! {
         /// Whether to remove the records that all deployments and consumer groups of the topic have processed.
         /// Default: `false`.
         "remove_processed" remove_processed: bool = false;
-        /// Whether Redis clients that may produce to the topic can delete and trim its entries. Default: `false`.
+        /// Whether Redis clients that may write and read the topic can delete and trim its entries. Default: `false`.
         "allow_discards" allow_discards: bool = false;
         /// Stores records with the same `idempotency-key` header only once within this duration, such as
         /// `"5m"`. Default: `"off"`.

@@ -50,7 +50,7 @@ pub(crate) struct Flags {
         default_missing_value = "true"
     )]
     remove_processed: Option<bool>,
-    /// Let Redis clients that may produce to the topic delete and trim its entries; `--allow-discards=false`
+    /// Let Redis clients that may write and read the topic delete and trim its entries; `--allow-discards=false`
     /// turns it off
     #[arg(
         long,
