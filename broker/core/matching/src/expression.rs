@@ -16,7 +16,7 @@ use cel::{Context, Env, IdedExpr, Value};
 
 use super::input::MatchInput;
 use super::{FailureCounter, number};
-use crate::limits::{EXPRESSION_BYTES_MAX, JSON_ELEMENTS_MAX};
+use crate::limits::EXPRESSION_BYTES_MAX;
 
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
@@ -51,10 +51,10 @@ pub enum InvalidExpression {
     Syntax(String),
 }
 
-/// The loops of an expression need far more work than a pass over the record.
+/// The loops of an expression need far more work than a pass over the record, or its value is too large to parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the expression took more than two passes over the record; avoid nested loops over large lists"
+    "the expression took more than two passes over the record, or its JSON has too many elements for this broker's memory; avoid nested loops over large lists"
 )]
 pub struct TooCostly;
 
@@ -140,6 +140,9 @@ impl Expression {
         context.set_variable_resolver(&variables);
         let evaluate = || Value::resolve(&self.checked, &context);
         let check::Summary { uses_value, has_loops, nodes } = self.summary;
+        if uses_value && input.has_too_many_elements() {
+            return Err(NoResult::TooCostly);
+        }
         let result = if has_loops {
             let elements = if uses_value { cost::count_elements(input.value()) } else { 0 };
             cost::limit(nodes.into(), elements, evaluate)
@@ -153,15 +156,7 @@ impl Expression {
                 Err(NoResult::Failed(format!("result must be a bool, got {}", other.type_of())))
             }
             Err(_) if uses_value && input.has_invalid_value() => {
-                let max = *JSON_ELEMENTS_MAX;
-                // An element has at least two bytes.
-                let bytes = input.record.value.map_or(0, <[u8]>::len);
-                Err(NoResult::Failed(match bytes > 2 * max {
-                    true => {
-                        format!("the value is not JSON with at most {max} elements")
-                    }
-                    false => "the value is not JSON".to_owned(),
-                }))
+                Err(NoResult::Failed("the value is not JSON".to_owned()))
             }
             Err(error) => Err(NoResult::Failed(error.to_string())),
         }

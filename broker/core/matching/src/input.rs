@@ -107,6 +107,15 @@ impl<'r> MatchInput<'r> {
         &**self.value.get_or_init(parse)
     }
 
+    /// Whether parsing the value stops at [`JSON_ELEMENTS_MAX`].
+    pub(super) fn has_too_many_elements(&self) -> bool {
+        let Some(value) = self.record.value else { return false };
+        // An element has at least two bytes. Exceeding the limit is the only error that is not about syntax.
+        value.len() > 2 * *JSON_ELEMENTS_MAX
+            && self.has_invalid_value()
+            && Json::parse(value).is_err_and(|error| error.is_data())
+    }
+
     /// Whether the record has a value that is not JSON.
     pub(super) fn has_invalid_value(&self) -> bool {
         self.record.value.is_some_and(|value| value.trim_ascii() != b"null")

@@ -12,9 +12,13 @@ pub const EXPRESSION_BYTES_MAX: usize = 3 << 10;
 /// Elements of a value that is parsed as JSON, at any depth. Each takes up to 90 bytes, and all cores
 /// together may use a quarter of the memory. From 3 GiB per core, that admits the largest record.
 pub(crate) static JSON_ELEMENTS_MAX: LazyLock<usize> = LazyLock::new(|| {
+    const MIN: usize = 1 << 20;
+    if cfg!(test) {
+        return MIN;
+    }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let bytes_per_core = logmill_platform::current().memory_bytes() as usize / 4 / cores;
-    (bytes_per_core / 90).max(1 << 20)
+    (bytes_per_core / 90).max(MIN)
 });
 /// How deeply an expression may be nested.
 pub(crate) const EXPRESSION_DEPTH_MAX: usize = 48;

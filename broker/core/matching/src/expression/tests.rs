@@ -168,6 +168,15 @@ fn a_value_with_a_large_text_is_parsed() {
 }
 
 #[test]
+fn a_value_that_is_too_large_to_parse_does_not_count_as_a_mismatch() {
+    let ones = "1,".repeat(*crate::limits::JSON_ELEMENTS_MAX + 1);
+    let list = batch(Some("k"), &format!("[{ones}1]"), &[]);
+    assert_eq!(result("value != null", &list), Err(NoResult::TooCostly));
+    assert_eq!(result("key == 'k'", &list), Ok(true));
+    assert_eq!(result("value != null", &batch(None, &ones, &[])), Ok(false));
+}
+
+#[test]
 fn one_pass_over_a_large_record_succeeds_and_a_pass_per_item_does_not() {
     let items = vec![r#"{"sku": "chair", "tags": ["a", "b"]}"#; 20_000].join(",");
     let text = "a".repeat(200_000);
