@@ -418,12 +418,13 @@ async fn readers_that_need_more_than_the_memory_for_responses_take_turns() {
 
 #[tokio::test]
 async fn clients_that_never_read_do_not_delay_another_token_at_their_address() {
+    const STALLED_CLIENTS: usize = 300;
     let (broker, mut redis) = start().await;
     redis.pipeline(&vec![format!("XADD large * f {}", "v".repeat(100_000)); 9]).await;
     redis.call("XADD small * f v").await;
     let hog = broker.with_token("hog", "--allow consume").await;
     let mut stalled = Vec::new();
-    for _ in 0..100 {
+    for _ in 0..STALLED_CLIENTS {
         stalled.push(Connection::open(&hog).await);
     }
     for connection in &mut stalled {
@@ -436,11 +437,9 @@ async fn clients_that_never_read_do_not_delay_another_token_at_their_address() {
         assert_eq!(ids(&redis.call("XRANGE small - +").await).len(), 1);
     }
 
-    // A client is evicted only while another waits for memory. Had the reads queued with those of the
-    // stalled clients, they would have ended after the last eviction.
-    let during_reads = evictions();
-    let is_contended = async || (evictions() > during_reads).then_some(());
-    until("the stalled clients prove to be still waiting for memory", is_contended).await;
+    // Had the reads queued with those of the stalled clients, most of these would be evicted by now. They also
+    // evict each other, but only as many at a time as the memory has room for.
+    assert!(evictions() < STALLED_CLIENTS / 2, "{}", evictions());
 }
 
 #[tokio::test]
