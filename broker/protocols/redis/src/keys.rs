@@ -117,7 +117,7 @@ pub(crate) async fn expire(cx: &Context<'_>, change: &Expire) -> Result<bool> {
         return set_expiry(cx, expiry).await;
     }
 
-    // The condition proves to the broker that the change is harmless, so it needs no audit entry.
+    // With `ExpireIf::Later`, the change cannot shorten the stream's life, so the service does not audit it.
     if set_expiry(cx, TopicExpiry { only: vec![ExpireIf::Later], ..expiry }).await? {
         return Ok(true);
     }

@@ -52,7 +52,7 @@ pub(crate) struct ReadMemory {
 #[derive(Debug)]
 struct Pool {
     bytes_max: usize,
-    /// The sum of all [`Charge`]s.
+    /// The bytes in use: the sum of this pool's [`Charge`]s.
     used: watch::Sender<usize>,
     /// Held by the first reader in line.
     line: AsyncMutex<()>,
@@ -61,10 +61,10 @@ struct Pool {
 /// The memory of a large batch. Dropping it frees that memory.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    /// The total of its pool.
+    /// The bytes in use of the [`Pool`] that this charge belongs to.
     used: watch::Sender<usize>,
     bytes: usize,
-    /// Its topic's turn, if it is in the reserve.
+    /// For a charge in the reserve, the lock that keeps the topic's other readers out of the reserve.
     turn: Option<OwnedMutexGuard<()>>,
 }
 
@@ -167,7 +167,8 @@ impl ReadMemory {
         shared
     }
 
-    /// Waits for the memory that a read of `topic` has lacked.
+    /// Reserves the memory for a batch of `topic` that [`admit`](Self::admit) has rejected, from the
+    /// first pool that has room.
     pub(crate) async fn wait_for(&self, topic: TopicId, NoRoom(bytes): NoRoom) -> Charge {
         let from_reserve = async {
             let turn = self.turn_lock(topic).lock_owned().await;

@@ -26,7 +26,7 @@ pub struct TopicExpiry {
 }
 
 impl TopicExpiry {
-    /// Whether this can only move an existing expiry to a later time.
+    /// Whether this command can only postpone the topic's existing expiry.
     #[must_use]
     pub fn is_renewal(&self) -> bool {
         self.at.is_some() && self.only.contains(&ExpireIf::Later)

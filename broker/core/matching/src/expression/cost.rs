@@ -41,7 +41,7 @@ const YIELDING_ELEMENTS_MAX: u64 = 1 << 20;
 
 /// Pays for a loop over its first operand. The second is the number of nodes in the loop's body.
 pub(super) const ITERATE: &str = "@iterate";
-/// Pays for comparing all of a value, which may copy it.
+/// Pays for one operand of a comparison. CEL copies the whole operand if the two types differ.
 pub(super) const COMPARE: &str = "@compare";
 /// Pays for searching a list. A lookup in a map is free.
 pub(super) const SEARCH: &str = "@search";
@@ -109,7 +109,7 @@ pub(super) fn declare_functions(env: &mut Env) {
         }),
         (SCAN, 1, |operands| spend(operands, text_elements)),
         (LOOK_UP, 1, |operands| {
-            // CEL's own error for such an index contains a copy of the list.
+            // CEL's own error for an index that is not an integer contains a copy of the list.
             let double = operands[0].downcast_ref::<CelDouble>().map(|double| *double.inner());
             if double.is_some_and(|double| !matches!(Number::from(double), Number::Int(_))) {
                 return Err(ExecutionError::function_error("index", "not an integer"));
@@ -171,7 +171,7 @@ pub(super) fn count_elements(value: &(dyn Val + '_)) -> u64 {
     count
 }
 
-/// The steps to copy a value. A text is a single allocation, so that is no slower than comparing it.
+/// The steps to copy a value. Lists and maps allocate for each element, so theirs cost more than a text's.
 fn steps_to_copy(value: &(dyn Val + '_)) -> u64 {
     let steps_per_element = if count_items(value) > 0 { NODE_STEPS } else { 1 };
     count_elements(value) * steps_per_element
