@@ -140,11 +140,13 @@ impl Expression {
         context.set_variable_resolver(&variables);
         let evaluate = || Value::resolve(&self.checked, &context);
         let check::Summary { uses_value, has_loops, nodes } = self.summary;
-        if uses_value && input.has_too_many_elements() {
-            return Err(NoResult::TooCostly);
-        }
+        let value = if uses_value {
+            Some(input.value().map_err(|TooCostly| NoResult::TooCostly)?)
+        } else {
+            None
+        };
         let result = if has_loops {
-            let elements = if uses_value { cost::count_elements(input.value()) } else { 0 };
+            let elements = value.map_or(0, cost::count_elements);
             cost::limit(nodes.into(), elements, evaluate)
                 .map_err(|TooCostly| NoResult::TooCostly)?
         } else {
@@ -173,7 +175,7 @@ impl VariableResolver for Variables<'_, '_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         match name {
             "key" => Some(CowVal::Borrowed(self.input.key())),
-            "value" => Some(CowVal::Borrowed(self.input.value())),
+            "value" => self.input.value().ok().map(CowVal::Borrowed),
             "headers" => Some(CowVal::Borrowed(self.input.headers())),
             "fields" => Some(CowVal::Borrowed(self.input.fields())),
             "topic" => Some(CowVal::owned(CelString::from(self.topic))),

@@ -10,7 +10,7 @@ use cel::common::value::Val;
 use logmill_model::{FilterPolicyScope, SnsProtocol};
 use serde_json::{Map, Value};
 
-use super::{MatchInput, OverBudget};
+use super::{MatchInput, OverBudget, TooCostly};
 use rule::{OPERATORS, Rule, Scalar};
 
 /// The maximum size of a policy's text.
@@ -89,7 +89,9 @@ impl FilterPolicy {
         let Some(root) = &self.root else { return Ok(true) };
         let document = match self.scope {
             FilterPolicyScope::MessageAttributes => input.attributes(),
-            FilterPolicyScope::MessageBody => input.body(protocol),
+            FilterPolicyScope::MessageBody => {
+                input.body(protocol).map_err(|TooCostly| OverBudget::FilterPolicy)?
+            }
         };
         if document.downcast_ref::<CelMap<'_>>().is_none() {
             return Ok(false);

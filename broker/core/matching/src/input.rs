@@ -17,21 +17,25 @@ use serde::{Deserialize, Deserializer};
 
 use super::number::Number;
 use super::repair::repair;
+use crate::TooCostly;
 use crate::limits::JSON_ELEMENTS_MAX;
+
+/// A text as JSON: null if it is not JSON, and an error if it has more than [`JSON_ELEMENTS_MAX`] elements.
+type Document<'r> = Result<Box<dyn Val + 'r>, TooCostly>;
 
 /// A record to match. Each field is converted lazily, and only once.
 pub struct MatchInput<'r> {
     pub(super) record: RecordRef<'r>,
     further_keys: OnceLock<Vec<&'r [u8]>>,
     key: OnceLock<Box<dyn Val + 'r>>,
-    value: OnceLock<Box<dyn Val + 'r>>,
+    value: OnceLock<Document<'r>>,
     headers: OnceLock<Box<dyn Val + 'r>>,
     fields: OnceLock<Box<dyn Val + 'r>>,
     attributes: OnceLock<Box<dyn Val + 'r>>,
     /// The value, if the parser accepts it only after a repair.
-    repaired: OnceLock<Box<dyn Val + 'r>>,
+    repaired: OnceLock<Document<'r>>,
     /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
-    messages: [OnceLock<Option<Box<dyn Val + 'r>>>; 3],
+    messages: [OnceLock<Option<Document<'r>>>; 3],
     sqs_message_bytes: OnceLock<usize>,
     /// The record that this is a copy of, which parses the value for both.
     original: Option<&'r dyn Original>,
@@ -39,16 +43,16 @@ pub struct MatchInput<'r> {
 
 /// A [`MatchInput`] of any lifetime.
 trait Original: Sync {
-    fn shared_value(&self) -> &dyn Val;
-    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val;
+    fn shared_value(&self) -> Result<&dyn Val, TooCostly>;
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> Result<&dyn Val, TooCostly>;
 }
 
 impl Original for MatchInput<'_> {
-    fn shared_value(&self) -> &dyn Val {
+    fn shared_value(&self) -> Result<&dyn Val, TooCostly> {
         self.value()
     }
 
-    fn shared_body(&self, protocol: Option<SnsProtocol>) -> &dyn Val {
+    fn shared_body(&self, protocol: Option<SnsProtocol>) -> Result<&dyn Val, TooCostly> {
         self.body(protocol)
     }
 }
@@ -95,36 +99,24 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The value as JSON; null if it isn't JSON, or has more than [`JSON_ELEMENTS_MAX`] elements.
-    pub(super) fn value(&self) -> &(dyn Val + 'r) {
+    /// The value as a [`Document`].
+    pub(super) fn value(&self) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_value();
         }
-        let parse = || match self.record.value.map(Json::parse) {
-            Some(Ok(value)) => value,
-            _ => Box::new(CelNull),
-        };
-        &**self.value.get_or_init(parse)
-    }
-
-    /// Whether parsing the value stops at [`JSON_ELEMENTS_MAX`].
-    pub(super) fn has_too_many_elements(&self) -> bool {
-        let Some(value) = self.record.value else { return false };
-        // An element has at least two bytes. Exceeding the limit is the only error that is not about syntax.
-        value.len() > 2 * *JSON_ELEMENTS_MAX
-            && self.has_invalid_value()
-            && Json::parse(value).is_err_and(|error| error.is_data())
+        let text = self.record.value.unwrap_or_default();
+        borrow(self.value.get_or_init(|| to_document(Json::parse(text))))
     }
 
     /// Whether the record has a value that is not JSON.
     pub(super) fn has_invalid_value(&self) -> bool {
         self.record.value.is_some_and(|value| value.trim_ascii() != b"null")
-            && self.value().downcast_ref::<CelNull>().is_some()
+            && self.value().is_ok_and(|value| value.downcast_ref::<CelNull>().is_some())
     }
 
-    /// The message for a protocol of SNS, or else the value, as JSON; null if it isn't JSON. Unlike
+    /// The message for a protocol of SNS, or else the value, as a [`Document`]. Unlike
     /// [`value`](Self::value), it is [repaired](repair) if necessary.
-    pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> &(dyn Val + 'r) {
+    pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_body(protocol);
         }
@@ -136,14 +128,15 @@ impl<'r> MatchInput<'r> {
                 SnsProtocol::Https => https,
             };
             if let Some(message) = cell.get_or_init(|| message_for(self.record, protocol)) {
-                return &**message;
+                return borrow(message);
             }
         }
-        let value = self.value();
+        let value = self.value()?;
         if value.downcast_ref::<CelNull>().is_none() {
-            return value;
+            return Ok(value);
         }
-        &**self.repaired.get_or_init(|| Json::parse_repaired(self.record.value.unwrap_or_default()))
+        let text = self.record.value.unwrap_or_default();
+        borrow(self.repaired.get_or_init(|| Json::parse_repaired(text)))
     }
 
     /// A map; of repeated headers, the first counts.
@@ -239,10 +232,26 @@ fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
-fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Box<dyn Val + 'r>> {
+fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Document<'r>> {
     let name = protocol.message_header();
     let message: &'r [u8] = record.control(&name)?;
-    Some(Json::parse(message).unwrap_or_else(|_| Json::parse_repaired(message)))
+    Some(match Json::parse(message) {
+        Err(error) if !error.is_data() => Json::parse_repaired(message),
+        parsed => to_document(parsed),
+    })
+}
+
+fn to_document<'r>(parsed: serde_json::Result<Box<dyn Val + 'r>>) -> Document<'r> {
+    match parsed {
+        Ok(value) => Ok(value),
+        // Exceeding the limit is the only error that is not about syntax.
+        Err(error) if error.is_data() => Err(TooCostly),
+        Err(_) => Ok(Box::new(CelNull)),
+    }
+}
+
+fn borrow<'a, 'r>(document: &'a Document<'r>) -> Result<&'a (dyn Val + 'r), TooCostly> {
+    document.as_deref().map_err(|TooCostly| TooCostly)
 }
 
 fn attributes<'r>(record: RecordRef<'r>) -> Box<dyn Val + 'r> {
@@ -313,14 +322,11 @@ impl<'r> Json<'r> {
 
     /// Converts a document that [`parse`](Self::parse) rejects; null if it isn't JSON. Strings are copied,
     /// and numbers beyond 64 bits or with a fraction or an exponent are only as exact as doubles.
-    fn parse_repaired(document: &[u8]) -> Box<dyn Val + 'r> {
-        let Some(repaired) = repair(document) else { return Box::new(CelNull) };
+    fn parse_repaired(document: &[u8]) -> Document<'r> {
+        let Some(repaired) = repair(document) else { return Ok(Box::new(CelNull)) };
         let mut parser = serde_json::Deserializer::from_reader(repaired.as_slice());
         let mut json = Self { rest: &[], numbers: 0, elements_left: *JSON_ELEMENTS_MAX };
-        match Deserializer::<'r>::deserialize_any(&mut parser, &mut json) {
-            Ok(value) => value,
-            Err(_) => Box::new(CelNull),
-        }
+        to_document(Deserializer::<'r>::deserialize_any(&mut parser, &mut json))
     }
 
     /// Finds the unsigned text of the number that was read last, which the parser does not provide.

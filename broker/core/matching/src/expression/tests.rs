@@ -250,7 +250,7 @@ fn a_hostile_expression_is_rejected_or_terminates_quickly() {
         let Ok(expression) = compiled else { continue };
         for batch in &batches {
             let input = MatchInput::new(batch.iter().next().unwrap());
-            input.value();
+            input.value().unwrap();
             let started = Instant::now();
             let result = expression.is_true("t", &input);
             assert!(started.elapsed() < SOON, "{shown}: {result:?}");
