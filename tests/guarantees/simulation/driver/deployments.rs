@@ -512,7 +512,14 @@ impl Driver {
             topic: Some(self.model.layout.topic_name(spec.on)),
             ..ReplayRequest::new(parsed(name), StartPosition::Earliest)
         };
-        let id = self.broker.call(ops::ReplayStart(request)).await?.replay;
+        let may_lack_history = self.model.topics[spec.on].may_remove();
+        let id = match self.broker.call(ops::ReplayStart(request)).await {
+            // The oldest record may lie within a repair whose first records were removed.
+            Err(fault) if may_lack_history && fault.text.contains("earliest possible start") => {
+                return Ok(());
+            }
+            started => started?.replay,
+        };
         self.model.replay = Some(Replay { id, name: name.to_owned() });
         Ok(())
     }

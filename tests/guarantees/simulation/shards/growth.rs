@@ -10,13 +10,14 @@ use super::events::{Events, cover_on_shards};
 use super::{Driver, SHARDS, consumer, topic};
 use crate::changes::Changes;
 use crate::operation::{Kind, Place};
-use crate::violation::Checked;
+use crate::violation::{Checked, Violation};
 
 const SEEDS: u64 = 4;
 /// The partition counts that the source and the output get in turn.
 const COUNTS: [u32; 3] = [2, 4, 7];
 /// The steps with each count.
 const STEPS: usize = 12;
+const GROW_ATTEMPTS: u32 = 20;
 const EVENTS: [&str; 2] = ["grown during an outage", "dead letters in each shard"];
 const TOPICS: [&str; 3] = ["in", "out", "count-dead"];
 
@@ -42,10 +43,10 @@ async fn scenario(driver: &mut Driver, seed: u64, events: &mut Events) -> Checke
             driver.kill(place.shard_of(count.min(SHARDS.into()) - 1, SHARDS), power_cut).await;
         }
         driver.start(ShardId::CONTROLLER).await?;
+        grow(driver, count).await?;
         if driver.runs.iter().any(Option::is_none) {
             events.count("grown during an outage");
         }
-        grow(driver, count).await?;
         for partition in (0..count).rev().cycle().take(STEPS) {
             produce(driver, writer, place, partition).await?;
             if driver.rng.once_in(3) {
@@ -69,16 +70,28 @@ async fn scenario(driver: &mut Driver, seed: u64, events: &mut Events) -> Checke
 
 /// Grows the source and the output. The broker must grow the dead-letter topic.
 async fn grow(driver: &mut Driver, count: u32) -> Checked {
-    let controller = driver.controller();
     driver.history.push(format!("grow to {count}"));
     for name in ["in", "out"] {
         driver.model.partitions.entry(name).or_default().push(count);
-        let name = topic(name);
-        let growing = controller
-            .force(ops::TopicAlter { partitions: Some(count), ..ops::TopicAlter::new(name) });
-        driver.response(Box::pin(growing)).await??;
+        grow_topic(driver, name, count).await?;
     }
     Ok(())
+}
+
+/// Repeats the request as a client would. The planner may have to ask another shard whether the consumer has
+/// claims, and the request is `unavailable` if that link fails.
+async fn grow_topic(driver: &mut Driver, name: &str, count: u32) -> Checked {
+    for _ in 0..GROW_ATTEMPTS {
+        let request =
+            ops::TopicAlter { partitions: Some(count), ..ops::TopicAlter::new(topic(name)) };
+        let controller = driver.controller();
+        if driver.attempt(Box::pin(controller.force(request))).await? {
+            return Ok(());
+        }
+        let repaired = driver.repair().await?;
+        driver.history.push(repaired);
+    }
+    Err(Violation::new("a topic grows once its shards are reachable", name))
 }
 
 /// Produces in the shard `writer`, or else in that of the partition, if that knows the partition by now.
