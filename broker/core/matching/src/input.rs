@@ -20,7 +20,8 @@ use super::repair::repair;
 use crate::TooCostly;
 use crate::limits::JSON_ELEMENTS_MAX;
 
-/// A text as JSON: null if it is not JSON, and an error if it has more than [`JSON_ELEMENTS_MAX`] elements.
+/// The result of parsing a record's value or an SNS message as JSON. Invalid JSON becomes null. JSON with more than
+/// [`JSON_ELEMENTS_MAX`] elements is an error, because treating it as null would skip a record that may match.
 type Document<'r> = Result<Box<dyn Val + 'r>, TooCostly>;
 
 /// A record to match. Each field is converted lazily, and only once.
@@ -99,7 +100,7 @@ impl<'r> MatchInput<'r> {
         &**self.key.get_or_init(|| self.record.key.map_or_else(|| Box::new(CelNull) as _, text))
     }
 
-    /// The value as a [`Document`].
+    /// The record's value, parsed as JSON. [`Document`] describes the result for invalid and oversized values.
     pub(super) fn value(&self) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_value();
@@ -244,7 +245,7 @@ fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Docum
 fn to_document<'r>(parsed: serde_json::Result<Box<dyn Val + 'r>>) -> Document<'r> {
     match parsed {
         Ok(value) => Ok(value),
-        // Exceeding the limit is the only error that is not about syntax.
+        // `serde_json` classifies a visitor's errors as data errors, and `Json` fails only at `JSON_ELEMENTS_MAX`.
         Err(error) if error.is_data() => Err(TooCostly),
         Err(_) => Ok(Box::new(CelNull)),
     }

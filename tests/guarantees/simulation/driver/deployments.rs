@@ -514,7 +514,8 @@ impl Driver {
         };
         let may_lack_history = self.model.topics[spec.on].may_remove();
         let id = match self.broker.call(ops::ReplayStart(request)).await {
-            // The oldest record may lie within a repair whose first records were removed.
+            // A start within the range of an earlier repair moves back to that repair's start. The broker rejects the
+            // replay if retention has removed the records there.
             Err(fault) if may_lack_history && fault.text.contains("earliest possible start") => {
                 return Ok(());
             }

@@ -78,8 +78,8 @@ async fn grow(driver: &mut Driver, count: u32) -> Checked {
     Ok(())
 }
 
-/// Repeats the request as a client would. The planner may have to ask another shard whether the consumer has
-/// claims, and the request is `unavailable` if that link fails.
+/// Grows a topic to `count` partitions. The planner may ask another shard whether the consumer has claims, and fails with
+/// `unavailable` if it cannot reach that shard. This then restores all links and shards, and tries again.
 async fn grow_topic(driver: &mut Driver, name: &str, count: u32) -> Checked {
     for _ in 0..GROW_ATTEMPTS {
         let request =
