@@ -5,6 +5,7 @@
 
 mod check;
 pub(crate) mod cost;
+mod sets;
 
 use std::sync::{Arc, LazyLock};
 use std::thread;
@@ -17,6 +18,7 @@ use cel::{Context, Env, IdedExpr, Value};
 use super::input::MatchInput;
 use super::{FailureCounter, number};
 use crate::limits::EXPRESSION_BYTES_MAX;
+use sets::Sets;
 
 /// Stack for parsing, which is recursive: 40 KiB for each byte of an expression.
 const PARSER_STACK_BYTES: usize = EXPRESSION_BYTES_MAX * (40 << 10);
@@ -34,6 +36,7 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 pub struct Expression {
     checked: IdedExpr,
     summary: check::Summary,
+    sets: Sets,
     failures: Arc<FailureCounter>,
 }
 
@@ -98,14 +101,14 @@ impl Expression {
                 format!("{}:{}: {why}", error.pos.0, error.pos.1)
             }))
         })?;
-        let summary = check::check(&mut expression, &positions).map_err(|invalid| {
+        let (summary, sets) = check::check(&mut expression, &positions).map_err(|invalid| {
             let start = positions.offset_for(invalid.id).map_or(0, |(start, _)| start as usize);
             let before: Vec<char> = source.chars().take(start).collect();
             let line = before.iter().filter(|c| **c == '\n').count() + 1;
             let column = before.iter().rev().take_while(|c| **c != '\n').count() + 1;
             InvalidExpression::Syntax(format!("{line}:{column}: {}", invalid.why))
         })?;
-        Ok(Self { checked: expression, summary, failures: Arc::default() })
+        Ok(Self { checked: expression, summary, sets, failures: Arc::default() })
     }
 
     /// Evaluates the expression on a record of `topic`. An evaluation error, such as a missing
@@ -135,7 +138,7 @@ impl Expression {
 
     /// As [`matches`](Self::matches), but returns an evaluation error instead of counting it.
     pub fn is_true(&self, topic: &str, input: &MatchInput<'_>) -> Result<bool, NoResult> {
-        let variables = Variables { topic, input };
+        let variables = Variables { topic, input, sets: &self.sets };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&variables);
         let evaluate = || Value::resolve(&self.checked, &context);
@@ -169,6 +172,7 @@ impl Expression {
 struct Variables<'a, 'r> {
     topic: &'a str,
     input: &'a MatchInput<'r>,
+    sets: &'a Sets,
 }
 
 impl VariableResolver for Variables<'_, '_> {
@@ -179,7 +183,7 @@ impl VariableResolver for Variables<'_, '_> {
             "headers" => Some(CowVal::Borrowed(self.input.headers())),
             "fields" => Some(CowVal::Borrowed(self.input.fields())),
             "topic" => Some(CowVal::owned(CelString::from(self.topic))),
-            _ => None,
+            _ => Some(CowVal::Borrowed(self.sets.get(name)?)),
         }
     }
 }

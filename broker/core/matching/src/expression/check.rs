@@ -8,6 +8,7 @@ use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, SourceInfo, operators};
 
 use super::cost;
+use super::sets::Sets;
 use crate::limits::EXPRESSION_DEPTH_MAX;
 use crate::number;
 
@@ -55,8 +56,11 @@ pub(super) struct Summary {
     pub(super) nodes: u32,
 }
 
-/// Validates an expression, and makes its loops count their cost.
-pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result<Summary, Invalid> {
+/// Validates an expression, and makes its loops count their cost. Also returns the sets that have replaced its lists.
+pub(super) fn check(
+    expression: &mut IdedExpr,
+    positions: &SourceInfo,
+) -> Result<(Summary, Sets), Invalid> {
     let is_boolean = match &expression.expr {
         Expr::Literal(literal) => matches!(literal, LiteralValue::Boolean(_)),
         Expr::Call(call) => !NEVER_BOOLEAN.contains(&call.func_name.as_str()),
@@ -68,14 +72,20 @@ pub(super) fn check(expression: &mut IdedExpr, positions: &SourceInfo) -> Result
         let why = "the result must be true or false; use a comparison".to_owned();
         return Err(Invalid { id: expression.id, why });
     }
-    let mut check = Check { positions, summary: Summary::default(), variables: Vec::new() };
+    let mut check = Check {
+        positions,
+        summary: Summary::default(),
+        sets: Sets::default(),
+        variables: Vec::new(),
+    };
     check.visit(expression, 0)?;
-    Ok(check.summary)
+    Ok((check.summary, check.sets))
 }
 
 struct Check<'a> {
     positions: &'a SourceInfo,
     summary: Summary,
+    sets: Sets,
     /// The variables of the enclosing loops.
     variables: Vec<String>,
 }
@@ -152,6 +162,15 @@ impl Check<'_> {
         parts.try_for_each(|part| self.visit(part, depth))?;
 
         let is_in_loop = !self.variables.is_empty();
+        if is_in_loop
+            && call.func_name == operators::IN
+            && let [_, container] = &mut call.args[..]
+            && let Some(constants) = self.sets.replace_list(container)
+        {
+            // The constants of a set are never evaluated.
+            self.summary.nodes -= constants;
+            cost::IS_IN_SET.clone_into(&mut call.func_name);
+        }
         if is_in_loop {
             charge_operands(call);
         }
@@ -209,6 +228,7 @@ fn charge_operands(call: &mut CallExpr) {
             charge(item, cost::COMPARE);
             charge(container, cost::SEARCH);
         }
+        (cost::IS_IN_SET, [item, _]) => charge(item, cost::COMPARE),
         (INDEX, [_, key]) => wrap(key, cost::LOOK_UP, None),
         (name, arguments) if FUNCTIONS.contains(&name) => {
             for operand in call.target.as_deref_mut().into_iter().chain(arguments) {

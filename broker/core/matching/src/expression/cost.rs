@@ -51,6 +51,8 @@ pub(super) const SCAN: &str = "@scan";
 pub(super) const LOOK_UP: &str = "@look_up";
 /// Replaces the operator `in`, and spends nothing; see [`is_member`].
 pub(super) const IS_MEMBER: &str = "@is_member";
+/// Replaces the operator `in` if its list has become a [set](super::sets), and spends nothing.
+pub(super) const IS_IN_SET: &str = "@is_in_set";
 
 thread_local! {
     /// The steps that the running evaluation has left; `None` once it has exceeded them. CEL passes
@@ -90,7 +92,7 @@ pub(super) fn limit<T>(
 }
 
 pub(super) fn declare_functions(env: &mut Env) {
-    let functions: [(&str, usize, Function); 6] = [
+    let functions: [(&str, usize, Function); 7] = [
         (ITERATE, 2, |operands| {
             let nodes = operands[1]
                 .downcast_ref::<CelInt>()
@@ -118,6 +120,11 @@ pub(super) fn declare_functions(env: &mut Env) {
         }),
         (IS_MEMBER, 2, |operands| {
             let is_member = is_member(operands[0].as_ref(), operands[1].as_ref())?;
+            Ok(CowVal::owned(CelBool::from(is_member)))
+        }),
+        (IS_IN_SET, 2, |operands| {
+            // The lookup fails for a value that cannot be a map's key, such as null. No set contains one.
+            let is_member = is_member(operands[0].as_ref(), operands[1].as_ref()).unwrap_or(false);
             Ok(CowVal::owned(CelBool::from(is_member)))
         }),
     ];

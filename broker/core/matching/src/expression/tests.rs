@@ -206,6 +206,44 @@ fn one_pass_over_a_large_record_succeeds_and_a_pass_per_item_does_not() {
     }
 }
 
+#[test]
+fn one_pass_succeeds_however_many_constants_it_compares_each_item_with() {
+    let constants: Vec<String> = (1..=700).map(|number| number.to_string()).collect();
+    let source = format!("value.exists(item, item in [1e3, {}])", constants.join(","));
+    let items = batch(None, &format!("[{}700]", "0,".repeat(150_000)), &[]);
+    assert_eq!(result(&source, &items), Ok(true));
+}
+
+#[test]
+fn a_list_has_the_same_members_inside_a_loop_as_outside() {
+    let lists = ["[]", "['a', -1, 2u, true, 18446744073709551615u]", "[2.0, 0.5, null]", "[b'a']"];
+    let items = [
+        r#""a""#,
+        r#""2""#,
+        "-1",
+        "2.0",
+        "0.5",
+        "18446744073709551615",
+        "true",
+        "false",
+        "null",
+        "[2]",
+        "{}",
+    ];
+    for list in lists {
+        for item in items {
+            let record = batch(None, &format!("[{item}]"), &[]);
+            let outside = result(&format!("value[0] in {list}"), &record);
+            let inside = result(&format!("value.exists(item, item in {list})"), &record);
+            assert!(outside.is_ok(), "{item} in {list}: {outside:?}");
+            assert_eq!(inside, outside, "{item} in {list}");
+        }
+    }
+    let two = batch(None, "[2]", &[]);
+    let source = "value.all(item, double(item) in [2] && uint(item) in [2] && !(item in [3]))";
+    assert_eq!(result(source, &two), Ok(true));
+}
+
 /// Each of these would overflow the stack, or take hours, if nothing bounded it.
 #[test]
 fn a_hostile_expression_is_rejected_or_terminates_quickly() {
