@@ -38,6 +38,7 @@ struct Sent {
     signatures: usize,
     /// The header `x-tenant`.
     tenant: Option<String>,
+    timeout: Duration,
 }
 
 /// Responds with the status that `respond` returns for a body and its earlier request count; `None`
@@ -69,7 +70,8 @@ impl HttpClient for Receiver {
         let before = self.sent.borrow().iter().filter(|request| request.body == body).count();
         let status = (self.respond)(&body, before);
         let tenant = request.headers.contains_key("x-tenant").then(|| header("x-tenant"));
-        self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures, tenant }));
+        let timeout = request.time_max;
+        self.sent.send_modify(|sent| sent.push(Sent { body, key, signatures, tenant, timeout }));
         Box::pin(async move {
             match status {
                 Some(REFUSED) => Err(HttpError::Unreachable("connection refused".to_owned())),
@@ -229,6 +231,14 @@ async fn a_record_is_sent_again_with_the_same_key_until_it_is_accepted() {
     assert_eq!(order, ["a", "a", "a", "b"], "b is of the same key and waits");
     assert!(of_k[0].key == of_k[1].key && of_k[0].key == of_k[2].key && of_k[0].key != of_k[3].key);
     assert_eq!(bench.outcomes(3).await, (3, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_record_gets_the_time_to_pass_a_slow_link() {
+    let mut bench = Bench::new(|_, _| Some(200)).await;
+    bench.produce(&[("k", "small"), ("k", &"x".repeat(1_000_000))]).await;
+    let timeouts: Vec<_> = bench.sent(2).await.iter().map(|sent| sent.timeout.as_secs()).collect();
+    assert_eq!(timeouts, [30, 37]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

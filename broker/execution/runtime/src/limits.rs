@@ -65,8 +65,11 @@ pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
 /// One sender's quota of that total, so that a slow receiver cannot starve others. A larger record
 /// takes all of it.
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
-/// Timeout of a request, including its response.
+/// Timeout of a request, including its response, but without the time for its body.
 pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
+/// A request's timeout grows by one second for each multiple of this in its body, so a link of 1 Mbit/s suffices
+/// for any record. A lower rate would let slow receivers hold the senders' shared memory and permits for longer.
+pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 /// Bytes of a response that are read to explain a failure.
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
 /// Bytes of a response that are kept as a record.

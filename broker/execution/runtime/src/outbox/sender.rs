@@ -27,7 +27,9 @@ use super::outcome::Outcome;
 use super::webhook::Webhook;
 use super::{HttpClient, HttpRequest, Outbox, SetupError};
 use crate::lanes::status::SharedStatus;
-use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
+use crate::limits::{
+    LANE_RETRY_WAIT, SEND_BYTES_PER_SECOND_MIN, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX,
+};
 use crate::outbox::request_key::KeyScope;
 use crate::queues::{
     Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
@@ -300,6 +302,7 @@ impl Sender {
         };
         let key = HeaderValue::from_str(id).expect("an id is plain text");
         request.headers.insert(IDEMPOTENCY_KEY, key);
+        request.time_max += upload_time(request.body.len());
         let mut result = self.client.send(request).await;
         if let Ok(response) = &mut result {
             match &self.requests {
@@ -326,6 +329,12 @@ impl Sender {
         };
         Ok(SettledRecord { reply, ..SettledRecord::new(outcome.result, outcome.detail) })
     }
+}
+
+/// The time that a body of this size may take on a slow link. The progress of an upload cannot be observed instead,
+/// because sockets and proxies buffer megabytes of it.
+fn upload_time(body_bytes: usize) -> Duration {
+    Duration::from_secs((body_bytes / SEND_BYTES_PER_SECOND_MIN) as u64)
 }
 
 fn value_kib(queued: &QueuedRecord) -> usize {
