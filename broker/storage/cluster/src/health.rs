@@ -24,8 +24,10 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(5);
 const PROBATION_SECONDS: [u64; 5] = [15, 60, 240, 900, 3600];
 /// The longest probation of a broker that would notice if the fault persisted.
 const OBSERVED_PROBATION_MAX: Duration = Duration::from_secs(60);
-/// How many times longer a probation lasts while the shard does not work elsewhere either.
-const SHARED_FAULT_FACTOR: u32 = 40;
+/// The length of any probation for a shard while that does not work elsewhere either. The fault probably affects all
+/// brokers, so trying again soon would only move the shard. But this broker may have recovered, and then
+/// this is how long the shard waits for it.
+const SHARED_FAULT_PROBATION: Duration = Duration::from_secs(600);
 /// The time without an impairment after which the next probation counts as the first.
 const FORGET_AFTER: Duration = Duration::from_secs(3 * 3600);
 
@@ -60,6 +62,8 @@ struct History {
     episode: Option<Episode>,
     /// The time that remains of the probation. It does not pass during an episode.
     probation: Duration,
+    /// The full length of the current probation.
+    probation_length: Duration,
     /// The number of recent impairments.
     impairments: usize,
     /// When the latest impairment began.
@@ -89,7 +93,8 @@ impl History {
             self.impairments = 0;
         }
         let step = self.impairments.min(PROBATION_SECONDS.len() - 1);
-        self.probation = Duration::from_secs(PROBATION_SECONDS[step]);
+        self.probation_length = Duration::from_secs(PROBATION_SECONDS[step]);
+        self.probation = self.probation_length;
         self.impairments += 1;
         self.impaired_at = now;
     }
@@ -128,9 +133,15 @@ impl Health {
             };
             let left = history.probation;
             history.probation = match status {
-                ShardStatus::OwnedHere => left.min(OBSERVED_PROBATION_MAX).saturating_sub(elapsed),
+                ShardStatus::OwnedHere => {
+                    history.probation_length = history.probation_length.min(OBSERVED_PROBATION_MAX);
+                    left.min(OBSERVED_PROBATION_MAX).saturating_sub(elapsed)
+                }
                 ShardStatus::ServedElsewhere => left.saturating_sub(elapsed),
-                ShardStatus::NotServed => left.saturating_sub(elapsed / SHARED_FAULT_FACTOR),
+                ShardStatus::NotServed => {
+                    let part_passed = elapsed.div_duration_f64(SHARED_FAULT_PROBATION);
+                    left.saturating_sub(history.probation_length.mul_f64(part_passed))
+                }
             };
         }
     }
@@ -161,5 +172,31 @@ impl Health {
     pub(crate) fn is_unsteady(&self) -> bool {
         let history = self.histories.get(&Scope::Broker);
         history.is_some_and(|history| history.episode.is_some() || !history.probation.is_zero())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_that_works_nowhere_is_tried_again_after_ten_minutes_however_often_it_has_failed() {
+        const SECOND: Duration = Duration::from_secs(1);
+        let shard = ShardId(0);
+        let mut health = Health::default();
+        let mut now = Duration::ZERO;
+        for failure in 1..=8 {
+            health.record(Scope::Shard(shard), Impairment::OpenFailed, now);
+            let failed_at = now;
+            while health.is_on_probation(shard) && now < failed_at + FORGET_AFTER {
+                now += SECOND;
+                // After every other failure, the broker keeps the shard for a moment.
+                let is_kept = failure % 2 == 0 && now <= failed_at + RECOVERED_AFTER + SECOND;
+                let status = if is_kept { ShardStatus::OwnedHere } else { ShardStatus::NotServed };
+                health.advance(now, |_| status);
+            }
+            let seconds = (now - failed_at).as_secs();
+            assert!((590..=610).contains(&seconds), "{seconds} s after failure {failure}");
+        }
     }
 }
