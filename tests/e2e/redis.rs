@@ -483,6 +483,25 @@ async fn a_producer_removes_no_entry_that_a_group_has_not_acknowledged() {
 }
 
 #[tokio::test]
+async fn a_transaction_with_one_denied_write_changes_nothing() {
+    let (broker, mut redis) = start().await;
+    redis.pipeline(&["XADD s 1-1 f v", "XADD foreign 1-1 f v", "XGROUP CREATE s g 0"]).await;
+    redis.call("XREADGROUP GROUP g c STREAMS s >").await;
+    let token = broker.with_token("p", "--allow produce --topic s").await;
+    let mut producer = Connection::open(&token).await;
+    for denied in
+        ["XADD foreign * f v", "XACK s g 1-1", "XDEL s 1-1", "XTRIM s MAXLEN 0", "EXPIRE s 100"]
+    {
+        let reply = transact(&mut producer, &["XADD s * f v", denied]).await;
+        assert!(reply.to_string().contains("-NOPERM"), "{denied}: {reply}");
+        let state = redis.pipeline(&["XLEN s", "XLEN foreign", "TTL s"]).await;
+        assert_eq!(state, [1, 1, -1], "{denied}");
+        assert_eq!(ids(&redis.call("XPENDING s g - + 9").await), ["1-1"], "{denied}");
+    }
+    assert_eq!(transact(&mut producer, &["XADD s 2-1 f v"]).await, json!(["2-1"]));
+}
+
+#[tokio::test]
 async fn each_command_needs_its_right_on_its_stream() {
     let (broker, mut redis) = start().await;
     redis.pipeline(&["XADD s 1-1 f secret", "XGROUP CREATE s g 0", "XADD own * f v"]).await;

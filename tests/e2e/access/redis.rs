@@ -2,6 +2,7 @@
 
 use logmill_tests::Connector;
 use logmill_tests::redis::Connection;
+use serde_json::Value;
 
 use super::Access::Authenticated;
 use super::fixture::Principal;
@@ -29,6 +30,10 @@ pub(super) fn rows() -> Vec<Row> {
         group("XCLAIM acme.s g d 0 1-1").shows("acme-payload"),
         group("XAUTOCLAIM acme.s g d 0 0").shows("acme-payload"),
         group("XACK acme.s g 1-1"),
+        row("MULTI, XADD acme.s * f v, EXEC", "produce"),
+        group("MULTI, XACK acme.s g 1-1, EXEC"),
+        read("MULTI, XDEL acme.s 9-9, EXEC"),
+        read("MULTI, XRANGE acme.s - +, EXEC").shows("acme-payload"),
         group("XINFO GROUPS acme.s"),
         group("XGROUP DELCONSUMER acme.s g d"),
         row("XGROUP SETID acme.s g 0", "queue.seek").audited(),
@@ -47,20 +52,28 @@ pub(super) fn rows() -> Vec<Row> {
 
 /// The lookup of a stream precedes its use.
 fn row(line: &'static str, operation: &str) -> Row {
-    let name = format!("Redis {}", line.split(' ').next().unwrap());
+    let name = format!("Redis {}", line.split([' ', ',']).next().unwrap());
     Row::new(name, super::Request::Redis(Request(line)), operation, STATUSES)
         .denied_as("topic.open")
 }
 
-/// A command on a new connection.
+/// Commands on a new connection, separated by commas.
 pub(super) struct Request(pub(super) &'static str);
 
 impl Request {
     pub(super) async fn send(&self, broker: &Connector, principal: &Principal) -> Outcome {
         let login = format!("AUTH {}", principal.token());
-        let replies = Connection::anonymous(broker).await.pipeline(&[&*login, self.0]).await;
-        let error =
-            replies.iter().find_map(|reply| reply.as_str()?.strip_prefix('-')?.split(' ').next());
-        Outcome { status: error.unwrap_or("ok").to_owned(), text: replies[1].to_string() }
+        let commands: Vec<&str> = [&*login].into_iter().chain(self.0.split(", ")).collect();
+        let replies = Connection::anonymous(broker).await.pipeline(&commands).await;
+        let status = replies.iter().find_map(first_error_code).unwrap_or("ok").to_owned();
+        Outcome { status, text: replies.last().unwrap().to_string() }
+    }
+}
+
+/// The code of the first error in a reply. The reply of `EXEC` is an array, whose items can be errors.
+fn first_error_code(reply: &Value) -> Option<&str> {
+    match reply {
+        Value::Array(items) => items.iter().find_map(first_error_code),
+        _ => reply.as_str()?.strip_prefix('-')?.split(' ').next(),
     }
 }
