@@ -1,12 +1,13 @@
 //! Replays run a deployment's records through a module again, independently of its lanes.
 //!
 //! ```text
-//! history ──▶ survey ──▶ events ──▶ runner, one per version ──▶ lane: compare ──▶ differences, shadow topics, repair
+//! history ──▶ analysis ──▶ events ──▶ runner, one per version ──▶ lane: compare ──▶ differences, shadow topics, repair
 //! ```
 //!
 //! `_replays` stores the definition, progress and results of a replay, so it resumes after a broker restart.
 
 mod amendments;
+mod analysis;
 mod claims;
 mod clocks;
 mod compare;
@@ -17,18 +18,17 @@ mod history;
 mod job;
 mod lane;
 pub mod module_test;
-mod order;
+mod outputs;
+mod parked;
+mod pending_commit;
 mod placement;
+mod plan;
 mod records;
 mod remaining;
 mod repair;
-mod retried;
 mod runner;
 mod spill;
-mod survey;
-mod unsent;
 mod version;
-mod written;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,12 +46,12 @@ use tokio::task::JoinHandle;
 
 use crate::{Error, StateError};
 use job::Job;
-use records::Records;
+use records::ReplayRecords;
 
 /// Starts, describes and controls replays.
 pub struct Replays {
     db: Arc<Database>,
-    records: Records,
+    records: ReplayRecords,
     supervisor: Arc<Supervisor>,
     /// Whether a replay creates its shadow topics.
     create_topics: bool,
@@ -71,7 +71,7 @@ impl Replays {
     pub fn new(supervisor: Arc<Supervisor>, create_topics: bool) -> Self {
         let (running, control) = Default::default();
         let db = Arc::clone(&supervisor.db);
-        Self { records: Records::new(&db), db, supervisor, create_topics, running, control }
+        Self { records: ReplayRecords::new(&db), db, supervisor, create_topics, running, control }
     }
 
     /// Resumes the replays that were running when the broker stopped.

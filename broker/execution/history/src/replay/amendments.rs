@@ -23,13 +23,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Result;
-use super::claims::Owner;
-use super::compare::{Outcome, Past, Recorded, timer_hash};
-use super::history::{RecordedCommit, is_dead};
+use super::claims::ClaimOwner;
+use super::compare::{EffectiveOutcome, OriginalAttempt, Outcome, timer_hash};
+use super::history::{RecordedCommit, is_dead_letter};
 use super::job::Job;
-use super::retried::key_hash;
+use super::outputs::RecordedOutput;
+use super::parked::key_hash;
 use super::spill::SpillMap;
-use super::written::OldOutput;
 use crate::limits::REPAIR_PAGE_BYTES;
 
 /// Identifies an outcome within a lane's history, in the order of time.
@@ -42,7 +42,7 @@ pub(super) enum RepairEntry {
     /// A failed attempt that the repair has not repeated, since the lane was yet to retry it.
     Deferred(PartitionId, AmendmentKey),
     /// The hash of a key that the repair has claimed in any lane.
-    Claim(u64, Owner),
+    Claim(u64, ClaimOwner),
 }
 
 /// The new outcome of a record or timer.
@@ -59,8 +59,8 @@ pub(super) struct Amendment {
     pub had_requests: bool,
     /// Whether the module got the value of an edited dead letter.
     pub is_edited: bool,
-    pub retracted: Vec<OldOutput>,
-    pub kept: Vec<OldOutput>,
+    pub retracted: Vec<RecordedOutput>,
+    pub kept: Vec<RecordedOutput>,
     pub added: Vec<RecordWrite>,
     pub dead_letter: Option<Box<RecordWrite>>,
 }
@@ -88,9 +88,9 @@ pub(super) fn timers_of(commit: &RecordedCommit) -> [u64; 3] {
 
 /// Compares outputs as multisets. Returns the old ones that are kept and retracted, and the new ones that are added.
 pub(super) fn difference(
-    old: Vec<OldOutput>,
+    old: Vec<RecordedOutput>,
     new: &[RecordWrite],
-) -> ([Vec<OldOutput>; 2], Vec<RecordWrite>) {
+) -> ([Vec<RecordedOutput>; 2], Vec<RecordWrite>) {
     let mut unmatched = old.iter().counts_by(|output| output.hash);
     let mut take = |hash| {
         unmatched.get_mut(&hash).filter(|count| **count > 0).map(|count| *count -= 1).is_some()
@@ -99,12 +99,12 @@ pub(super) fn difference(
     (old.into_iter().partition(|output| !take(output.hash) || output.is_duplicate).into(), added)
 }
 
-impl From<Amendment> for Past {
+impl From<Amendment> for EffectiveOutcome {
     fn from(
         Amendment { outcome, is_first_effect, had_requests, mut kept, added, .. }: Amendment,
     ) -> Self {
         let had_requests = had_requests || added.iter().any(RecordWrite::is_request);
-        kept.extend(added.into_iter().map(|write| OldOutput {
+        kept.extend(added.into_iter().map(|write| RecordedOutput {
             destination: write.topic.to_string(),
             hash: hash_of(&write),
             record: Some(write.record),
@@ -129,7 +129,7 @@ impl Amendment {
     /// or timer. A dead letter has certainly had none, so only an equal request counts.
     pub(super) fn veto(&self, write: &RecordWrite) -> Option<u64> {
         let key = self.cause.key.as_deref();
-        match self.replaced.is_some_and(is_dead) || key.is_none() {
+        match self.replaced.is_some_and(is_dead_letter) || key.is_none() {
             true => write.is_request().then(|| retraction(key, Some(hash_of(write)))),
             false => Some(retraction(key, None)),
         }
@@ -228,7 +228,7 @@ impl Findings {
     ) -> Result<()> {
         let RepairSummary { counts, first_failure, .. } = &mut self.summary;
         let [was_dead, ends_dead] = [amendment.replaced, amendment.outcome.decision]
-            .map(|decision| decision.is_some_and(is_dead));
+            .map(|decision| decision.is_some_and(is_dead_letter));
         if let Some(failure) = failure.filter(|_| ends_dead && !was_dead) {
             counts.new_failures += 1;
             first_failure.get_or_insert_with(|| format!("{} ({failure})", amendment.cause));
@@ -282,7 +282,7 @@ impl Findings {
     pub(super) fn skip(
         &mut self,
         position: RecordPosition,
-        recorded: &Recorded,
+        recorded: &OriginalAttempt,
         reason: SkipReason,
         is_listed: bool,
         is_omitted: bool,

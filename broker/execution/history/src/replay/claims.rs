@@ -22,30 +22,30 @@ use logmill_wire::Decision;
 use parking_lot::Mutex;
 
 use super::Result;
-use super::compare::Recorded;
-use super::history::{History, takes_effect};
+use super::compare::OriginalAttempt;
+use super::history::{HistoryReader, takes_effect};
 use super::job::Job;
 use super::spill::SpillMap;
 use crate::{Error, StateError};
 
 /// A record that took effect with a key, and when.
-pub(super) type Owner = (RecordPosition, Timestamp);
+pub(super) type ClaimOwner = (RecordPosition, Timestamp);
 
 /// The owners of the idempotency keys, for one version in all lanes.
 #[derive(Default)]
-pub(super) struct Owners {
+pub(super) struct ClaimOwners {
     pub(super) window_ms: u64,
     /// The versions with other idempotency settings, whose recorded results say nothing about this one's keys.
     others: BTreeSet<u32>,
     pub(super) index: Mutex<Index>,
     /// The keys that the replay has claimed. Changed only while the index is locked.
-    new: SpillMap<(Bytes, Owner)>,
+    new: SpillMap<(Bytes, ClaimOwner)>,
 }
 
 #[derive(Default)]
 pub(super) struct Index {
     /// By [`Fingerprint::hash`]: the owners that the deployment's table lacks.
-    known: SpillMap<Vec<Owner>>,
+    known: SpillMap<Vec<ClaimOwner>>,
     /// `None` in a module test.
     deployment: Option<Deployment>,
 }
@@ -55,13 +55,13 @@ struct Deployment {
     db: Arc<Database>,
     /// None if the deployment was deleted.
     claims: Option<Arc<KeyWindow>>,
-    history: History,
+    history: HistoryReader,
     /// Extracts the keys that the broker claims, if it does.
     consumer: Option<Consumer>,
     stop: CancelFlag,
 }
 
-impl Owners {
+impl ClaimOwners {
     /// For a replay whose attempts were made `since` a time.
     pub(super) fn new(
         job: &Job,
@@ -82,7 +82,7 @@ impl Owners {
         let deployment = Deployment {
             db: Arc::clone(db),
             claims: db.keys.claims(store.deployment()),
-            history: History::since(job, since.minus_ms(window_ms))?,
+            history: HistoryReader::since(job, since.minus_ms(window_ms))?,
             consumer: (!settings.idempotency.is_none()).then_some(consumer),
             stop: stop.clone(),
         };
@@ -105,7 +105,10 @@ impl Owners {
     /// # Errors
     ///
     /// [`Error::Outdated`] if a lane has claimed one of them since.
-    pub(super) fn each_new(&self, mut visit: impl FnMut(Bytes, Owner) -> Result<()>) -> Result<()> {
+    pub(super) fn each_new(
+        &self,
+        mut visit: impl FnMut(Bytes, ClaimOwner) -> Result<()>,
+    ) -> Result<()> {
         for claim in self.new.values(&[]) {
             let (key, (record, time)) = claim?;
             let owners = self.index.lock().find(self, Fingerprint::from_key(&key), time)?;
@@ -119,14 +122,14 @@ impl Owners {
 }
 
 impl Index {
-    pub(super) fn add(&self, key: u64, owner: Owner) -> Result<()> {
+    pub(super) fn add(&self, key: u64, owner: ClaimOwner) -> Result<()> {
         self.known.update(&[key], |owners| owners.push(owner))
     }
 
     /// The records that took effect with a key less than a window from a time.
     fn find(
         &mut self,
-        all: &Owners,
+        all: &ClaimOwners,
         key: Fingerprint,
         now: Timestamp,
     ) -> Result<Vec<RecordPosition>> {
@@ -145,11 +148,11 @@ impl Deployment {
     /// The owner of a key in the window. Then adds the claims that have left the window to `known`.
     fn owner(
         &mut self,
-        owners: &Owners,
-        known: &SpillMap<Vec<Owner>>,
+        owners: &ClaimOwners,
+        known: &SpillMap<Vec<ClaimOwner>>,
         key: Fingerprint,
         now: Timestamp,
-    ) -> Result<Option<Owner>> {
+    ) -> Result<Option<ClaimOwner>> {
         let Some(claims) = &self.claims else { return Ok(None) };
         let owner = claims.get(key, now).map(|claim| (claim.record, claim.time));
         let until =
@@ -190,11 +193,11 @@ impl Deployment {
 
 /// The claims of one lane's calls.
 pub(super) struct ReplayClaims {
-    pub(super) owners: Arc<Owners>,
+    pub(super) owners: Arc<ClaimOwners>,
     /// Names a topic for the module.
     name: Box<dyn Fn(TopicId) -> String + Send>,
     /// The current record, and the time when it is handled.
-    call: Option<Owner>,
+    call: Option<ClaimOwner>,
     /// The recorded results of the attempt: that of the record's own key, and those of the module's keys.
     declared: Option<ClaimCheck>,
     results: Vec<RecordedClaim>,
@@ -211,7 +214,7 @@ pub(super) struct ReplayClaims {
 
 impl ReplayClaims {
     pub(super) fn new(
-        owners: Arc<Owners>,
+        owners: Arc<ClaimOwners>,
         name: impl Fn(TopicId) -> String + Send + 'static,
     ) -> Self {
         let (call, declared, results, are_binding, keys, bytes, taken, has_new) =
@@ -231,7 +234,7 @@ impl ReplayClaims {
     }
 
     /// Sets the recorded results for the next calls.
-    pub(super) fn expect(&mut self, recorded: Option<&Recorded>) {
+    pub(super) fn expect(&mut self, recorded: Option<&OriginalAttempt>) {
         let comparable = recorded
             .filter(|recorded| !self.owners.others.contains(&recorded.commit.decisions.version));
         self.declared = comparable.map(|recorded| match recorded.decision {
@@ -337,7 +340,7 @@ mod tests {
     }
 
     fn claims() -> ReplayClaims {
-        ReplayClaims::new(Arc::new(Owners::empty(10)), |_| "in".to_owned())
+        ReplayClaims::new(Arc::new(ClaimOwners::empty(10)), |_| "in".to_owned())
     }
 
     /// Makes a call that succeeds, at the time of its offset.

@@ -11,7 +11,7 @@ use logmill_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::history::RecordedCommit;
-use super::written::OldOutput;
+use super::outputs::RecordedOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -28,13 +28,13 @@ serialize_as_array!(Outcome [decision, outputs, hash]);
 
 /// The outcome that a record or timer has, after any repair. By default, it is a timer that has not fired.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Past {
+pub(super) struct EffectiveOutcome {
     pub(super) outcome: Outcome,
     /// Whether it has ever had outputs of any kind, and HTTP requests.
     pub(super) had_outputs: bool,
     pub(super) had_requests: bool,
     /// Its outputs, if a repair has changed the outcome.
-    pub(super) corrected: Option<Vec<OldOutput>>,
+    pub(super) corrected: Option<Vec<RecordedOutput>>,
 }
 
 impl Outcome {
@@ -94,14 +94,14 @@ pub(super) fn count_difference(
 }
 
 /// What the lane, and any repair since, has made of an attempt.
-pub(super) struct Recorded {
+pub(super) struct OriginalAttempt {
     pub(super) commit: Arc<RecordedCommit>,
     pub(super) index: usize,
     /// That of the lane.
     pub(super) decision: Decision,
     pub(super) is_redriven: bool,
     pub(super) claims: Vec<RecordedClaim>,
-    pub(super) past: Past,
+    pub(super) effective: EffectiveOutcome,
     pub(super) open_letter: Option<RecordPosition>,
 }
 

@@ -19,9 +19,9 @@ use logmill_wire::{
 };
 use tokio::sync::MutexGuard;
 
-use super::order::has_state;
+use super::plan::has_state;
 use super::repair::bounded;
-use super::{Replays, Result, is_active, order, placement, rejected, shadow_topic};
+use super::{Replays, Result, is_active, placement, plan, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error, StateError};
 
@@ -106,7 +106,7 @@ impl Replays {
         let (mut version, mut baseline) = self.versions(principal, request, &catalog).await?;
         let shards = placement::parts(&deployment.shards);
         let rate_shares = placement::rate_shares(request, &deployment.shards);
-        let former = order::former_sources(principal, name, &version.version.settings, &catalog);
+        let former = plan::former_sources(principal, name, &version.version.settings, &catalog);
         for used in std::iter::once(&mut version).chain(&mut baseline) {
             let on = &mut used.version.settings.on;
             on.retain(|topic| !former.contains(topic));
@@ -121,12 +121,12 @@ impl Replays {
             .filter(|_| is_repair && request.from != StartPosition::Earliest)
         {
             let why = format!("retention has removed records of {}/{}", last.topic, last.partition);
-            return Err(order::history_gone(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
+            return Err(plan::history_gone(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
         }
         let mut order =
-            order::plan(db, request, deployment.id, settings, &former, &selected).await?;
+            plan::plan(db, request, deployment.id, settings, &former, &selected).await?;
         let moved_by =
-            order::move_starts(db, deployment.id, settings, &mut order, version.is_candidate)?;
+            plan::move_starts(db, deployment.id, settings, &mut order, version.is_candidate)?;
         order.lanes.iter_mut().for_each(|lane| lane.inputs.retain(|input| input.from < input.to));
         // A candidate is also tried on the state of the lanes that have no record in the period.
         order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
@@ -182,7 +182,7 @@ impl Replays {
         for used in std::iter::once(&version).chain(&baseline) {
             principal.require(Right::Deploy, used.version.settings.managed_topics())?;
             principal.authorize_reads(catalog, &used.version.settings)?;
-            order::check_stream(request, &used.version.settings, catalog)?;
+            plan::check_stream(request, &used.version.settings, catalog)?;
             let (digest, _) = super::consumer_of(&used.version)?;
             self.supervisor.modules.get(digest).await.map_err(|error| {
                 let error = Error::from(error).log_and_redact();
@@ -263,7 +263,7 @@ impl Replays {
         if let Some(stream) = settings.stream().filter(|one| only.as_ref() == Some(&one.timers)) {
             return match partition.is_some_and(|index| index >= stream.lanes) {
                 true => Err(rejected(format!("{name} reads no such partition"))),
-                false if order::has_offset(request) => {
+                false if plan::has_offset(request) => {
                     Err(rejected("timers are selected by time, not by offset"))
                 }
                 false => Ok((Vec::new(), Vec::new())),
@@ -288,7 +288,7 @@ impl Replays {
         if sources.is_empty() && request.deploy.is_none() {
             return Err(rejected(format!("{name} reads no such partition")));
         }
-        if sources.len() > 1 && order::has_offset(request) {
+        if sources.len() > 1 && plan::has_offset(request) {
             return Err(rejected(
                 "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));

@@ -7,13 +7,13 @@ use logmill_model::{Csn, Offset};
 use logmill_state::internal::ReplayRecord;
 use tokio::sync::oneshot;
 
+use super::analysis::Analysis;
 use super::events::Selection;
-use super::history::History;
+use super::history::HistoryReader;
 use super::job::{Job, no_thread, thread};
 use super::lane::LaneReplay;
-use super::survey::Survey;
-use super::unsent::must_wait;
-use super::{Result, order, repair};
+use super::pending_commit::must_wait;
+use super::{Result, plan, repair};
 use crate::limits::REPLAY_TRIES_MAX;
 use crate::{Error, StateError};
 
@@ -52,7 +52,7 @@ impl Job {
                 }
                 Error::HistoryGone { why, earliest } => {
                     let id = self.record.deployment;
-                    return Err(self.wait(order::history_gone(&self.db, id, why, earliest)));
+                    return Err(self.wait(plan::history_gone(&self.db, id, why, earliest)));
                 }
                 error => return Err(error),
             }
@@ -78,12 +78,12 @@ impl Job {
         }
         self.count_differences();
         let last = self.db.log.durable_csn();
-        let later =
-            History::new(self, order.decisions_end, Offset::ZERO).next_commit(None, |_| true)?;
+        let later = HistoryReader::new(self, order.decisions_end, Offset::ZERO)
+            .next_commit(None, |_| true)?;
         let end = later.map_or(last, |commit| Csn(commit.csn.0 - 1));
-        let (mut survey, versions) = Survey::new(self)?;
-        self.in_parallel(&mut [&mut survey], |survey| survey.advance(self, end))?;
-        self.in_parallel(&mut Vec::from_iter(survey.lanes.values()), |lane| {
+        let (mut analysis, versions) = Analysis::new(self)?;
+        self.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(self, end))?;
+        self.in_parallel(&mut Vec::from_iter(analysis.lanes.values()), |lane| {
             LaneReplay::new(self, lane, &versions, Selection::FirstPass)?.run(lane, end)
         })
     }

@@ -23,13 +23,13 @@ use logmill_wire::{DeadLetterStatus, Decision, SkipReason};
 
 use super::Result;
 use super::amendments::attempt_key;
+use super::analysis::{FailureHistory, LaneAnalysis};
 use super::clocks::LaneClocks;
-use super::compare::{Past, Recorded};
-use super::history::{Change, History, RecordedCommit, StoredRecord, gone, takes_effect};
+use super::compare::{EffectiveOutcome, OriginalAttempt};
+use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, gone, takes_effect};
 use super::job::Job;
+use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
 use super::remaining::Remaining;
-use super::retried::{HeldKeys, Retried, Retry, key_hash};
-use super::survey::{Failed, LaneSurvey};
 
 /// An event, and its place in the replay.
 pub(super) struct Step {
@@ -76,7 +76,7 @@ pub(super) struct Attempt {
     pub(super) continues: bool,
     /// Whether it is compared and written.
     pub(super) is_selected: bool,
-    pub(super) recorded: Option<Recorded>,
+    pub(super) recorded: Option<OriginalAttempt>,
 }
 
 pub(super) enum Action {
@@ -101,7 +101,7 @@ pub(super) enum Selection {
 
 pub(super) struct Events<'a> {
     job: &'a Job,
-    pub(super) history: History,
+    pub(super) history: HistoryReader,
     /// That of the replayed version.
     consumer: Arc<Consumer>,
     selection: Selection,
@@ -114,7 +114,7 @@ pub(super) struct Events<'a> {
     /// The [`DecisionsRecord::history_ts`] of the last commit, and the processing time before the first one with it,
     /// if a record was parked then.
     pub(super) origin: Option<(Timestamp, Option<Timestamp>)>,
-    parked: Retried,
+    parked: ParkedRecords,
     /// Where a lane writes the HTTP requests that it withholds.
     corrections: Option<TopicId>,
 }
@@ -142,14 +142,14 @@ impl Input {
 impl<'a> Events<'a> {
     pub(super) fn new(
         job: &'a Job,
-        survey: &LaneSurvey,
+        analysis: &LaneAnalysis,
         consumer: Arc<Consumer>,
         selection: Selection,
     ) -> Self {
         let former = &job.record.order.former_sources;
         let is_source =
-            |input: &ReplayInput| consumer.stream.is_none() || input.source != survey.plan.source;
-        let inputs = survey.plan.inputs.iter().zip(&survey.lowest);
+            |input: &ReplayInput| consumer.stream.is_none() || input.source != analysis.plan.source;
+        let inputs = analysis.plan.inputs.iter().zip(&analysis.lowest);
         let inputs = inputs
             .filter(|(input, _)| !job.is_repair() && input.from < input.to && is_source(input));
         let inputs = inputs.map(|(input, lowest)| Input {
@@ -163,7 +163,7 @@ impl<'a> Events<'a> {
         let catalog = job.db.views.catalog();
         Self {
             job,
-            history: History::new(job, Offset::ZERO, Offset::ZERO),
+            history: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
             selection,
             inputs: inputs.collect(),
             clocks: LaneClocks::new(&consumer, former).filter(|_| !job.is_repair()),
@@ -171,7 +171,7 @@ impl<'a> Events<'a> {
             queue: VecDeque::new(),
             position: ReplayPosition::default(),
             origin: None,
-            parked: Retried::default(),
+            parked: ParkedRecords::default(),
             corrections: catalog
                 .corrections_of(&job.record.name)
                 .and_then(|name| Some(catalog.topic(name)?.id)),
@@ -187,14 +187,14 @@ impl<'a> Events<'a> {
     /// The next event of a period. Periods are read in order.
     pub(super) fn next(
         &mut self,
-        survey: &LaneSurvey,
+        analysis: &LaneAnalysis,
         period: ReplayPeriod,
     ) -> Result<Option<Step>> {
         while self.queue.is_empty() {
             self.job.check()?;
             let time = match period {
-                ReplayPeriod::Recorded => self.read_commit(survey)?,
-                _ => self.read_unrecorded(survey, period)?,
+                ReplayPeriod::Recorded => self.read_commit(analysis)?,
+                _ => self.read_unrecorded(analysis, period)?,
             };
             let Some(time) = time else { return Ok(None) };
             self.position =
@@ -213,11 +213,11 @@ impl<'a> Events<'a> {
     }
 
     /// Queues the events of the lane's next commit.
-    fn read_commit(&mut self, survey: &LaneSurvey) -> Result<Option<Timestamp>> {
-        let Some(window) = &survey.window else { return Ok(None) };
+    fn read_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
+        let Some(window) = &analysis.window else { return Ok(None) };
         let commit = self
             .history
-            .next_commit(Some(survey.plan.source), |envelope| envelope.csn <= window.end.0)?;
+            .next_commit(Some(analysis.plan.source), |envelope| envelope.csn <= window.end.0)?;
         let Some(commit) = commit.map(Arc::new) else { return Ok(None) };
         let DecisionsRecord { stream, history_ts, time, .. } = &commit.decisions;
         if self.origin.is_none_or(|(known, _)| known != *history_ts) {
@@ -227,7 +227,7 @@ impl<'a> Events<'a> {
                 .map(|stream| stream.start.processing);
             self.queue
                 .extend(self.origin.replace((*history_ts, start)).map(|_| (Event::Reset, false)));
-            self.parked = Retried::default();
+            self.parked = ParkedRecords::default();
             self.clocks = self.clocks.take().and_then(|_| {
                 LaneClocks::new(&self.consumer, &self.job.record.order.former_sources)
             });
@@ -249,9 +249,9 @@ impl<'a> Events<'a> {
             if point >= window.end {
                 return Ok(Some(commit.append_ts));
             }
-            let selects_timers = survey.plan.selects_timers
+            let selects_timers = analysis.plan.selects_timers
                 && (point >= window.start || self.selection == Selection::All);
-            let attempt = self.recorded(survey, &commit, index, &attempt, selects_timers)?;
+            let attempt = self.recorded(analysis, &commit, index, &attempt, selects_timers)?;
             self.queue.extend(attempt.map(|attempt| (Event::Attempt(attempt), selects_timers)));
         }
         if let Some(StreamDecisions { settled, swept, .. }) = stream {
@@ -266,7 +266,7 @@ impl<'a> Events<'a> {
                 held,
                 commit: Some(Arc::clone(&commit)),
             };
-            self.queue.push_back((advance, survey.plan.selects_timers));
+            self.queue.push_back((advance, analysis.plan.selects_timers));
         }
         Ok(Some(commit.append_ts))
     }
@@ -293,24 +293,24 @@ impl<'a> Events<'a> {
     /// Decides what to do with a recorded attempt.
     fn recorded(
         &mut self,
-        survey: &LaneSurvey,
+        analysis: &LaneAnalysis,
         commit: &Arc<RecordedCommit>,
         index: usize,
         attempt: &RecordedAttempt<'_>,
         selects_timers: bool,
     ) -> Result<Option<Attempt>> {
         let RecordedAttempt { position, decision, is_redriven, clocks, .. } = *attempt;
-        let is_timer = clocks.is_some() && position.partition == survey.plan.source;
+        let is_timer = clocks.is_some() && position.partition == analysis.plan.source;
         let is_retried = matches!(decision, Decision::Retried(_));
-        let is_selected = if is_timer { selects_timers } else { self.select(survey, attempt)? };
+        let is_selected = if is_timer { selects_timers } else { self.select(analysis, attempt)? };
         if !is_selected && self.selection == Selection::Ranges {
             return Ok(None);
         }
         let key = attempt_key(commit, index);
-        let amended = survey.amendments.get(&key)?.map(Past::from);
+        let amended = analysis.amendments.get(&key)?.map(EffectiveOutcome::from);
         let failed = match takes_effect(decision) && !is_redriven && amended.is_none() {
-            true => Failed::default(),
-            false => survey.failed(position, commit.csn)?.unwrap_or_default(),
+            true => FailureHistory::default(),
+            false => analysis.failed(position, commit.csn)?.unwrap_or_default(),
         };
         let edited = failed.letter.filter(|letter| letter.is_edited);
         let mut letter = edited.map(|letter| letter.position).or(attempt.dead_letter);
@@ -325,7 +325,7 @@ impl<'a> Events<'a> {
         stored.take_if(|_| self.job.is_repair() && !is_redriven && failed.is_forgotten());
         let action = match (&stored, failed.skip(self.job.is_repair())) {
             _ if is_retried
-                && survey.parked.get(&position).is_some_and(|since| *since <= commit.csn) =>
+                && analysis.parked.get(&position).is_some_and(|since| *since <= commit.csn) =>
             {
                 Action::Skip(SkipReason::Unsettled)
             }
@@ -335,7 +335,7 @@ impl<'a> Events<'a> {
             }
             (None, _) => Action::Skip(SkipReason::Removed),
             _ if edited.is_some() && Some(commit.csn) < failed.done_from => Action::Defer,
-            _ if is_retried && survey.deferred.get(&key)?.is_some() => Action::Defer,
+            _ if is_retried && analysis.deferred.get(&key)?.is_some() => Action::Defer,
             (Some(stored), _)
                 if !is_timer && decision == Decision::DeadLettered(FailureReason::Rejected) =>
             {
@@ -345,31 +345,37 @@ impl<'a> Events<'a> {
         };
         let retry = clocks.filter(|_| is_retried).map(|clocks| {
             let key = stored.as_ref().and_then(|stored| stored.record.key()).unwrap_or_default();
-            Retry { key: key_hash(key), processing: clocks.processing, decisions: commit.offset }
+            LastAttempt {
+                key: key_hash(key),
+                processing: clocks.processing,
+                decisions: commit.offset,
+            }
         });
         self.parked.set(position, retry);
-        let mut past =
-            amended.unwrap_or_else(|| Past { outcome: attempt.into(), ..Past::default() });
+        let mut effective = amended.unwrap_or_else(|| EffectiveOutcome {
+            outcome: attempt.into(),
+            ..EffectiveOutcome::default()
+        });
         let mut topics = attempt
             .outputs
             .iter()
             .map(|(written, _)| commit.decisions.written[*written as usize].topic);
-        past.had_outputs |= past.outcome.outputs > 0 || failed.had_outputs;
-        past.had_requests |=
+        effective.had_outputs |= effective.outcome.outputs > 0 || failed.had_outputs;
+        effective.had_requests |=
             topics.any(|topic| topic == TopicId::REQUESTS || Some(topic) == self.corrections);
-        let recorded = Recorded {
+        let recorded = OriginalAttempt {
             commit: Arc::clone(commit),
             index,
             decision,
             is_redriven,
             claims: attempt.claims.to_vec(),
-            past,
+            effective,
             open_letter: failed
                 .letter
                 .filter(|letter| letter.status == DeadLetterStatus::Open)
                 .map(|letter| letter.position),
         };
-        let last = survey.window.as_ref().map(|window| window.end.0);
+        let last = analysis.window.as_ref().map(|window| window.end.0);
         Ok(Some(Attempt {
             position,
             timer: stored
@@ -393,11 +399,11 @@ impl<'a> Events<'a> {
     }
 
     /// Whether an attempt at a record is selected. Removes the record from those without an outcome, once it has one.
-    fn select(&mut self, survey: &LaneSurvey, attempt: &RecordedAttempt<'_>) -> Result<bool> {
+    fn select(&mut self, analysis: &LaneAnalysis, attempt: &RecordedAttempt<'_>) -> Result<bool> {
         let RecordPosition { partition, offset } = attempt.position;
         let is_open = self.job.is_repair() && self.job.record.order.is_open_ended;
         let is_within = || {
-            survey.plan.inputs.iter().any(|input| {
+            analysis.plan.inputs.iter().any(|input| {
                 input.source == partition && input.from <= offset && (offset < input.to || is_open)
             })
         };
@@ -495,7 +501,7 @@ impl<'a> Events<'a> {
     /// After the last one, timers fire up to the start of a replay that has no end.
     fn read_unrecorded(
         &mut self,
-        survey: &LaneSurvey,
+        analysis: &LaneAnalysis,
         period: ReplayPeriod,
     ) -> Result<Option<Timestamp>> {
         let ReplayRecord { order, created_ts, .. } = &*self.job.record;
@@ -511,7 +517,7 @@ impl<'a> Events<'a> {
             let clocks = lane.advance(now);
             self.queue.push_back((
                 Event::Advance { clocks, now, held: HeldKeys::default(), commit: None },
-                survey.plan.selects_timers,
+                analysis.plan.selects_timers,
             ));
             if let Some(attempt) = &mut attempt {
                 attempt.clocks = Some(clocks);
@@ -519,7 +525,7 @@ impl<'a> Events<'a> {
             }
         }
         self.queue
-            .extend(attempt.map(|attempt| (Event::Attempt(attempt), survey.plan.selects_timers)));
+            .extend(attempt.map(|attempt| (Event::Attempt(attempt), analysis.plan.selects_timers)));
         Ok(Some(time))
     }
 

@@ -29,7 +29,7 @@ use crate::{Error, StateError};
 pub(super) type Change = (Bytes, Option<Bytes>);
 
 /// A reader of a deployment's commits.
-pub(super) struct History {
+pub(super) struct HistoryReader {
     log: BlockingLog,
     deployment: DeploymentId,
     /// The next offset of `_decisions`.
@@ -83,7 +83,7 @@ struct Reader {
     following: VecDeque<StoredBatch>,
 }
 
-impl History {
+impl HistoryReader {
     /// Begins at these offsets of `_decisions` and `_state`.
     pub(super) fn new(job: &Job, from: Offset, state_from: Offset) -> Self {
         Self {
@@ -290,7 +290,7 @@ pub(super) fn takes_effect(decision: Decision) -> bool {
     kept(decision) != Kept::Nothing
 }
 
-pub(super) fn is_dead(decision: Decision) -> bool {
+pub(super) fn is_dead_letter(decision: Decision) -> bool {
     matches!(decision, Decision::DeadLettered(_))
 }
 

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::records::Records;
+use super::records::ReplayRecords;
 use super::{Replays, Result, rejected};
 use crate::{CatalogError, Error, StateError};
 
@@ -39,7 +39,7 @@ pub(super) struct Job {
     /// As it was when the job began.
     pub(super) record: Arc<ReplayRecord>,
     pub(super) db: Arc<Database>,
-    pub(super) records: Records,
+    pub(super) records: ReplayRecords,
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) control: Arc<tokio::sync::Mutex<()>>,
     pub(super) runtime: Handle,

@@ -23,15 +23,15 @@ use logmill_state::views::replays::revision_precondition;
 use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::{Findings, attempt_key, timer_key, timers_of};
-use super::compare::{Past, Recorded};
+use super::analysis::{LaneAnalysis, Window};
+use super::compare::{EffectiveOutcome, OriginalAttempt};
 use super::events::{Action, Attempt, Event, Events, Selection, Step};
-use super::history::{History, StoredRecord, takes_effect};
+use super::history::{HistoryReader, StoredRecord, takes_effect};
 use super::job::Job;
-use super::runner::{Handled, Runner, identity, stopped};
-use super::survey::{LaneSurvey, Window};
-use super::unsent::Unsent;
+use super::outputs::OutputReader;
+use super::pending_commit::PendingCommit;
+use super::runner::{ReplayedOutcome, Runner, identity, stopped};
 use super::version::Version;
-use super::written::Written;
 use super::{Result, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
 use differences::Subject;
@@ -45,12 +45,12 @@ pub(super) struct LaneReplay<'a> {
     pub(super) runner: Runner,
     /// Runs the version that the outcomes are compared with, if there is one.
     baseline: Option<Runner>,
-    written: Written,
+    outputs: OutputReader,
     /// Set in a repair.
     pub(super) findings: Option<Findings>,
     pub(super) progress: ReplayProgressRecord,
     /// The changes for the next commit.
-    unsent: Unsent,
+    pending: PendingCommit,
     committed: Instant,
 }
 
@@ -58,40 +58,40 @@ impl<'a> LaneReplay<'a> {
     /// Begins at the durable progress, with empty state.
     pub(super) fn new(
         job: &'a Job,
-        survey: &LaneSurvey,
+        analysis: &LaneAnalysis,
         versions: &[Version],
         selection: Selection,
     ) -> Result<Self> {
-        let source = survey.plan.source;
+        let source = analysis.plan.source;
         let runner = versions[0].runner(job, source)?;
         Ok(Self {
             job,
             id: job.lane(source),
-            events: Events::new(job, survey, Arc::clone(&runner.consumer), selection),
+            events: Events::new(job, analysis, Arc::clone(&runner.consumer), selection),
             runner,
             baseline: versions.get(1).map(|version| version.runner(job, source)).transpose()?,
-            written: Written::new(job),
+            outputs: OutputReader::new(job),
             findings: job.is_repair().then(|| Findings::new(&job.db, source)),
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
-            unsent: Unsent::default(),
+            pending: PendingCommit::default(),
             committed: Instant::now(),
         })
     }
 
     /// Makes a dry run or a shadow replay, in which the history ends with the commit `end`.
-    pub(super) fn run(mut self, survey: &LaneSurvey, end: Csn) -> Result<()> {
+    pub(super) fn run(mut self, analysis: &LaneAnalysis, end: Csn) -> Result<()> {
         let job = self.job;
         if self.progress.is_complete {
             return Ok(());
         }
-        if let Some(window) = &survey.window {
-            self.play(survey, ReplayPeriod::Earlier)?;
+        if let Some(window) = &analysis.window {
+            self.play(analysis, ReplayPeriod::Earlier)?;
             self.enter(window)?;
-            self.play(survey, ReplayPeriod::Recorded)?;
+            self.play(analysis, ReplayPeriod::Recorded)?;
         } else if self.events.are_all_later() {
             self.load_state(Some((Csn(end.0 + 1), job.record.created_ts)))?;
         }
-        self.play(survey, ReplayPeriod::Later)?;
+        self.play(analysis, ReplayPeriod::Later)?;
         self.try_on_current_state()?;
         self.complete()
     }
@@ -100,7 +100,7 @@ impl<'a> LaneReplay<'a> {
     pub(super) fn enter(&mut self, window: &Window) -> Result<()> {
         let is_needed = window.had_state || self.job.has_tables();
         let state_from = self.load_state(is_needed.then_some((window.start.0, window.time)))?;
-        self.events.history = History::new(self.job, window.offset, state_from);
+        self.events.history = HistoryReader::new(self.job, window.offset, state_from);
         Ok(())
     }
 
@@ -123,9 +123,9 @@ impl<'a> LaneReplay<'a> {
     }
 
     /// Replays the events of a period, as far as they are surveyed.
-    pub(super) fn play(&mut self, survey: &LaneSurvey, period: ReplayPeriod) -> Result<()> {
+    pub(super) fn play(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<()> {
         loop {
-            let steps = Arc::new(self.read_steps(survey, period)?);
+            let steps = Arc::new(self.read_steps(analysis, period)?);
             self.runners().for_each(|runner| runner.feed(Arc::clone(&steps)));
             if steps.is_empty() {
                 return Ok(());
@@ -133,16 +133,16 @@ impl<'a> LaneReplay<'a> {
             steps
                 .iter()
                 .enumerate()
-                .try_for_each(|(index, step)| self.play_step(survey, index, step))?;
+                .try_for_each(|(index, step)| self.play_step(analysis, index, step))?;
         }
     }
 
-    fn read_steps(&mut self, survey: &LaneSurvey, period: ReplayPeriod) -> Result<Vec<Step>> {
+    fn read_steps(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<Vec<Step>> {
         let (mut steps, mut bytes, mut batches) =
             (Vec::with_capacity(REPLAY_STEPS_MAX), 0, BTreeSet::new());
         while steps.len() < REPLAY_STEPS_MAX
             && bytes < REPLAY_CHANGES_BYTES
-            && let Some(step) = self.events.next(survey, period)?
+            && let Some(step) = self.events.next(analysis, period)?
         {
             bytes += match &step.event {
                 // A call before a restart that changed nothing need not be repeated.
@@ -169,7 +169,7 @@ impl<'a> LaneReplay<'a> {
                     .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len))
                     .sum(),
                 // The versions must not pass it before the timers of earlier repairs are looked at.
-                Event::Advance { .. } if !survey.amendments.is_empty() => REPLAY_CHANGES_BYTES,
+                Event::Advance { .. } if !analysis.amendments.is_empty() => REPLAY_CHANGES_BYTES,
                 Event::Advance { held, .. } => held.len() * size_of::<u64>(),
                 _ => 0,
             };
@@ -179,7 +179,7 @@ impl<'a> LaneReplay<'a> {
     }
 
     /// Compares the outcomes of one event.
-    fn play_step(&mut self, survey: &LaneSurvey, index: usize, step: &Step) -> Result<()> {
+    fn play_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
         let mut at = step.position;
         let place = match &step.event {
             Event::Attempt(Attempt { recorded: Some(recorded), .. }) => {
@@ -191,11 +191,11 @@ impl<'a> LaneReplay<'a> {
         while let Some(timer) = self.next_new_timer(index)? {
             let outcomes = self.take(index, Some(&timer));
             let key = place.map(|(commit, index)| timer_key(commit, index, &timer));
-            let amended = key.map(|key| survey.amendments.remove(&key)).transpose()?.flatten();
+            let amended = key.map(|key| analysis.amendments.remove(&key)).transpose()?.flatten();
             if self.advance(&mut at, step.selects_timers) {
-                let past = amended.map(Past::from).unwrap_or_default();
-                let known =
-                    (at.period == ReplayPeriod::Recorded).then(|| (key.unwrap_or_default(), &past));
+                let effective = amended.map(EffectiveOutcome::from).unwrap_or_default();
+                let known = (at.period == ReplayPeriod::Recorded)
+                    .then(|| (key.unwrap_or_default(), &effective));
                 self.report(
                     Subject { attempt: None, new_timer: Some((&timer).into()), known },
                     outcomes,
@@ -210,19 +210,19 @@ impl<'a> LaneReplay<'a> {
                 }
             }
             // The timers that only an earlier repair has fired in this commit.
-            Event::Advance { commit: Some(commit), .. } if !survey.amendments.is_empty() => {
-                for amended in survey.amendments.values(&timers_of(commit)) {
+            Event::Advance { commit: Some(commit), .. } if !analysis.amendments.is_empty() => {
+                for amended in analysis.amendments.values(&timers_of(commit)) {
                     let mut amended = amended?;
-                    let (key, new_timer, past) =
-                        (amended.key, amended.new_timer.take(), Past::from(amended));
-                    survey.amendments.remove(&key)?;
+                    let (key, new_timer, effective) =
+                        (amended.key, amended.new_timer.take(), EffectiveOutcome::from(amended));
+                    analysis.amendments.remove(&key)?;
                     if let Some(ReplayTimer { key, name, at, .. }) =
-                        new_timer.as_ref().filter(|_| past.had_requests)
+                        new_timer.as_ref().filter(|_| effective.had_requests)
                     {
                         self.runner.calls().store.state.rearm(key, name, *at).map_err(stopped)?;
                     }
                     if self.advance(&mut at, step.selects_timers) {
-                        let known = Some((key, &past));
+                        let known = Some((key, &effective));
                         self.report(Subject { attempt: None, new_timer, known }, [None, None])?;
                     }
                 }
@@ -245,7 +245,7 @@ impl<'a> LaneReplay<'a> {
         Ok(first)
     }
 
-    fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> [Option<Handled>; 2] {
+    fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> [Option<ReplayedOutcome>; 2] {
         [
             self.runner.take(step, new_timer),
             self.baseline.as_mut().and_then(|baseline| baseline.take(step, new_timer)),
@@ -260,7 +260,11 @@ impl<'a> LaneReplay<'a> {
         is_new && is_selected
     }
 
-    fn report_attempt(&mut self, attempt: &Attempt, outcomes: [Option<Handled>; 2]) -> Result<()> {
+    fn report_attempt(
+        &mut self,
+        attempt: &Attempt,
+        outcomes: [Option<ReplayedOutcome>; 2],
+    ) -> Result<()> {
         let RecordPosition { partition, offset } = attempt.position;
         if let (Action::Skip(reason), None, Some(recorded)) =
             (&attempt.action, &outcomes[0], &attempt.recorded)
@@ -277,14 +281,20 @@ impl<'a> LaneReplay<'a> {
         let known = attempt
             .recorded
             .as_ref()
-            .map(|then| (attempt_key(&then.commit, then.index), &then.past));
+            .map(|then| (attempt_key(&then.commit, then.index), &then.effective));
         self.report(Subject { attempt: Some(attempt), new_timer: None, known }, outcomes)
     }
 
     /// Accounts for a recorded attempt that the replayed version has not got.
-    fn skip(&mut self, attempt: &Attempt, recorded: &Recorded, reason: SkipReason) -> Result<()> {
+    fn skip(
+        &mut self,
+        attempt: &Attempt,
+        recorded: &OriginalAttempt,
+        reason: SkipReason,
+    ) -> Result<()> {
         let is_removed = reason == SkipReason::Removed;
-        let is_omitted = is_removed && recorded.past.outcome.decision.is_some_and(takes_effect);
+        let is_omitted =
+            is_removed && recorded.effective.outcome.decision.is_some_and(takes_effect);
         // A record that awaits a retry has no last attempt.
         let is_counted = match reason {
             SkipReason::Unsettled => attempt.number <= 1 && !recorded.is_redriven,
@@ -308,12 +318,16 @@ impl<'a> LaneReplay<'a> {
     }
 
     /// Compares and writes an outcome.
-    fn report(&mut self, subject: Subject<'_>, outcomes: [Option<Handled>; 2]) -> Result<()> {
+    fn report(
+        &mut self,
+        subject: Subject<'_>,
+        outcomes: [Option<ReplayedOutcome>; 2],
+    ) -> Result<()> {
         let (job, [handled, baseline]) = (self.job, outcomes);
         job.pace()?;
         let keyless = subject.attempt.map_or(0, |attempt| attempt.position.offset.0);
         self.compare(subject, handled.as_ref(), baseline.as_ref())?;
-        if let Some(Handled { outputs, dead_letter, .. }) =
+        if let Some(ReplayedOutcome { outputs, dead_letter, .. }) =
             handled.filter(|_| job.record.mode == ReplayMode::Shadow)
         {
             // Shadow outputs exist only for comparison, so none is delayed and no request is sent.
@@ -322,7 +336,7 @@ impl<'a> LaneReplay<'a> {
                 .chain(dead_letter.map(|letter| *letter))
                 .filter(|write| !write.is_request())
             {
-                self.unsent.push(
+                self.pending.push(
                     RecordWrite {
                         topic: shadow_topic(&write.topic, job.id)?,
                         deliver_at: None,
@@ -333,7 +347,7 @@ impl<'a> LaneReplay<'a> {
             }
         }
         let checks_clock = job.record.rate.is_some() || self.runner.is_drained();
-        if self.unsent.end_outcome(job)
+        if self.pending.end_outcome(job)
             || (checks_clock && self.committed.elapsed() >= REPLAY_COMMIT_EVERY)
         {
             self.commit()?;
@@ -346,7 +360,7 @@ impl<'a> LaneReplay<'a> {
         let state = self.runner.calls().applied()?;
         self.runner.restart(Some(state));
         self.events.history.shrink();
-        self.written = Written::new(self.job);
+        self.outputs = OutputReader::new(self.job);
         self.progress.is_complete = true;
         self.commit()
     }
@@ -361,13 +375,13 @@ impl<'a> LaneReplay<'a> {
         let durable = job.progress(source);
         if durable.as_deref() != Some(&self.progress) {
             self.progress.revision += 1;
-            self.unsent.records.push(ReplaysRecord::Progress(
+            self.pending.records.push(ReplaysRecord::Progress(
                 job.id,
                 source,
                 Some(self.progress.clone()),
             ));
             let precondition = revision_precondition(job.id, source, durable.as_deref());
-            std::mem::take(&mut self.unsent).commit(job, Some(precondition), OnFailure::Reject)?;
+            std::mem::take(&mut self.pending).commit(job, Some(precondition), OnFailure::Reject)?;
         }
         self.committed = Instant::now();
         Ok(())

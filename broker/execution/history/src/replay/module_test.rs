@@ -20,7 +20,7 @@ use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
 use super::clocks::LaneClocks;
-use super::runner::Handled;
+use super::runner::ReplayedOutcome;
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::{Error, StateError};
@@ -359,9 +359,9 @@ fn attempt(verdict: TracedVerdict) -> TestedAttempt {
     TestedAttempt { verdict, reason: None, after_ms: None }
 }
 
-impl From<Handled> for TestedRecord {
-    fn from(handled: Handled) -> Self {
-        let Handled { decision, outputs, failures, dropped, .. } = handled;
+impl From<ReplayedOutcome> for TestedRecord {
+    fn from(handled: ReplayedOutcome) -> Self {
+        let ReplayedOutcome { decision, outputs, failures, dropped, .. } = handled;
         let failures_len = failures.len();
         let mut attempts: Vec<_> = failures
             .iter()

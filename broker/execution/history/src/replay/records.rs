@@ -15,13 +15,13 @@ use crate::{CatalogError, Error};
 
 /// Both a replay's thread and requests change its record. Clones share their lock.
 #[derive(Clone)]
-pub(super) struct Records {
+pub(super) struct ReplayRecords {
     db: Arc<Database>,
     /// Locked from reading a record until its change is in the views.
     updating: Arc<Mutex<()>>,
 }
 
-impl Records {
+impl ReplayRecords {
     pub(super) fn new(db: &Arc<Database>) -> Self {
         Self { db: Arc::clone(db), updating: Arc::default() }
     }
@@ -96,7 +96,7 @@ mod tests {
         let store = MemoryStore::default();
         let (log, state) = store.open_log().unwrap();
         let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
-        let (records, id) = (Records::new(&db), ReplayId(1));
+        let (records, id) = (ReplayRecords::new(&db), ReplayId(1));
         let ready = replay(ReplayState::Ready, ReplayMode::Repair);
         records.commit(id, ready, Vec::new()).await.unwrap();
 

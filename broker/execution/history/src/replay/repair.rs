@@ -27,13 +27,13 @@ use logmill_state::store::scratch_state;
 use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState};
 
 use super::amendments::{Findings, Pages, RepairEntry};
+use super::analysis::{Analysis, LaneAnalysis};
 use super::events::Selection;
 use super::history::gone;
 use super::job::{Job, SLEEP};
 use super::lane::LaneReplay;
-use super::order::has_state;
-use super::survey::{LaneSurvey, Survey};
-use super::unsent::Unsent;
+use super::pending_commit::PendingCommit;
+use super::plan::has_state;
 use super::version::Version;
 use super::{Result, rejected};
 use crate::limits::{REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX};
@@ -44,7 +44,7 @@ use state::{Comparison, RealState};
 struct Repair<'a> {
     job: &'a Job,
     basis: Basis,
-    survey: Survey,
+    analysis: Analysis,
     versions: Vec<Version>,
     /// Those with attempts in the range.
     lanes: Vec<Lane<'a>>,
@@ -181,7 +181,7 @@ impl Basis {
 
 impl<'a> Repair<'a> {
     fn new(job: &'a Job) -> Result<Self> {
-        let mut restart = Unsent::default();
+        let mut restart = PendingCommit::default();
         restart.records.extend(
             job.db
                 .views
@@ -195,33 +195,33 @@ impl<'a> Repair<'a> {
         }
         job.count_differences();
         let basis = Basis::new(job)?;
-        let (survey, versions) = Survey::new(job)?;
+        let (analysis, versions) = Analysis::new(job)?;
         let (lanes, summary, records, differences) = Default::default();
-        Ok(Self { job, basis, survey, versions, lanes, summary, records, differences })
+        Ok(Self { job, basis, analysis, versions, lanes, summary, records, differences })
     }
 
     /// Replays the commits that are durable now, and compares the state. The last round collects the swap.
     fn round(&mut self, is_last: bool) -> Result<()> {
-        let Self { job, survey, versions, lanes, .. } = self;
+        let Self { job, analysis, versions, lanes, .. } = self;
         let (job, db) = (*job, &job.db);
         let end = db.log.durable_csn();
-        let (is_first, redrives) = (survey.end == Csn::ZERO, survey.redrives);
-        job.in_parallel(&mut [&mut *survey], |survey| survey.advance(job, end))?;
+        let (is_first, redrives) = (analysis.end == Csn::ZERO, analysis.redrives);
+        job.in_parallel(&mut [&mut *analysis], |analysis| analysis.advance(job, end))?;
         if Basis::new(job)? != self.basis
-            || (!is_first && (survey.has_new_marks(db) || survey.redrives > redrives))
+            || (!is_first && (analysis.has_new_marks(db) || analysis.redrives > redrives))
         {
             return Err(Error::Outdated);
         }
         // Whatever the other lanes do from now on, the active version does.
         let has_state = self.basis.has_state;
         let selection = if has_state { Selection::All } else { Selection::Ranges };
-        for lane in survey.lanes.values().filter(|lane| is_first && lane.window.is_some()) {
+        for lane in analysis.lanes.values().filter(|lane| is_first && lane.window.is_some()) {
             let replay = LaneReplay::new(job, lane, versions, selection)?;
             let (comparison, summary) = Default::default();
             lanes.push(Lane { replay, comparison, summary, vetoes: Pages::new(db) });
         }
         let real = RealState::default();
-        job.in_parallel(lanes, |lane| lane.round(job, survey, &real, has_state, is_last))?;
+        job.in_parallel(lanes, |lane| lane.round(job, analysis, &real, has_state, is_last))?;
         (self.summary, self.records, self.differences) = Default::default();
         for lane in lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
@@ -268,7 +268,7 @@ impl<'a> Repair<'a> {
         replay.repair = Some(self.summary);
         let mut records = vec![ReplaysRecord::Replay(*id, Some(replay))];
         if start < swap.end {
-            let lanes = self.lanes.iter().map(|lane| &self.survey.lanes[&lane.replay.id.source]);
+            let lanes = self.lanes.iter().map(|lane| &self.analysis.lanes[&lane.replay.id.source]);
             let ranges = lanes.flat_map(|lane| covered(lane, record.order.is_open_ended)).collect();
             let repair = RepairRecord {
                 deployment: record.deployment,
@@ -287,7 +287,7 @@ impl<'a> Repair<'a> {
 }
 
 /// The offsets that a repair covers in a lane. A partition without a range has no part in where it starts.
-fn covered(lane: &LaneSurvey, is_open_ended: bool) -> impl Iterator<Item = ReplayRange> {
+fn covered(lane: &LaneAnalysis, is_open_ended: bool) -> impl Iterator<Item = ReplayRange> {
     lane.reached.iter().map(move |(&source, &reached)| {
         let input =
             lane.plan.inputs.iter().find(|input| input.source == source && input.from < input.to);
@@ -304,21 +304,21 @@ impl Lane<'_> {
     fn round(
         &mut self,
         job: &Job,
-        all: &Survey,
+        all: &Analysis,
         real: &RealState,
         has_state: bool,
         is_last: bool,
     ) -> Result<()> {
         let (replay, last) = (&mut self.replay, self.comparison.take());
-        let survey = &all.lanes[&replay.id.source];
-        survey
+        let analysis = &all.lanes[&replay.id.source];
+        analysis
             .window
             .iter()
             .filter(|_| last.is_none())
             .try_for_each(|first| replay.enter(first))?;
         let comparison =
             self.comparison.insert(Comparison::advance(job, last, replay.id, all.end, real)?);
-        replay.play(survey, ReplayPeriod::Recorded)?;
+        replay.play(analysis, ReplayPeriod::Recorded)?;
         let cursor = job
             .db
             .views

@@ -34,14 +34,14 @@ use logmill_wire::{Decision, ReplayMode};
 use serde::{Deserialize, Serialize};
 
 use super::claims::ReplayClaims;
-use super::compare::{Outcome, Recorded, timer_hash};
+use super::compare::{OriginalAttempt, Outcome, timer_hash};
 use super::events::{Action, Attempt, Event, Step};
-use super::history::is_dead;
+use super::history::is_dead_letter;
 use super::job::Job;
-use super::retried::{HeldKeys, key_hash};
+use super::parked::{HeldKeys, key_hash};
 use super::spill::{SpillMap, key_of};
 use super::version::Version;
-use super::{Result, consumer_of, order, rejected};
+use super::{Result, consumer_of, plan, rejected};
 use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::{Error, StateError};
 
@@ -51,11 +51,11 @@ pub(super) struct Runner {
     /// None before the first call, and after a call has lost the instance.
     handler: Option<Box<dyn Handler>>,
     /// None during a batch call.
-    calls: Option<Box<Calls>>,
+    calls: Option<Box<CallDriver>>,
 }
 
 /// The part of a runner that a batch call borrows.
-pub(super) struct Calls {
+pub(super) struct CallDriver {
     consumer: Arc<Consumer>,
     pub(super) store: Buffered<ReplayClaims>,
     /// The copy of the state, and the size of the changes that are not applied to it yet.
@@ -70,12 +70,12 @@ pub(super) struct Calls {
     steps: Arc<Vec<Step>>,
     next: usize,
     /// The records and timers that the lane will attempt again.
-    open: SpillMap<Open>,
+    open: SpillMap<EarlierAttempts>,
     /// The keys that were held in the last search for a timer.
     held: HeldKeys,
-    current: Option<Current>,
+    current: Option<CurrentCall>,
     /// The outcomes that have not been taken, and the size of their outputs.
-    settled: VecDeque<Settled>,
+    settled: VecDeque<StepOutcome>,
     settled_bytes: usize,
     /// Milliseconds of the current batch call.
     ticks: u32,
@@ -84,7 +84,7 @@ pub(super) struct Calls {
 
 /// The outcome of one or more attempts at a record or timer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Handled {
+pub(super) struct ReplayedOutcome {
     /// That of the last attempt.
     pub(super) decision: Decision,
     /// The number of outputs, and their hash.
@@ -101,17 +101,17 @@ pub(super) struct Handled {
 }
 
 /// A final outcome, by the index of its step.
-pub(super) struct Settled {
+pub(super) struct StepOutcome {
     step: usize,
     /// Set for a timer that has fired without a recorded attempt.
     pub(super) new_timer: Option<Box<Timer>>,
-    pub(super) handled: Handled,
+    pub(super) handled: ReplayedOutcome,
 }
 
 /// What a version has made of the earlier attempts at a record or timer.
 #[derive(Default, Serialize, Deserialize)]
-struct Open {
-    handled: Option<Handled>,
+struct EarlierAttempts {
+    handled: Option<ReplayedOutcome>,
     first_ts: Option<Timestamp>,
     /// The record of the version's own timer, whose value may differ from the recorded one.
     timer: Option<Record>,
@@ -120,10 +120,10 @@ struct Open {
 }
 
 /// The call that is next, or in progress.
-struct Current {
+struct CurrentCall {
     call: Call,
     purpose: Purpose,
-    earlier: Open,
+    earlier: EarlierAttempts,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -138,7 +138,7 @@ pub(super) enum Purpose {
     Trial,
 }
 
-impl Handled {
+impl ReplayedOutcome {
     pub(super) fn new(decision: Decision) -> Self {
         let (digest, outputs, were_sent, dead_letter, failures, dropped) = Default::default();
         Self { decision, digest, outputs, were_sent, dead_letter, failures, dropped }
@@ -158,7 +158,7 @@ impl Runner {
         if let Some(job) = job {
             store.set_layout(&job.db, consumer.spec().source);
         }
-        let calls = Calls {
+        let calls = CallDriver {
             consumer: Arc::clone(&consumer),
             store,
             state,
@@ -179,7 +179,7 @@ impl Runner {
         Self { consumer, handler: None, calls: Some(Box::new(calls)) }
     }
 
-    pub(super) fn calls(&mut self) -> &mut Calls {
+    pub(super) fn calls(&mut self) -> &mut CallDriver {
         self.calls.as_mut().expect("no batch call is running")
     }
 
@@ -216,7 +216,7 @@ impl Runner {
     }
 
     /// The next outcome, if it is of the step with this index. Those of new timers precede that of its attempt.
-    pub(super) fn peek(&mut self, step: usize) -> Result<Option<&Settled>> {
+    pub(super) fn peek(&mut self, step: usize) -> Result<Option<&StepOutcome>> {
         while self.calls().settled.is_empty() && self.calls().next <= step {
             self.run()?;
         }
@@ -224,7 +224,11 @@ impl Runner {
     }
 
     /// Takes that outcome if it is of this new timer, or with `None`, of the attempt.
-    pub(super) fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> Option<Handled> {
+    pub(super) fn take(
+        &mut self,
+        step: usize,
+        new_timer: Option<&Timer>,
+    ) -> Option<ReplayedOutcome> {
         let settled = &mut self.calls().settled;
         settled.front().filter(|next| {
             next.step == step && next.new_timer.as_deref().map(identity) == new_timer.map(identity)
@@ -238,8 +242,8 @@ impl Runner {
     }
 
     /// Makes a call without a step.
-    pub(super) fn call(&mut self, call: Call, purpose: Purpose) -> Result<Handled> {
-        self.calls().start(call, purpose, Open::default(), None);
+    pub(super) fn call(&mut self, call: Call, purpose: Purpose) -> Result<ReplayedOutcome> {
+        self.calls().start(call, purpose, EarlierAttempts::default(), None);
         loop {
             self.run().inspect_err(|_| self.calls().current = None)?;
             if let Some(settled) = self.calls().settled.pop_front() {
@@ -271,7 +275,7 @@ impl Runner {
     }
 }
 
-impl BatchDriver for Calls {
+impl BatchDriver for CallDriver {
     fn attempt(&self) -> logmill_wasm::Attempt<'_> {
         self.consumer.attempt(self.call())
     }
@@ -301,14 +305,20 @@ impl BatchDriver for Calls {
     }
 }
 
-impl Calls {
+impl CallDriver {
     fn call(&self) -> &Call {
         &self.current.as_ref().expect("an attempt has begun").call
     }
 
-    fn start(&mut self, call: Call, purpose: Purpose, earlier: Open, recorded: Option<&Recorded>) {
+    fn start(
+        &mut self,
+        call: Call,
+        purpose: Purpose,
+        earlier: EarlierAttempts,
+        recorded: Option<&OriginalAttempt>,
+    ) {
         self.store.claims.expect(recorded);
-        self.current = Some(Current { call, purpose, earlier });
+        self.current = Some(CurrentCall { call, purpose, earlier });
     }
 
     /// Begins the next attempt that needs the module, and settles those before it that do not. Returns `false` after
@@ -320,7 +330,7 @@ impl Calls {
             && self.ticks < REPLAY_CALL_MS
         {
             let event = steps.get(self.next).map(|step| &step.event);
-            let Some(Current { call, purpose, .. }) = &self.current else {
+            let Some(CurrentCall { call, purpose, .. }) = &self.current else {
                 let Some(event) = event else { break };
                 self.step(event)?;
                 continue;
@@ -366,7 +376,7 @@ impl Calls {
         self.start(
             self.consumer.fire(timer, offset, clocks, now),
             Purpose::NewTimer,
-            Open::default(),
+            EarlierAttempts::default(),
             None,
         );
     }
@@ -393,16 +403,19 @@ impl Calls {
             }
         }
         let mut open = match is_first {
-            true => Open { is_absent: firing.is_some() && timer.is_none(), ..Open::default() },
+            true => EarlierAttempts {
+                is_absent: firing.is_some() && timer.is_none(),
+                ..EarlierAttempts::default()
+            },
             false => self.open.remove(&key_of(attempt.position))?.unwrap_or_default(),
         };
         if attempt.number <= 1 {
             open.first_ts = Some(attempt.now);
-            open.handled.take_if(|handled| is_dead(handled.decision));
+            open.handled.take_if(|handled| is_dead_letter(handled.decision));
         }
         if let Some(recorded) = attempt.timer.as_ref().filter(|_| {
             open.is_absent
-                && attempt.recorded.as_ref().is_some_and(|recorded| recorded.past.had_requests)
+                && attempt.recorded.as_ref().is_some_and(|recorded| recorded.effective.had_requests)
         }) {
             self.store
                 .state
@@ -412,7 +425,8 @@ impl Calls {
         if attempt.continues && is_first {
             open.timer = timer.as_ref().map(|timer| timer.encode().to_record());
         }
-        let is_over = open.is_absent || open.handled.as_ref().is_some_and(Handled::is_final);
+        let is_over =
+            open.is_absent || open.handled.as_ref().is_some_and(ReplayedOutcome::is_final);
         let own = timer
             .or_else(|| Timer::try_from(open.timer.as_ref()?).ok())
             .filter(|_| !attempt.is_edited);
@@ -448,26 +462,27 @@ impl Calls {
     }
 
     /// Yields the outcome after the last recorded attempt, and keeps it until then.
-    fn close(&mut self, attempt: &Attempt, open: Open) -> Result<()> {
+    fn close(&mut self, attempt: &Attempt, open: EarlierAttempts) -> Result<()> {
         if attempt.continues {
             return self.open.insert(&key_of(attempt.position), &open);
         }
-        if let Some(handled) = open.handled.filter(Handled::is_final) {
+        if let Some(handled) = open.handled.filter(ReplayedOutcome::is_final) {
             self.push(None, handled);
         }
         Ok(())
     }
 
-    fn push(&mut self, new_timer: Option<Box<Timer>>, handled: Handled) {
+    fn push(&mut self, new_timer: Option<Box<Timer>>, handled: ReplayedOutcome) {
         let writes = handled.outputs.iter().chain(handled.dead_letter.as_deref());
         self.settled_bytes +=
             writes.map(|write| BatchBuilder::encoded_bytes(&write.record)).sum::<usize>();
-        self.settled.push_back(Settled { step: self.next, new_timer, handled });
+        self.settled.push_back(StepOutcome { step: self.next, new_timer, handled });
     }
 
     fn conclude(&mut self, result: Result<VerdictRef<'_>, Failure>) -> Result<()> {
         let consumer = Arc::clone(&self.consumer);
-        let Current { call, purpose, .. } = self.current.as_ref().expect("an attempt has begun");
+        let CurrentCall { call, purpose, .. } =
+            self.current.as_ref().expect("an attempt has begun");
         match consumer.conclude(&mut self.store, call, result) {
             // The module itself has succeeded.
             Err(Blocker::StateFull { .. }) if *purpose == Purpose::Trial => {
@@ -496,7 +511,7 @@ impl Calls {
             self.job.as_ref().is_some_and(|(_, record)| record.mode == ReplayMode::Repair);
         if self.store.claims.is_contested(
             keeps,
-            last.is_some_and(|last| is_repair || last.past.corrected.is_some()),
+            last.is_some_and(|last| is_repair || last.effective.corrected.is_some()),
         )? {
             return Ok(());
         }
@@ -509,11 +524,11 @@ impl Calls {
             recorded.is_some_and(|recorded| matches!(recorded.decision, Decision::Retried(_)));
         let is_over = handled.is_final() || is_retried || purpose == Purpose::Trial;
         match (self.current.take_if(|_| is_over), attempt) {
-            (Some(Current { earlier, .. }), Some(attempt)) => {
-                self.close(attempt, Open { handled: Some(handled), ..earlier })?;
+            (Some(CurrentCall { earlier, .. }), Some(attempt)) => {
+                self.close(attempt, EarlierAttempts { handled: Some(handled), ..earlier })?;
                 self.next += 1;
             }
-            (Some(Current { call, .. }), None) => {
+            (Some(CurrentCall { call, .. }), None) => {
                 self.push(call.timer().cloned().map(Box::new), handled)
             }
             (None, _) => {
@@ -527,9 +542,10 @@ impl Calls {
     fn classify(
         &mut self,
         outcome: CallOutcome<Writes<'_>>,
-        recorded: Option<&Recorded>,
-    ) -> Handled {
-        let Current { call, earlier, .. } = self.current.as_mut().expect("an attempt has begun");
+        recorded: Option<&OriginalAttempt>,
+    ) -> ReplayedOutcome {
+        let CurrentCall { call, earlier, .. } =
+            self.current.as_mut().expect("an attempt has begun");
         let input = &self.consumer.inputs[call.at.input];
         let reset_ts = || {
             let (db, record) = self.job.as_ref()?;
@@ -538,7 +554,7 @@ impl Calls {
                 .record
                 .reset_ts
         };
-        let mut handled = Handled::new(Decision::Done);
+        let mut handled = ReplayedOutcome::new(Decision::Done);
         handled.failures =
             earlier.handled.take().map(|handled| handled.failures).unwrap_or_default();
         match outcome {
@@ -549,8 +565,9 @@ impl Calls {
                     record.mode == ReplayMode::Shadow || record.baseline.is_some()
                 });
                 if needs_all
-                    || recorded
-                        .is_none_or(|recorded| recorded.past.outcome != Outcome::from(&handled))
+                    || recorded.is_none_or(|recorded| {
+                        recorded.effective.outcome != Outcome::from(&handled)
+                    })
                 {
                     handled.outputs = writes.into_owned();
                 }
@@ -674,7 +691,7 @@ impl Version {
     pub(super) fn runner(&self, job: &Job, home: PartitionId) -> Result<Runner> {
         let ReplayedVersion { number, version, .. } = &self.replayed;
         let catalog = job.db.views.catalog();
-        let inputs = order::inputs_of(&catalog, &version.settings, home)
+        let inputs = plan::inputs_of(&catalog, &version.settings, home)
             .ok_or_else(|| rejected("its source topic was deleted"))?;
         let inputs = inputs.into_iter().map(|(topic, partition)| {
             let topic_id = catalog.topic(topic).map(|record| record.identity());
@@ -698,8 +715,8 @@ impl Version {
     }
 }
 
-impl From<&Handled> for Outcome {
-    fn from(handled: &Handled) -> Self {
+impl From<&ReplayedOutcome> for Outcome {
+    fn from(handled: &ReplayedOutcome) -> Self {
         let (outputs, hash) = handled.digest;
         Self { decision: Some(handled.decision), outputs, hash }
     }

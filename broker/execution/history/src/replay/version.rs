@@ -7,7 +7,7 @@ use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::modules::handler::Guest;
 use logmill_state::internal::ReplayedVersion;
 
-use super::claims::Owners;
+use super::claims::ClaimOwners;
 use super::job::Job;
 use super::{Result, consumer_of};
 
@@ -15,7 +15,7 @@ use super::{Result, consumer_of};
 pub(super) struct Version {
     pub(super) replayed: ReplayedVersion,
     pub(super) guest: Guest,
-    pub(super) owners: Arc<Owners>,
+    pub(super) owners: Arc<ClaimOwners>,
 }
 
 impl Version {
@@ -32,7 +32,7 @@ impl Version {
             log: Arc::default(),
             cancel: job.stop.clone(),
         };
-        let owners = Owners::new(
+        let owners = ClaimOwners::new(
             job,
             settings,
             Consumer::new(Vec::new(), None, version, settings, &guest),

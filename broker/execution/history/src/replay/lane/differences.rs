@@ -17,10 +17,10 @@ use super::LaneReplay;
 use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
 use crate::replay::Result;
 use crate::replay::amendments::{Amendment, AmendmentKey, difference};
-use crate::replay::compare::{Outcome, Past, compare, count, count_difference};
+use crate::replay::compare::{EffectiveOutcome, Outcome, compare, count, count_difference};
 use crate::replay::events::{Attempt, input_of};
-use crate::replay::runner::Handled;
-use crate::replay::written::OldOutput;
+use crate::replay::outputs::RecordedOutput;
+use crate::replay::runner::ReplayedOutcome;
 
 /// A record or timer that is compared.
 pub(super) struct Subject<'a> {
@@ -28,7 +28,7 @@ pub(super) struct Subject<'a> {
     pub(super) attempt: Option<&'a Attempt>,
     pub(super) new_timer: Option<ReplayTimer>,
     /// Set if it is within a commit of the lane.
-    pub(super) known: Option<(AmendmentKey, &'a Past)>,
+    pub(super) known: Option<(AmendmentKey, &'a EffectiveOutcome)>,
 }
 
 impl LaneReplay<'_> {
@@ -37,8 +37,8 @@ impl LaneReplay<'_> {
     pub(super) fn compare(
         &mut self,
         subject: Subject<'_>,
-        handled: Option<&Handled>,
-        baseline: Option<&Handled>,
+        handled: Option<&ReplayedOutcome>,
+        baseline: Option<&ReplayedOutcome>,
     ) -> Result<()> {
         let Subject { attempt, new_timer, known } = subject;
         let counts = &mut self.progress.counts;
@@ -56,9 +56,9 @@ impl LaneReplay<'_> {
             counts.not_compared += 1;
             return Ok(());
         }
-        let old = known.map_or(of_baseline, |(_, past)| past.outcome);
-        if let Some((findings, (_, past))) = self.findings.as_ref().zip(known)
-            && past.had_outputs
+        let old = known.map_or(of_baseline, |(_, effective)| effective.outcome);
+        if let Some((findings, (_, effective))) = self.findings.as_ref().zip(known)
+            && effective.had_outputs
             && old.outputs == 0
         {
             findings.add_retraction(record_key())?;
@@ -82,10 +82,10 @@ impl LaneReplay<'_> {
         count_difference(counts, old.decision, new.decision, outputs, record);
         let is_kept = self.admit_difference();
         let recorded = attempt.and_then(|attempt| attempt.recorded.as_ref());
-        let old_outputs = match (known.map(|(_, past)| &past.corrected), recorded) {
+        let old_outputs = match (known.map(|(_, effective)| &effective.corrected), recorded) {
             _ if old.outputs == 0 || !(is_kept || self.findings.is_some()) => Vec::new(),
             (Some(None), Some(recorded)) => {
-                self.written.outputs(&recorded.commit, recorded.index)?
+                self.outputs.outputs(&recorded.commit, recorded.index)?
             }
             (corrected, _) => corrected.cloned().flatten().unwrap_or_default(),
         };
@@ -105,7 +105,7 @@ impl LaneReplay<'_> {
             };
             self.keep_difference(source, number, difference);
         }
-        let Some((findings, (key, past))) = self.findings.as_mut().zip(known) else {
+        let Some((findings, (key, effective))) = self.findings.as_mut().zip(known) else {
             return Ok(());
         };
         let ([kept, retracted], added) =
@@ -121,8 +121,8 @@ impl LaneReplay<'_> {
             new_timer,
             replaced: old.decision,
             outcome: new,
-            is_first_effect: !past.had_outputs && !were_sent && !is_repeated,
-            had_requests: past.had_requests || were_sent,
+            is_first_effect: !effective.had_outputs && !were_sent && !is_repeated,
+            had_requests: effective.had_requests || were_sent,
             is_edited: attempt.is_some_and(|attempt| attempt.is_edited),
             retracted,
             kept,
@@ -148,7 +148,7 @@ impl LaneReplay<'_> {
     ) {
         self.job.difference_bytes.fetch_add(difference.bytes(), Relaxed);
         let difference = Some(Box::new(difference));
-        self.unsent.records.push(ReplaysRecord::Difference(
+        self.pending.records.push(ReplaysRecord::Difference(
             self.job.id,
             source,
             number,
@@ -157,7 +157,7 @@ impl LaneReplay<'_> {
     }
 }
 
-fn shown_old(outcome: Outcome, outputs: &[OldOutput]) -> ReplayOutcome {
+fn shown_old(outcome: Outcome, outputs: &[RecordedOutput]) -> ReplayOutcome {
     let shown = Vec::from_iter(outputs.iter().filter_map(|output| {
         let topic = if output.destination == HttpOutput::TOPIC {
             TopicName::requests()
@@ -192,7 +192,7 @@ fn keep_changed_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
     }
 }
 
-pub(super) fn shown(handled: Option<&Handled>) -> ReplayOutcome {
+pub(super) fn shown(handled: Option<&ReplayedOutcome>) -> ReplayOutcome {
     let Some(handled) = handled else { return shown_old(Outcome::NOT_FIRED, &[]) };
     let outputs = handled.outputs.iter().map(|write| with_time(write.topic.clone(), &write.record));
     let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());

@@ -24,9 +24,9 @@ use super::LaneReplay;
 use super::differences::shown;
 use crate::backward::{BackwardReader, batch_bytes};
 use crate::replay::Result;
-use crate::replay::claims::Owners;
+use crate::replay::claims::ClaimOwners;
 use crate::replay::events::input_of;
-use crate::replay::runner::{Handled, Purpose, Runner};
+use crate::replay::runner::{Purpose, ReplayedOutcome, Runner};
 use crate::replay::spill::entries;
 
 /// The size of a sample of records or timers.
@@ -70,8 +70,8 @@ enum Severity {
     Failed,
 }
 
-impl From<&Handled> for Severity {
-    fn from(handled: &Handled) -> Self {
+impl From<&ReplayedOutcome> for Severity {
+    fn from(handled: &ReplayedOutcome) -> Self {
         match handled.failures.last().map(|(failure, _)| failure.reason) {
             None => Self::Handled,
             Some(FailureReason::Rejected | FailureReason::Retry) => Self::Declined,
@@ -104,7 +104,7 @@ impl LaneReplay<'_> {
         self.commit()?;
         for runner in self.runners() {
             runner.restart(Some(Arc::clone(&state)));
-            runner.calls().store.claims.owners = Arc::new(Owners::empty(0));
+            runner.calls().store.claims.owners = Arc::new(ClaimOwners::empty(0));
         }
 
         let is_stream = self.runner.consumer.stream.is_some();
@@ -237,7 +237,7 @@ impl LaneReplay<'_> {
         Ok(())
     }
 
-    fn report_failure(&mut self, call: &Call, before: &Handled, after: &Handled) {
+    fn report_failure(&mut self, call: &Call, before: &ReplayedOutcome, after: &ReplayedOutcome) {
         let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.progress.counts.state_failures);
         self.progress.counts.state_failures += 1;
         self.progress.counts.differences += 1;
@@ -250,7 +250,7 @@ impl LaneReplay<'_> {
                 timer: call.timer().map(ReplayTimer::from),
                 on_current_state: true,
                 // The outputs for a record that is already in the state would mislead.
-                before: shown(Some(&Handled::new(before.decision))),
+                before: shown(Some(&ReplayedOutcome::new(before.decision))),
                 after: shown(Some(after)),
             };
             self.keep_difference(self.id.source, number, difference);

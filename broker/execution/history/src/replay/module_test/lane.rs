@@ -23,9 +23,9 @@ use super::requests::Requests;
 use super::{TestedRecord, TestedTimer};
 use crate::Error;
 use crate::replay::Result;
-use crate::replay::claims::{Owners, ReplayClaims};
+use crate::replay::claims::{ClaimOwners, ReplayClaims};
 use crate::replay::clocks::LaneClocks;
-use crate::replay::retried::HeldKeys;
+use crate::replay::parked::HeldKeys;
 use crate::replay::runner::{Purpose, Runner};
 use crate::replay::spill::entries;
 use crate::state_value::{decode_value, lane_label};
@@ -66,10 +66,10 @@ impl TestLane {
             partitioners: None,
         });
         let states: Vec<_> = inputs.iter().map(|_| LaneState::in_memory()).collect();
-        let claims =
-            ReplayClaims::new(Arc::new(Owners::empty(spec.idempotency_window_ms)), move |id| {
-                names[&id].clone()
-            });
+        let claims = ReplayClaims::new(
+            Arc::new(ClaimOwners::empty(spec.idempotency_window_ms)),
+            move |id| names[&id].clone(),
+        );
         let mut runner =
             Runner::new(Consumer::new(inputs, context, version, spec, guest), claims, None);
         runner.restart(Some(Arc::clone(&states[0])));

@@ -10,17 +10,17 @@ use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord};
 
 use crate::replay::amendments::{Amendment, RepairEntry, read_entries, veto_key};
-use crate::replay::history::is_dead;
+use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
+use crate::replay::outputs::RecordedOutput;
+use crate::replay::pending_commit::PendingCommit;
 use crate::replay::spill::SpillMap;
-use crate::replay::unsent::Unsent;
-use crate::replay::written::OldOutput;
 use crate::replay::{Result, rejected};
 use crate::{Error, StateError};
 
 /// What an amendment leads to.
 enum Item<'a> {
-    Retract(&'a OldOutput),
+    Retract(&'a RecordedOutput),
     Add(&'a RecordWrite),
     /// Its dead letter, and its verdict for traces.
     Verdict,
@@ -53,13 +53,13 @@ pub(super) fn publish(job: &Job, mut repair: RepairRecord) -> Result<()> {
             RepairPhase::Complete
         };
         let commit = |emits, on_failure| {
-            let (mut unsent, rest) = publisher.collect(&entries, written, emits)?;
+            let (mut pending, rest) = publisher.collect(&entries, written, emits)?;
             let phase = rest.map_or(after, |written| RepairPhase::Publishing(page, written));
-            unsent.records.push(ReplaysRecord::Repair(
+            pending.records.push(ReplaysRecord::Repair(
                 job.id,
                 Some(RepairRecord { phase, ..repair.clone() }),
             ));
-            unsent.commit(job, None, on_failure).map(|()| phase)
+            pending.commit(job, None, on_failure).map(|()| phase)
         };
         repair.phase = match commit(emits, OnFailure::Reject) {
             // This output alone is never accepted. Its correction says that it was not emitted.
@@ -84,7 +84,7 @@ impl Publisher<'_> {
         entries: &[RepairEntry],
         from: usize,
         emits: bool,
-    ) -> Result<(Unsent, Option<usize>)> {
+    ) -> Result<(PendingCommit, Option<usize>)> {
         let amendments = entries.iter().filter_map(|entry| match entry {
             RepairEntry::Outcome(lane, amendment) => Some((*lane, &**amendment)),
             _ => None,
@@ -98,7 +98,7 @@ impl Publisher<'_> {
             items.chain([Item::Verdict]).map(move |item| (lane, amendment, item))
         });
         let (job, now) = (self.job, self.job.db.clock.now());
-        let mut unsent = Unsent::default();
+        let mut pending = PendingCommit::default();
         for (index, (lane, amendment, item)) in items.enumerate().skip(from) {
             let keyless = amendment.cause.offset.unwrap_or_default().0;
             let correction = |kind, destination, is_emitted, deliver_at, content| {
@@ -115,8 +115,8 @@ impl Publisher<'_> {
                 RecordWrite::new(self.topic.clone(), correction.to_record(), 1)
             };
             match item {
-                Item::Retract(OldOutput { destination, record, deliver_at, .. }) => {
-                    unsent.push(
+                Item::Retract(RecordedOutput { destination, record, deliver_at, .. }) => {
+                    pending.push(
                         correction(
                             CorrectionKind::Retract,
                             destination.clone(),
@@ -134,7 +134,7 @@ impl Publisher<'_> {
                             .map_or(Ok(None), |veto| self.vetoes.get(&veto_key(lane, veto)))
                     };
                     let is_emitted = emits && amendment.is_first_effect && veto()?.is_none();
-                    unsent.push(
+                    pending.push(
                         correction(
                             CorrectionKind::Add,
                             topic.to_string(),
@@ -145,7 +145,7 @@ impl Publisher<'_> {
                         keyless,
                     );
                     if is_emitted {
-                        unsent.push(
+                        pending.push(
                             RecordWrite {
                                 deliver_at: deliver_at.filter(|due| *due > now),
                                 ..write.clone()
@@ -154,25 +154,25 @@ impl Publisher<'_> {
                         );
                     }
                 }
-                Item::Verdict => self.add_verdict(&mut unsent, amendment, now),
+                Item::Verdict => self.add_verdict(&mut pending, amendment, now),
             }
-            if unsent.end_outcome(job) {
-                return Ok((unsent, Some(index + 1)));
+            if pending.end_outcome(job) {
+                return Ok((pending, Some(index + 1)));
             }
         }
-        Ok((unsent, None))
+        Ok((pending, None))
     }
 
-    fn add_verdict(&self, unsent: &mut Unsent, amendment: &Amendment, now: Timestamp) {
+    fn add_verdict(&self, pending: &mut PendingCommit, amendment: &Amendment, now: Timestamp) {
         let changed =
             amendment.outcome.decision.filter(|decision| Some(*decision) != amendment.replaced);
         let Some((offset, decision)) = amendment.cause.offset.zip(changed) else { return };
         if let Some(letter) = &amendment.dead_letter
-            && !amendment.replaced.is_some_and(is_dead)
+            && !amendment.replaced.is_some_and(is_dead_letter)
         {
-            unsent.push(RecordWrite::clone(letter), offset.0);
+            pending.push(RecordWrite::clone(letter), offset.0);
         }
-        let all = &mut unsent.decisions;
+        let all = &mut pending.decisions;
         let index = all
             .iter()
             .position(|decisions| decisions.source == amendment.partition)

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::limits::{REPAIR_EXAMPLE_BYTES, REPAIR_PAGE_BYTES};
 use crate::replay::Result;
 use crate::replay::amendments::Pages;
-use crate::replay::history::History;
+use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
 use crate::replay::lane::LaneReplay;
 use crate::replay::runner::add_keys;
@@ -30,7 +30,7 @@ use crate::state_value::{decode_value, lane_label};
 pub(super) struct Comparison {
     /// A copy of the real state, and the reader of its later changes.
     real: Arc<LaneState>,
-    history: History,
+    history: HistoryReader,
     /// In all other keys, the repaired state equals it. `None` if any may differ.
     keys: Option<Arc<LaneState>>,
 }
@@ -118,7 +118,7 @@ impl Comparison {
         let (state, from) = all.insert(loaded);
         Ok(Self {
             real: state.lane(id.source),
-            history: History::new(job, Offset::ZERO, *from),
+            history: HistoryReader::new(job, Offset::ZERO, *from),
             keys: None,
         })
     }

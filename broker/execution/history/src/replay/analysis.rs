@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry, attempt_key, read_entries};
-use super::history::{History, RecordedCommit, is_dead};
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter};
 use super::job::Job;
 use super::spill::{SpillMap, key_of};
 use super::version::Version;
@@ -22,21 +22,21 @@ use super::version::Version;
 /// An attempt: its commit, and its index there.
 pub(super) type Point = (Csn, usize);
 
-pub(super) struct Survey {
-    pub(super) lanes: BTreeMap<PartitionId, LaneSurvey>,
+pub(super) struct Analysis {
+    pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
     /// The last commit that it covers.
     pub(super) end: Csn,
     /// No attempt in the replay is older.
     since: Timestamp,
-    history: History,
-    /// The next offset of each partition with dead letters, and their status when the survey began.
+    history: HistoryReader,
+    /// The next offset of each partition with dead letters, and their status when the analysis began.
     letters: BTreeMap<PartitionId, Option<Offset>>,
     marks: DeadLetterIndex,
     /// The number of redriven records and timers that the lanes have settled.
     pub(super) redrives: u64,
 }
 
-pub(super) struct LaneSurvey {
+pub(super) struct LaneAnalysis {
     pub(super) plan: ReplayLane,
     /// `None` if no attempt in its ranges is recorded.
     pub(super) window: Option<Window>,
@@ -48,7 +48,7 @@ pub(super) struct LaneSurvey {
     missing: u64,
     /// The records that await a retry, and the commit of their first attempt.
     pub(super) parked: HashMap<RecordPosition, Csn>,
-    failures: SpillMap<Vec<Failed>>,
+    failures: SpillMap<Vec<FailureHistory>>,
     /// By [`Amendment::key`]. The replay removes those that it has compared.
     pub(super) amendments: SpillMap<Amendment>,
     /// The failed attempts that earlier repairs have left to the lane, with the same keys.
@@ -68,13 +68,13 @@ pub(super) struct Window {
 
 /// The attempts that led to a dead letter, and those of its redrives.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Failed {
+pub(super) struct FailureHistory {
     /// The commit of the first attempt.
     start: Csn,
     /// The commits in which the lane settled it.
     pub(super) ends: Vec<Csn>,
     /// Whether it is a dead letter after the last of them, and after all repairs.
-    is_dead: bool,
+    is_dead_letter: bool,
     /// The commit in which a redrive that has succeeded began.
     pub(super) done_from: Option<Csn>,
     /// Whether it had outputs before a repair made it a dead letter.
@@ -83,18 +83,18 @@ pub(super) struct Failed {
     is_repaired_unedited: bool,
     skip: Option<SkipReason>,
     /// Its latest dead letter, if that is retained.
-    pub(super) letter: Option<Letter>,
+    pub(super) letter: Option<LatestDeadLetter>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Letter {
+pub(super) struct LatestDeadLetter {
     pub(super) position: RecordPosition,
     csn: Csn,
     pub(super) status: DeadLetterStatus,
     pub(super) is_edited: bool,
 }
 
-impl Failed {
+impl FailureHistory {
     /// Whether its dead letter is gone, and may have been purged or edited.
     pub(super) fn is_forgotten(&self) -> bool {
         !self.ends.is_empty() && self.letter.is_none() && !self.is_repaired_unedited
@@ -103,7 +103,7 @@ impl Failed {
     /// Why its attempts are not repeated. Only a repair has to leave a pending redrive to the lane.
     pub(super) fn skip(&self, is_repair: bool) -> Option<SkipReason> {
         self.skip.or_else(|| {
-            match self.letter.filter(|_| self.is_dead).map(|letter| letter.status) {
+            match self.letter.filter(|_| self.is_dead_letter).map(|letter| letter.status) {
                 Some(DeadLetterStatus::Purged) => Some(SkipReason::Purged),
                 Some(DeadLetterStatus::Redriven) if is_repair => Some(SkipReason::Unsettled),
                 _ => None,
@@ -112,7 +112,7 @@ impl Failed {
     }
 }
 
-impl Survey {
+impl Analysis {
     /// Reads the earlier repairs, and prepares the replay's versions with the keys that they have claimed.
     pub(super) fn new(job: &Job) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
@@ -120,13 +120,14 @@ impl Survey {
         // No decision is older than its record.
         for input in record.order.lanes.iter().flat_map(|lane| &lane.inputs) {
             let first = RecordPosition { partition: input.source, offset: input.from };
-            let first = History::new(job, Offset::ZERO, Offset::ZERO).first_from(first)?;
+            let first = HistoryReader::new(job, Offset::ZERO, Offset::ZERO).first_from(first)?;
             since = first.map_or(since, |(_, stored)| since.min(stored.envelope.append_ts));
         }
         let versions = once(&record.version).chain(&record.baseline);
         let versions: Vec<_> =
             versions.map(|version| Version::new(job, version, since)).try_collect()?;
-        let lanes = record.order.lanes.iter().map(|plan| (plan.source, LaneSurvey::new(db, plan)));
+        let lanes =
+            record.order.lanes.iter().map(|plan| (plan.source, LaneAnalysis::new(db, plan)));
         let lanes = BTreeMap::from_iter(lanes);
         for (_, repair) in db.views.replays().repairs_of(record.deployment) {
             let is_relevant = repair.applied_ts >= since.minus_ms(versions[0].owners.window_ms);
@@ -160,7 +161,7 @@ impl Survey {
             .flat_map(|topic| topic.local_partitions())
             .map(|partition| (partition, None))
             .collect();
-        let history = History::since(job, since)?;
+        let history = HistoryReader::since(job, since)?;
         let marks = DeadLetterIndex::clone(&db.views.dead_letters());
         Ok((Self { lanes, end: Csn::ZERO, since, history, letters, marks, redrives: 0 }, versions))
     }
@@ -181,7 +182,9 @@ impl Survey {
                 self.redrives += u64::from(
                     attempt.is_redriven && !matches!(attempt.decision, Decision::Retried(_)),
                 );
-                for (written, _) in attempt.outputs.iter().filter(|_| is_dead(attempt.decision)) {
+                for (written, _) in
+                    attempt.outputs.iter().filter(|_| is_dead_letter(attempt.decision))
+                {
                     self.letters.entry(commit.decisions.written[*written as usize]).or_default();
                 }
             }
@@ -229,7 +232,7 @@ impl Survey {
                     let Some(lane) = self.lanes.get(&home.unwrap_or(input)) else { continue };
                     let (position, csn) =
                         (RecordPosition { partition, offset: found }, stored.envelope.csn);
-                    let letter = Letter {
+                    let letter = LatestDeadLetter {
                         position,
                         csn,
                         status: self.marks.status(position),
@@ -250,7 +253,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Whether a dead letter was redriven, edited or purged since the survey began.
+    /// Whether a dead letter was redriven, edited or purged since the analysis began.
     pub(super) fn has_new_marks(&self, db: &Database) -> bool {
         let current = db.views.dead_letters();
         self.letters.keys().any(|&partition| {
@@ -260,7 +263,7 @@ impl Survey {
     }
 }
 
-impl LaneSurvey {
+impl LaneAnalysis {
     fn new(db: &Database, plan: &ReplayLane) -> Self {
         Self {
             plan: plan.clone(),
@@ -329,7 +332,12 @@ impl LaneSurvey {
         }) {
             let skip = Some(SkipReason::Superseded);
             self.failures.update(&key_of(position), |all| {
-                all.push(Failed { start, ends: vec![Csn(csn.0 - 1)], skip, ..Failed::default() })
+                all.push(FailureHistory {
+                    start,
+                    ends: vec![Csn(csn.0 - 1)],
+                    skip,
+                    ..FailureHistory::default()
+                })
             })?;
         }
         let start = start.unwrap_or(csn);
@@ -341,22 +349,23 @@ impl LaneSurvey {
         let ends_dead = amended
             .as_ref()
             .map_or(Some(decision), |amended| amended.outcome.decision)
-            .is_some_and(is_dead);
-        let has_failed = ends_dead || is_dead(decision) || is_redriven;
+            .is_some_and(is_dead_letter);
+        let has_failed = ends_dead || is_dead_letter(decision) || is_redriven;
         // A record that expires after a reset was not processed again.
         if !has_failed && (!is_repeated || decision == Decision::Expired) {
             return Ok(());
         }
         self.failures.update(&key_of(position), |all| {
             let earlier =
-                all.pop_if(|failed| is_redriven && failed.is_dead && failed.skip.is_none());
-            for failed in all.iter_mut().filter(|failed| failed.is_dead) {
+                all.pop_if(|failed| is_redriven && failed.is_dead_letter && failed.skip.is_none());
+            for failed in all.iter_mut().filter(|failed| failed.is_dead_letter) {
                 failed.skip = Some(SkipReason::Superseded);
             }
             if has_failed {
-                let mut failed = earlier.unwrap_or_else(|| Failed { start, ..Failed::default() });
+                let mut failed = earlier
+                    .unwrap_or_else(|| FailureHistory { start, ..FailureHistory::default() });
                 failed.ends.push(csn);
-                failed.is_dead = ends_dead;
+                failed.is_dead_letter = ends_dead;
                 failed.done_from = (is_redriven && decision == Decision::Done).then_some(start);
                 failed.is_repaired_unedited =
                     !ends_dead && amended.as_ref().is_some_and(|amended| !amended.is_edited);
@@ -367,7 +376,11 @@ impl LaneSurvey {
     }
 
     /// The failure that an attempt in this commit is part of.
-    pub(super) fn failed(&self, record: RecordPosition, csn: Csn) -> Result<Option<Failed>> {
+    pub(super) fn failed(
+        &self,
+        record: RecordPosition,
+        csn: Csn,
+    ) -> Result<Option<FailureHistory>> {
         let mut all = self.failures.get(&key_of(record))?.into_iter().flatten();
         Ok(all.find(|failed| failed.start <= csn && Some(&csn) <= failed.ends.last()))
     }

@@ -11,7 +11,7 @@ pub(super) type HeldKeys = ChunkMap<u64, u64>;
 
 /// The last attempt at a record that awaits a retry.
 #[derive(Clone, Copy)]
-pub(super) struct Retry {
+pub(super) struct LastAttempt {
     /// The hash of the record's key.
     pub(super) key: u64,
     /// The processing time that it saw.
@@ -22,17 +22,17 @@ pub(super) struct Retry {
 
 /// There may be millions, so no commit of the history scans them unless it abandons some.
 #[derive(Default)]
-pub(super) struct Retried {
-    records: HashMap<RecordPosition, Retry>,
+pub(super) struct ParkedRecords {
+    records: HashMap<RecordPosition, LastAttempt>,
     pub(super) keys: HeldKeys,
     /// How many records have each processing time, and in each partition, each offset of decisions.
     times: ChunkMap<Timestamp, u64>,
     decisions: HashMap<PartitionId, ChunkMap<Offset, u64>>,
 }
 
-impl Retried {
+impl ParkedRecords {
     /// Replaces or removes the retry of a record.
-    pub(super) fn set(&mut self, position: RecordPosition, retry: Option<Retry>) {
+    pub(super) fn set(&mut self, position: RecordPosition, retry: Option<LastAttempt>) {
         if !self.records.is_empty()
             && let Some(previous) = self.records.remove(&position)
         {

@@ -38,7 +38,7 @@ const PENDING_POLL: Duration = Duration::from_millis(20);
 
 /// An output or HTTP request of a recorded attempt.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct OldOutput {
+pub(super) struct RecordedOutput {
     pub(super) destination: String,
     /// Without the headers that the broker has added; `None` if it is not retained.
     pub(super) record: Option<Record>,
@@ -50,13 +50,13 @@ pub(super) struct OldOutput {
 }
 
 /// A blocking reader that holds the outputs of one commit. It reads sequentially if the commits ascend.
-pub(super) struct Written {
+pub(super) struct OutputReader {
     db: Arc<Database>,
     runtime: Handle,
     readers: HashMap<PartitionId, Reader>,
     csn: Csn,
     /// By attempt; empty after an error.
-    outputs: Vec<Vec<OldOutput>>,
+    outputs: Vec<Vec<RecordedOutput>>,
 }
 
 /// A position in a destination, which may be in another shard.
@@ -79,12 +79,12 @@ struct Search<'a> {
     remote: Option<(ShardId, &'a TopicName)>,
     bytes_max: usize,
     reader: &'a mut Reader,
-    wanted: Vec<&'a mut OldOutput>,
+    wanted: Vec<&'a mut RecordedOutput>,
     /// The index in `wanted` after the last that was found.
     next: usize,
 }
 
-impl Written {
+impl OutputReader {
     pub(super) fn new(Job { db, runtime, .. }: &Job) -> Self {
         let (readers, outputs) = Default::default();
         Self { db: Arc::clone(db), runtime: runtime.clone(), readers, csn: Csn::ZERO, outputs }
@@ -98,7 +98,7 @@ impl Written {
         &mut self,
         commit: &RecordedCommit,
         attempt: usize,
-    ) -> Result<Vec<OldOutput>> {
+    ) -> Result<Vec<RecordedOutput>> {
         if self.csn != commit.csn || self.outputs.is_empty() {
             if std::mem::replace(&mut self.csn, commit.csn) >= commit.csn {
                 self.readers.clear();
@@ -109,7 +109,7 @@ impl Written {
         Ok(self.outputs.get(attempt).cloned().unwrap_or_default())
     }
 
-    fn load(&mut self, commit: &RecordedCommit) -> Result<Vec<Vec<OldOutput>>> {
+    fn load(&mut self, commit: &RecordedCommit) -> Result<Vec<Vec<RecordedOutput>>> {
         let (db, catalog) = (&*self.db, &**self.db.views.catalog());
         let (mut outputs, partitions) = recorded(catalog, commit);
         let mut wanted = HashMap::<_, Vec<_>>::new();
@@ -143,7 +143,10 @@ impl Written {
 }
 
 /// The outputs of each attempt without their content, and the partitions of all.
-fn recorded(catalog: &Catalog, commit: &RecordedCommit) -> (Vec<Vec<OldOutput>>, Vec<PartitionId>) {
+fn recorded(
+    catalog: &Catalog,
+    commit: &RecordedCommit,
+) -> (Vec<Vec<RecordedOutput>>, Vec<PartitionId>) {
     let decisions = &commit.decisions;
     let names = Vec::from_iter(decisions.written.iter().map(|at| {
         catalog.display_topic(if has_requests(catalog, at.topic) {
@@ -168,7 +171,7 @@ fn recorded(catalog: &Catalog, commit: &RecordedCommit) -> (Vec<Vec<OldOutput>>,
             let delay =
                 (decisions.written[at] == PartitionId::SCHEDULES).then(|| delayed.next()).flatten();
             partitions.push(decisions.written[at]);
-            outputs.push(OldOutput {
+            outputs.push(RecordedOutput {
                 destination: delay
                     .map_or_else(|| names[at].clone(), |(topic, _)| catalog.display_topic(*topic)),
                 record: None,

@@ -18,7 +18,7 @@ use crate::{Error, RuntimeError, StateError};
 
 /// The contents of the next commit.
 #[derive(Default)]
-pub(super) struct Unsent {
+pub(super) struct PendingCommit {
     /// Each with the number that chooses its partition if it has no key.
     writes: Vec<(RecordWrite, u64)>,
     bytes: usize,
@@ -28,7 +28,7 @@ pub(super) struct Unsent {
     pub(super) decisions: Vec<DecisionsRecord>,
 }
 
-impl Unsent {
+impl PendingCommit {
     pub(super) fn push(&mut self, write: RecordWrite, keyless: u64) {
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
         self.writes.push((write, keyless));
