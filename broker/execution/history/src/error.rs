@@ -26,7 +26,8 @@ pub enum Error {
     /// Retention or compaction has removed history that a replay needs.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     HistoryGone { why: String, earliest: Timestamp },
-    /// A replay has to start over. No request fails with it.
+    /// The deployment has changed in a way that invalidates a replay's work, so the replay starts over. This error
+    /// never reaches a client.
     #[error("the deployment has changed during the replay")]
     Outdated,
     /// A parameter is outside its range.
@@ -35,6 +36,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Creates an [`Error::HistoryGone`].
+    pub(crate) fn history_gone(why: impl Into<String>, earliest: Timestamp) -> Self {
+        Self::HistoryGone { why: why.into(), earliest }
+    }
+
     /// The earliest possible start of a replay, if history is gone.
     pub(crate) fn earliest_start(&self) -> Option<Timestamp> {
         if let Self::HistoryGone { earliest, .. } = self { Some(*earliest) } else { None }

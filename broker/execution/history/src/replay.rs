@@ -87,7 +87,7 @@ impl Replays {
         let job = Job::new(self, id, record);
         let (stop, status, records) = (job.stop.clone(), job.status.clone(), self.records.clone());
         let task = tokio::spawn(async move {
-            let result = db.catch_panic("replay", Some(&name), job.spawn()).await;
+            let result = db.catch_panic("replay", Some(&name), driver::spawn(job)).await;
             let failure = match result.unwrap_or_else(|_| Err(rejected(PANICKED))) {
                 Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => return,
                 // A committed repair cannot fail. After a panic, it continues with the next restart.

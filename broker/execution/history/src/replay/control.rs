@@ -20,7 +20,7 @@ use logmill_wire::{
 use tokio::sync::MutexGuard;
 
 use super::plan::has_state;
-use super::repair::bounded;
+use super::repair::end_with_state_error;
 use super::{Replays, Result, is_active, placement, plan, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error, StateError};
@@ -121,7 +121,7 @@ impl Replays {
             .filter(|_| is_repair && request.from != StartPosition::Earliest)
         {
             let why = format!("retention has removed records of {}/{}", last.topic, last.partition);
-            return Err(plan::history_gone(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
+            return Err(plan::suggest_start(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
         }
         let mut order =
             plan::plan(db, request, deployment.id, settings, &former, &selected).await?;
@@ -636,7 +636,7 @@ fn check_repair(request: &ReplayRequest, has_state: bool) -> Result<()> {
         Some((option, _)) => Err(rejected(format!(
             "--apply repairs the whole deployment with its active version, so it cannot be combined with {option}"
         ))),
-        None if has_state && request.to.is_some() => Err(bounded()),
+        None if has_state && request.to.is_some() => Err(end_with_state_error()),
         None => Ok(()),
     }
 }

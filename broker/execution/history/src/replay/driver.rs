@@ -1,7 +1,6 @@
 //! Runs a replay on its own thread, and starts it over from its durable progress after a transient error.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::Ordering::Relaxed;
 
 use logmill_model::{Csn, Offset};
 use logmill_state::internal::ReplayRecord;
@@ -10,81 +9,158 @@ use tokio::sync::oneshot;
 use super::analysis::Analysis;
 use super::events::Selection;
 use super::history::HistoryReader;
-use super::job::{Job, no_thread, thread};
+use super::job::{Job, replay_thread, spawn_error};
 use super::lane::LaneReplay;
-use super::pending_commit::must_wait;
+use super::pending_commit::is_transient;
+use super::repair::StopLanes;
 use super::{Result, plan, repair};
 use crate::limits::REPLAY_TRIES_MAX;
 use crate::{Error, StateError};
 
-impl Job {
-    /// Runs it to the end on its own thread, whose panic continues here.
-    pub(super) async fn spawn(mut self) -> Result<()> {
-        let (done, result) = oneshot::channel();
+/// How a replay continues after an error.
+#[derive(Debug, PartialEq, Eq)]
+enum Recovery {
+    /// It starts over at once.
+    StartOver,
+    /// It shows the error as its reason for waiting, and starts over after a pause.
+    WaitAndStartOver,
+    /// Its thread ends with the error.
+    End,
+}
+
+impl Recovery {
+    /// A committed repair has begun to change the deployment, so no error but a shutdown ends it.
+    fn after(error: &Error, is_committed_repair: bool) -> Self {
+        match error {
+            Error::Outdated => Self::StartOver,
+            Error::State(StateError::ShuttingDown | StateError::Unknown) => Self::End,
+            Error::State(error) if is_transient(error) => Self::WaitAndStartOver,
+            _ if is_committed_repair => Self::WaitAndStartOver,
+            _ => Self::End,
+        }
+    }
+}
+
+/// Runs a replay to its end on a new thread. A panic of that thread continues in the caller.
+pub(super) async fn spawn(mut job: Job) -> Result<()> {
+    let (sender, receiver) = oneshot::channel();
+    let work = move || {
+        let result = catch_unwind(AssertUnwindSafe(|| run_with_retries(&mut job)));
         // Sending fails only during shutdown.
-        thread()
-            .spawn(move || drop(done.send(catch_unwind(AssertUnwindSafe(|| self.run())))))
-            .map_err(no_thread)?;
-        result
-            .await
-            .map_err(|_| StateError::ShuttingDown)?
-            .unwrap_or_else(|panic| resume_unwind(panic))
+        drop(sender.send(result));
+    };
+    replay_thread().spawn(work).map_err(spawn_error)?;
+
+    match receiver.await {
+        Ok(Ok(result)) => result,
+        Ok(Err(panic)) => resume_unwind(panic),
+        Err(_) => Err(StateError::ShuttingDown.into()),
+    }
+}
+
+fn run_with_retries(job: &mut Job) -> Result<()> {
+    let mut times_outdated = 0;
+    loop {
+        let stop_lanes = if times_outdated < REPLAY_TRIES_MAX {
+            StopLanes::ForFinalRound
+        } else {
+            StopLanes::OnConfirmation
+        };
+        let Err(error) = run_once(job, stop_lanes) else { return Ok(()) };
+        job.clear_failure();
+        job.check()?;
+
+        let is_committed_repair = job.db.views.replays().repair(job.id).is_some();
+        match (Recovery::after(&error, is_committed_repair), error) {
+            (Recovery::StartOver, _) => times_outdated += 1,
+            (Recovery::WaitAndStartOver, Error::State(error)) if is_transient(&error) => {
+                job.wait_to_retry(error.into())?;
+            }
+            (Recovery::WaitAndStartOver, error) => {
+                job.wait_to_retry(error.log_and_redact().into())?;
+            }
+            (Recovery::End, Error::HistoryGone { why, earliest }) => {
+                let deployment = job.record.deployment;
+                return Err(job.wait(plan::suggest_start(&job.db, deployment, why, earliest)));
+            }
+            (Recovery::End, error) => return Err(error),
+        }
+        job.report(None);
+    }
+}
+
+/// Continues a replay from its durable progress.
+fn run_once(job: &mut Job, stop_lanes: StopLanes) -> Result<()> {
+    let ReplayRecord { name, deployment, order, version, .. } = &*job.record;
+    let has_lanes = !order.lanes.is_empty();
+    if !has_lanes && !job.is_repair() {
+        return Ok(());
     }
 
-    /// Starts over from the durable progress until it ends.
-    fn run(&mut self) -> Result<()> {
-        let mut outdated = 0;
-        loop {
-            let error = match self.attempt(outdated >= REPLAY_TRIES_MAX) {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-            self.has_failed.store(false, Relaxed);
-            self.check()?;
-            match error {
-                Error::Outdated => outdated += 1,
-                error @ Error::State(StateError::ShuttingDown | StateError::Unknown) => {
-                    return Err(error);
-                }
-                Error::State(error) if must_wait(&error) => self.wait_to_retry(error.into())?,
-                error if self.db.views.replays().repair(self.id).is_some() => {
-                    self.wait_to_retry(error.log_and_redact().into())?
-                }
-                Error::HistoryGone { why, earliest } => {
-                    let id = self.record.deployment;
-                    return Err(self.wait(plan::history_gone(&self.db, id, why, earliest)));
-                }
-                error => return Err(error),
-            }
-            self.report(None);
+    match job.supervisor.get(name) {
+        Some(running) => job.store = running.deployment_store(*deployment),
+        // A repair must swap its result into the store that the lanes use.
+        None if job.is_repair() && has_lanes => {
+            return Err(StateError::StateNotReady(name.clone()).into());
         }
+        None => {}
     }
 
-    fn attempt(&mut self, is_exclusive: bool) -> Result<()> {
-        let ReplayRecord { name, deployment, order, version, .. } = &*self.record;
-        if order.lanes.is_empty() && !self.is_repair() {
-            return Ok(());
+    if job.is_repair() {
+        let sources = version.version.settings.on.clone();
+        let _hold = job.wait(job.db.hold_starts(sources));
+        repair::run(job, stop_lanes)
+    } else {
+        run_without_repair(job)
+    }
+}
+
+/// Runs a dry run or a shadow replay.
+fn run_without_repair(job: &Job) -> Result<()> {
+    job.load_example_counts();
+    let end = last_commit_to_replay(job)?;
+
+    let (mut analysis, versions) = Analysis::new(job)?;
+    // A worker thread has the low priority that this thread lacks.
+    job.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(job, end))?;
+
+    job.in_parallel(&mut Vec::from_iter(analysis.lanes.values()), |lane| {
+        LaneReplay::new(job, lane, &versions, Selection::FirstPass)?.run(lane, end)
+    })
+}
+
+/// The last commit before the first decision that a lane made after the replay was created. A replay thus sees the
+/// same history after a restart.
+fn last_commit_to_replay(job: &Job) -> Result<Csn> {
+    let durable = job.db.log.durable_csn();
+    let mut later = HistoryReader::new(job, job.record.order.decisions_end, Offset::ZERO);
+    match later.next_commit(None, |_| true)? {
+        Some(commit) => Ok(Csn(commit.csn.0 - 1)),
+        None => Ok(durable),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Timestamp;
+
+    use super::Recovery::{End, StartOver, WaitAndStartOver};
+    use super::*;
+    use crate::replay::rejected;
+
+    #[test]
+    fn only_a_shutdown_ends_a_committed_repair() {
+        let history_gone = Error::HistoryGone { why: String::new(), earliest: Timestamp(1) };
+        for (error, before_commit, after_commit) in [
+            (Error::Outdated, StartOver, StartOver),
+            (StateError::ReadInterrupted.into(), WaitAndStartOver, WaitAndStartOver),
+            (rejected("a reason"), End, WaitAndStartOver),
+            (history_gone, End, WaitAndStartOver),
+            (StateError::ShuttingDown.into(), End, End),
+            (StateError::Unknown.into(), End, End),
+        ] {
+            assert_eq!(Recovery::after(&error, false), before_commit, "{error}");
+            assert_eq!(Recovery::after(&error, true), after_commit, "{error}");
         }
-        match self.supervisor.get(name) {
-            Some(running) => self.store = running.deployment_store(*deployment),
-            None if self.is_repair() && !order.lanes.is_empty() => {
-                return Err(StateError::StateNotReady(name.clone()).into());
-            }
-            None => {}
-        }
-        if self.is_repair() {
-            let _hold = self.wait(self.db.hold_starts(version.version.settings.on.clone()));
-            return repair::run(self, is_exclusive);
-        }
-        self.count_differences();
-        let last = self.db.log.durable_csn();
-        let later = HistoryReader::new(self, order.decisions_end, Offset::ZERO)
-            .next_commit(None, |_| true)?;
-        let end = later.map_or(last, |commit| Csn(commit.csn.0 - 1));
-        let (mut analysis, versions) = Analysis::new(self)?;
-        self.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(self, end))?;
-        self.in_parallel(&mut Vec::from_iter(analysis.lanes.values()), |lane| {
-            LaneReplay::new(self, lane, &versions, Selection::FirstPass)?.run(lane, end)
-        })
     }
 }

@@ -26,10 +26,11 @@ use super::amendments::attempt_key;
 use super::analysis::{FailureHistory, LaneAnalysis};
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
-use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, gone, takes_effect};
+use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
 use super::remaining::Remaining;
+use crate::Error;
 
 /// An event, and its place in the replay.
 pub(super) struct Step {
@@ -236,7 +237,7 @@ impl<'a> Events<'a> {
             let catalog = self.job.db.views.catalog();
             for (name, then) in &stream.tables {
                 if let Some(now) = catalog.topic(name).filter(|now| now.id != *then) {
-                    return Err(gone(
+                    return Err(Error::history_gone(
                         format!("the topic of its table {name} was deleted and created again"),
                         now.created_ts,
                     ));

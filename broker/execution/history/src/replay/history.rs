@@ -125,19 +125,20 @@ impl HistoryReader {
         let key = lane.map(DecisionsRecord::key_of);
         while self.next < self.log.db.log.end_offset(partition) {
             let offset = self.next;
-            let StoredRecord { envelope, record } = match self
-                .decisions
-                .first_from(&self.log, partition, offset)?
-            {
-                Some((found, stored)) if found == offset => stored,
-                later => {
-                    let earliest = later.map_or_else(
-                        || self.log.db.clock.now(),
-                        |(_, stored)| stored.envelope.append_ts,
-                    );
-                    return Err(gone("retention has removed outcomes of its records", earliest));
-                }
-            };
+            let StoredRecord { envelope, record } =
+                match self.decisions.first_from(&self.log, partition, offset)? {
+                    Some((found, stored)) if found == offset => stored,
+                    later => {
+                        let earliest = later.map_or_else(
+                            || self.log.db.clock.now(),
+                            |(_, stored)| stored.envelope.append_ts,
+                        );
+                        return Err(Error::history_gone(
+                            "retention has removed outcomes of its records",
+                            earliest,
+                        ));
+                    }
+                };
             if !is_wanted(&envelope) {
                 break;
             }
@@ -168,7 +169,10 @@ impl HistoryReader {
             })?;
         if !is_complete {
             let since = self.log.db.state_since_of(self.deployment);
-            return Err(gone("compaction has removed earlier rows of its tables", since));
+            return Err(Error::history_gone(
+                "compaction has removed earlier rows of its tables",
+                since,
+            ));
         }
         Ok(rows)
     }
@@ -292,8 +296,4 @@ pub(super) fn takes_effect(decision: Decision) -> bool {
 
 pub(super) fn is_dead_letter(decision: Decision) -> bool {
     matches!(decision, Decision::DeadLettered(_))
-}
-
-pub(super) fn gone(why: impl Into<String>, earliest: Timestamp) -> Error {
-    Error::HistoryGone { why: why.into(), earliest }
 }

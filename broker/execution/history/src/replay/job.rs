@@ -1,5 +1,7 @@
-//! A running replay, across all its lanes. Its threads block, and have the lowest priority until a repair is confirmed,
-//! so lanes never wait for them.
+//! The context that all threads of one running replay share.
+//!
+//! A replay is written as blocking code, because it spends its time in module calls and in state that may be on disk.
+//! Its threads have the lowest priority until a repair is confirmed, so that live lanes never wait for a preview.
 
 use std::future::Future;
 use std::iter::once;
@@ -20,7 +22,7 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, ReplayProgressRecord, ReplayRecord};
 use logmill_wasm::CancelFlag;
-use logmill_wire::{ReplayId, ReplayMode};
+use logmill_wire::{ReplayDescription, ReplayDifference, ReplayId, ReplayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -29,34 +31,82 @@ use super::records::ReplayRecords;
 use super::{Replays, Result, rejected};
 use crate::{CatalogError, Error, StateError};
 
-/// Maximum sleep between cancellation checks.
-pub(super) const SLEEP: Duration = Duration::from_millis(50);
+/// The longest time for which a waiting replay does not check whether it was stopped.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Niceness of replay threads, so that they use only spare CPU.
 const NICENESS: i32 = 19;
 
+/// A running replay, across all its lanes.
 pub(super) struct Job {
     pub(super) id: ReplayId,
-    /// As it was when the job began.
+    /// The replay's record when the job began. [`Job::current_record`] has later changes, such as a confirmation.
     pub(super) record: Arc<ReplayRecord>,
     pub(super) db: Arc<Database>,
     pub(super) records: ReplayRecords,
     pub(super) supervisor: Arc<Supervisor>,
+    /// The lock that requests hold while they start, pause, resume, confirm or cancel a replay.
     pub(super) control: Arc<tokio::sync::Mutex<()>>,
     pub(super) runtime: Handle,
+    /// The live state of the deployment, into which a repair swaps its result.
     pub(super) store: Arc<DeploymentStore>,
+    /// Set when the replay is paused or canceled, or the broker shuts down.
     pub(super) stop: CancelFlag,
+    /// Shows why the replay waits.
     pub(super) status: SharedStatus,
-    /// Set when a lane has failed, so that the others give up.
-    pub(super) has_failed: AtomicBool,
-    /// Whether lanes wait for it, or will. It then has the normal priority, and no rate limit.
-    pub(super) is_urgent: AtomicBool,
-    /// Number of differences so far, and bytes of outputs in them; only the first are kept.
-    pub(super) differences: AtomicUsize,
-    pub(super) difference_bytes: AtomicUsize,
-    /// The most outcomes with outputs in a commit. Reduced when they do not fit.
-    pub(super) outcomes_max: AtomicUsize,
+    pub(super) examples: ExampleBudget,
+    pub(super) commit_limit: CommitLimit,
+    /// Set when one thread has failed, so that the others give up.
+    has_failed: AtomicBool,
+    /// See [`Job::make_urgent`].
+    is_urgent: AtomicBool,
     /// When the next record may be handled at the requested rate.
-    due: Mutex<Instant>,
+    next_record_at: Mutex<Instant>,
+}
+
+/// Limits the differences that all lanes of a replay store as examples. Further ones are only counted.
+#[derive(Default)]
+pub(super) struct ExampleBudget {
+    count: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+impl ExampleBudget {
+    /// Counts a difference, and returns whether it may be stored.
+    pub(super) fn admit(&self) -> bool {
+        self.count.fetch_add(1, Relaxed) < ReplayDescription::EXAMPLES_MAX
+            && self.bytes.load(Relaxed) < ReplayDescription::EXAMPLES_BYTES_MAX
+    }
+
+    /// Charges the size of an admitted difference, which is known only once its outputs have been read.
+    pub(super) fn charge(&self, difference: &ReplayDifference) {
+        self.bytes.fetch_add(difference.bytes(), Relaxed);
+    }
+}
+
+/// The maximum number of outcomes with outputs in one commit of a replay.
+///
+/// Bindings can make a commit too large, which shows only when it is rejected. So the limit drops after a rejection,
+/// and grows again by one with each accepted commit that has reached it.
+pub(super) struct CommitLimit(AtomicUsize);
+
+impl CommitLimit {
+    fn new() -> Self {
+        Self(AtomicUsize::new(RUN_RECORDS_MAX))
+    }
+
+    pub(super) fn outcomes_max(&self) -> usize {
+        self.0.load(Relaxed)
+    }
+
+    /// Records that a commit of this many outcomes was accepted.
+    pub(super) fn accepted(&self, outcomes: usize) {
+        self.0.fetch_max((outcomes + 1).min(RUN_RECORDS_MAX), Relaxed);
+    }
+
+    /// Records that a commit of this many outcomes was rejected.
+    pub(super) fn rejected(&self, outcomes: usize) {
+        self.0.store(outcomes.div_ceil(8), Relaxed);
+    }
 }
 
 impl Job {
@@ -72,49 +122,74 @@ impl Job {
             runtime: Handle::current(),
             stop: CancelFlag::default(),
             status: SharedStatus::default(),
+            examples: ExampleBudget::default(),
+            commit_limit: CommitLimit::new(),
             has_failed: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
-            differences: AtomicUsize::new(0),
-            difference_bytes: AtomicUsize::new(0),
-            outcomes_max: AtomicUsize::new(RUN_RECORDS_MAX),
-            due: Mutex::new(Instant::now()),
+            next_record_at: Mutex::new(Instant::now()),
         }
     }
 
-    /// Works on all items, with one thread per core. Where history is gone, returns the latest of the possible starts.
+    /// Calls `work` for each item, on one thread per core.
+    ///
+    /// # Errors
+    ///
+    /// The first error, which also stops the other threads. [`Error::HistoryGone`] is an exception: each item may lack
+    /// another part of the history, so all continue, and the error with the latest possible start is returned.
     pub(super) fn in_parallel<T: Send>(
         &self,
         items: &mut [T],
         work: impl Fn(&mut T) -> Result<()> + Sync,
     ) -> Result<()> {
-        let threads = available_parallelism().map_or(1, NonZero::get).min(items.len());
-        let (items, errors) = (Mutex::new(items.iter_mut()), Mutex::new(Vec::new()));
-        let run = || {
+        let thread_count = available_parallelism().map_or(1, NonZero::get).min(items.len());
+        let remaining = Mutex::new(items.iter_mut());
+        let next_item = || remaining.lock().next();
+        let errors = Mutex::new(Vec::new());
+        let worker = || {
             if !self.is_urgent.load(Relaxed) {
                 // On failure, the thread merely competes with lanes for CPU.
                 let _ = logmill_platform::current().lower_thread_priority(NICENESS);
             }
-            for error in
-                std::iter::from_fn(|| items.lock().next()).filter_map(|item| work(item).err())
-            {
+            while let Some(item) = next_item() {
+                let Err(error) = work(item) else { continue };
+                // The flag is set under the lock, so that the cause precedes the errors of threads that give up.
                 let mut errors = errors.lock();
-                self.has_failed.fetch_or(!matches!(error, Error::HistoryGone { .. }), Relaxed);
+                if !matches!(error, Error::HistoryGone { .. }) {
+                    self.has_failed.store(true, Relaxed);
+                }
                 errors.push(error);
             }
         };
-        std::thread::scope(|scope| {
-            (0..threads).try_for_each(|_| thread().spawn_scoped(scope, run).map(drop))
-        })
-        .map_err(no_thread)?;
-        errors.into_inner().into_iter().rev().max_by_key(Error::earliest_start).map_or(Ok(()), Err)
+
+        std::thread::scope(|scope| -> Result<()> {
+            for _ in 0..thread_count {
+                replay_thread().spawn_scoped(scope, worker).map_err(spawn_error)?;
+            }
+            Ok(())
+        })?;
+
+        match most_informative(errors.into_inner()) {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
-    /// Counts the differences that are durable.
-    pub(super) fn count_differences(&self) {
+    /// Lets the threads of the next [`in_parallel`](Self::in_parallel) run after one has failed.
+    pub(super) fn clear_failure(&self) {
+        self.has_failed.store(false, Relaxed);
+    }
+
+    /// Gives the replay's further threads the normal priority, and lifts its rate limit, because lanes will wait for it.
+    pub(super) fn make_urgent(&self) {
+        self.is_urgent.store(true, Relaxed);
+    }
+
+    /// Sets the budget for examples to what the durable ones have used. Call this when the replay starts over.
+    pub(super) fn load_example_counts(&self) {
         if let Some((_, replay)) = self.db.views.replays().get(self.id) {
-            self.differences.store(replay.differences().len(), Relaxed);
-            self.difference_bytes
-                .store(replay.differences().map(|difference| difference.bytes()).sum(), Relaxed);
+            let bytes = replay.differences().map(|difference| difference.bytes()).sum();
+            self.examples.count.store(replay.differences().len(), Relaxed);
+            self.examples.bytes.store(bytes, Relaxed);
         }
     }
 
@@ -122,6 +197,7 @@ impl Job {
         self.record.mode == ReplayMode::Repair
     }
 
+    /// Whether the replayed version or its baseline reads tables.
     pub(super) fn has_tables(&self) -> bool {
         let mut versions = once(&self.record.version).chain(&self.record.baseline);
         versions.any(|used| {
@@ -129,37 +205,39 @@ impl Job {
         })
     }
 
+    /// The deployment's lane that reads this partition.
     pub(super) fn lane(&self, source: PartitionId) -> LaneId {
         LaneId { deployment: self.record.deployment, source }
     }
 
-    /// The replay as it is now.
-    pub(super) fn current(&self) -> Arc<ReplayRecord> {
+    /// The replay's latest durable record.
+    pub(super) fn current_record(&self) -> Arc<ReplayRecord> {
         self.db.views.replays().record(self.id).unwrap_or_else(|| Arc::clone(&self.record))
     }
 
-    /// The durable progress of a lane.
+    /// The replay's durable progress in a lane; `None` before its first commit there.
     pub(super) fn progress(&self, lane: PartitionId) -> Option<Arc<ReplayProgressRecord>> {
-        self.db.views.replays().get(self.id)?.1.progress(lane).cloned()
+        let replays = self.db.views.replays();
+        let (_, replay) = replays.get(self.id)?;
+        replay.progress(lane).cloned()
     }
 
-    /// Fails if retention has removed a record that a lane has yet to compare.
-    pub(super) fn check_retained(
-        &self,
-        lane: PartitionId,
-        RecordPosition { partition, offset }: RecordPosition,
-    ) -> Result<()> {
+    /// Fails if retention has removed a record that the replay of a lane has yet to compare.
+    pub(super) fn check_retained(&self, lane: PartitionId, record: RecordPosition) -> Result<()> {
+        let RecordPosition { partition, offset } = record;
         let start = self.db.log.start_offset(partition);
-        let is_passed = |progress: Arc<ReplayProgressRecord>| {
-            progress.next.iter().any(|(source, next)| *source == partition && *next >= start)
-        };
-        match offset < start
-            && self.record.ranges.iter().any(|range| range.source == partition)
-            && !self.progress(lane).is_some_and(is_passed)
-        {
-            true => Err(rejected("retention has removed records before they were replayed")),
-            false => Ok(()),
+        let is_compared = self.record.ranges.iter().any(|range| range.source == partition);
+        if offset >= start || !is_compared {
+            return Ok(());
         }
+
+        let was_compared_before_restart = self.progress(lane).is_some_and(|progress| {
+            progress.next.iter().any(|(source, next)| *source == partition && *next >= start)
+        });
+        if was_compared_before_restart {
+            return Ok(());
+        }
+        Err(rejected("retention has removed records before they were replayed"))
     }
 
     /// Blocks on a log read or commit.
@@ -167,18 +245,20 @@ impl Job {
         self.runtime.block_on(future)
     }
 
-    /// Blocks on a lock whose holder may be waiting for the replay to stop.
-    pub(super) fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+    /// Blocks on a future, but fails as [`check`](Self::check) does meanwhile. Use this for a lock whose holder may be
+    /// waiting for the replay to stop.
+    pub(super) fn wait_unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let mut future = pin!(future);
         loop {
             self.check()?;
-            if let Ok(output) = self.wait(async { timeout(SLEEP, &mut future).await }) {
+            if let Ok(output) = self.wait(async { timeout(POLL_INTERVAL, &mut future).await }) {
                 return Ok(output);
             }
         }
     }
 
-    /// Fails when the replay must not continue.
+    /// Fails if the replay was stopped, another of its threads has failed, or its deployment was deleted. Every long
+    /// loop calls this.
     pub(super) fn check(&self) -> Result<()> {
         if self.stop.is_canceled() || self.has_failed.load(Relaxed) {
             return Err(StateError::ShuttingDown.into());
@@ -189,44 +269,90 @@ impl Job {
         }
     }
 
-    /// Sets or clears the reason why it waits.
+    /// Sets or clears the reason why the replay waits.
     pub(super) fn report(&self, waiting: Option<WaitReason>) {
         tracing::warn_span!("replay", id = self.id.0).in_scope(|| self.status.report(waiting));
     }
 
+    /// Shows the reason for a retry, and pauses for as long as a lane would.
     pub(super) fn wait_to_retry(&self, reason: WaitReason) -> Result<()> {
         self.report(Some(reason));
         self.sleep_until(Instant::now() + LANE_RETRY_WAIT)
     }
 
-    /// Waits until the next record may be handled at the requested rate. A pause does not permit a burst.
+    /// Waits until the next record may be handled at the requested rate.
     pub(super) fn pace(&self) -> Result<()> {
-        let Some(rate) = self.record.rate.filter(|_| !self.is_urgent.load(Relaxed)) else {
+        let Some(rate) = self.record.rate else { return Ok(()) };
+        if self.is_urgent.load(Relaxed) {
             return Ok(());
-        };
-        let interval = Duration::from_nanos(
-            1_000_000_000 * self.record.rate_shares.unwrap_or(1) / rate.max(1),
-        );
-        let mut next = self.due.lock();
-        let due = *next + next.elapsed().saturating_sub(SLEEP);
-        *next = due + interval;
-        drop(next);
+        }
+        let shares = self.record.rate_shares.unwrap_or(1);
+        let interval = Duration::from_nanos(1_000_000_000 * shares / rate.max(1));
+
+        let mut next_record_at = self.next_record_at.lock();
+        // A replay that has fallen behind catches up by at most one poll interval, so a pause permits no burst.
+        let due = *next_record_at + next_record_at.elapsed().saturating_sub(POLL_INTERVAL);
+        *next_record_at = due + interval;
+        drop(next_record_at);
         self.sleep_until(due)
     }
 
+    /// Sleeps, but fails as [`check`](Self::check) does meanwhile.
     pub(super) fn sleep_until(&self, due: Instant) -> Result<()> {
         while let Some(left) = due.checked_duration_since(Instant::now()) {
-            self.wait(async { tokio::time::sleep(left.min(SLEEP)).await });
+            self.wait(async { tokio::time::sleep(left.min(POLL_INTERVAL)).await });
             self.check()?;
         }
         Ok(())
     }
 }
 
-pub(super) fn thread() -> std::thread::Builder {
+/// The error that names the latest possible start, or the first error if none names one.
+fn most_informative(errors: Vec<Error>) -> Option<Error> {
+    // Of equal items, `max_by_key` returns the last.
+    errors.into_iter().rev().max_by_key(Error::earliest_start)
+}
+
+pub(super) fn replay_thread() -> std::thread::Builder {
     std::thread::Builder::new().name("replay".to_owned())
 }
 
-pub(super) fn no_thread(error: impl std::fmt::Display) -> Error {
+pub(super) fn spawn_error(error: std::io::Error) -> Error {
     rejected(format!("failed to spawn a replay thread: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn the_suggested_start_suits_every_lane() {
+        let gone = |ms| Error::HistoryGone { why: String::new(), earliest: Timestamp(ms) };
+        let error = most_informative(vec![gone(5), rejected("other"), gone(9), gone(7)]).unwrap();
+        assert_eq!(error.earliest_start(), Some(Timestamp(9)));
+    }
+
+    #[test]
+    fn the_cause_is_reported_instead_of_the_threads_that_gave_up() {
+        let errors = vec![Error::Outdated, StateError::ShuttingDown.into()];
+        assert!(matches!(most_informative(errors), Some(Error::Outdated)));
+    }
+
+    #[test]
+    fn rejected_commits_shrink_to_one_outcome_and_accepted_ones_grow_again() {
+        let limit = CommitLimit::new();
+        for _ in 0..10 {
+            limit.rejected(limit.outcomes_max());
+        }
+        assert_eq!(limit.outcomes_max(), 1);
+
+        limit.accepted(0);
+        assert_eq!(limit.outcomes_max(), 1);
+        limit.accepted(1);
+        assert_eq!(limit.outcomes_max(), 2);
+        limit.accepted(RUN_RECORDS_MAX);
+        assert_eq!(limit.outcomes_max(), RUN_RECORDS_MAX);
+    }
 }

@@ -347,7 +347,8 @@ impl<'a> LaneReplay<'a> {
             }
         }
         let checks_clock = job.record.rate.is_some() || self.runner.is_drained();
-        if self.pending.end_outcome(job)
+        self.pending.end_outcome();
+        if self.pending.is_full(job)
             || (checks_clock && self.committed.elapsed() >= REPLAY_COMMIT_EVERY)
         {
             self.commit()?;

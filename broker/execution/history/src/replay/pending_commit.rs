@@ -1,10 +1,8 @@
-//! Commits the writes of a replay together with its progress.
-
-use std::sync::atomic::Ordering::Relaxed;
+//! Commits the writes of a replay together with its progress, so that each is written once through any crash.
 
 use logmill_model::{BatchBuilder, CommitClass, PartitionId, RecordBatch};
 use logmill_runtime::lanes::blocker::Blocker;
-use logmill_runtime::limits::{RUN_BYTES_MAX, RUN_RECORDS_MAX};
+use logmill_runtime::limits::RUN_BYTES_MAX;
 use logmill_runtime::modules::outputs::BatchAccumulator;
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_runtime::rules::{OnFailure, count_duplicates, to_rejection};
@@ -16,35 +14,53 @@ use super::Result;
 use super::job::Job;
 use crate::{Error, RuntimeError, StateError};
 
-/// The contents of the next commit.
+/// The contents of a replay's next commit.
 #[derive(Default)]
 pub(super) struct PendingCommit {
-    /// Each with the number that chooses its partition if it has no key.
-    writes: Vec<(RecordWrite, u64)>,
+    writes: Vec<PendingWrite>,
+    /// The encoded size of `writes`.
     bytes: usize,
-    /// The number of outcomes that must be committed as a whole, from the first one with writes.
+    /// The number of outcomes, counted from the first that has writes. The writes of one outcome are never
+    /// divided between commits.
     outcomes: usize,
+    /// Records for `_replays`, such as the replay's progress.
     pub(super) records: Vec<ReplaysRecord>,
+    /// The verdicts that a repair has changed, for traces.
     pub(super) decisions: Vec<DecisionsRecord>,
 }
 
+/// A shadow output, a correction, an emitted output or a dead letter.
+struct PendingWrite {
+    write: RecordWrite,
+    /// Chooses the partition if the record has no key.
+    partition_seed: u64,
+}
+
 impl PendingCommit {
-    pub(super) fn push(&mut self, write: RecordWrite, keyless: u64) {
+    /// Adds a write to the current outcome. `partition_seed` chooses its partition if it has no key.
+    pub(super) fn push(&mut self, write: RecordWrite, partition_seed: u64) {
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
-        self.writes.push((write, keyless));
+        self.writes.push(PendingWrite { write, partition_seed });
     }
 
-    /// Returns whether it is to be committed now.
-    pub(super) fn end_outcome(&mut self, job: &Job) -> bool {
-        self.outcomes += usize::from(!self.writes.is_empty());
-        self.outcomes >= job.outcomes_max.load(Relaxed) || self.bytes >= RUN_BYTES_MAX
+    /// Marks the end of an outcome, after which the commit may end.
+    pub(super) fn end_outcome(&mut self) {
+        if !self.writes.is_empty() {
+            self.outcomes += 1;
+        }
     }
 
-    /// Commits it, and waits as a lane does while that is not accepted.
+    /// Whether it should be committed before another outcome is added.
+    pub(super) fn is_full(&self, job: &Job) -> bool {
+        self.outcomes >= job.commit_limit.outcomes_max() || self.bytes >= RUN_BYTES_MAX
+    }
+
+    /// Commits everything. Waits and retries, as a lane does, while a destination is full or unavailable.
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if fewer outcomes might be accepted: the job then continues with smaller commits.
+    /// [`Error::Outdated`] if the commit can never be accepted, but a smaller one might. The job then starts over with
+    /// a lower [limit](super::job::CommitLimit).
     pub(super) fn commit(
         self,
         job: &Job,
@@ -52,31 +68,29 @@ impl PendingCommit {
         on_failure: OnFailure,
     ) -> Result<()> {
         let mut has_waited = false;
-        loop {
+        let result = loop {
             job.check()?;
             match self.try_commit(job, precondition.clone(), on_failure) {
                 Err(StateError::Rejected(rejection))
                     if is_permanent(&rejection) && self.outcomes > 1 =>
                 {
-                    job.outcomes_max.store(self.outcomes.div_ceil(8), Relaxed);
+                    job.commit_limit.rejected(self.outcomes);
                     return Err(Error::Outdated);
                 }
-                Err(error) if must_wait(&error) && !error.is_conflict() => {
-                    job.wait_to_retry(error.into())?
+                Err(error) if is_transient(&error) && !error.is_conflict() => {
+                    job.wait_to_retry(error.into())?;
+                    has_waited = true;
                 }
-                result => {
-                    if has_waited {
-                        job.report(None);
-                    }
-                    job.outcomes_max.fetch_max(
-                        (self.outcomes + 1).min(RUN_RECORDS_MAX) * usize::from(result.is_ok()),
-                        Relaxed,
-                    );
-                    return Ok(result?);
-                }
+                result => break result,
             }
-            has_waited = true;
+        };
+
+        if has_waited {
+            job.report(None);
         }
+        result?;
+        job.commit_limit.accepted(self.outcomes);
+        Ok(())
     }
 
     fn try_commit(
@@ -85,46 +99,49 @@ impl PendingCommit {
         precondition: Option<Precondition>,
         on_failure: OnFailure,
     ) -> Result<(), StateError> {
-        let (db, rules, deployment) = (&job.db, &job.supervisor.rules, job.record.deployment);
-        let catalog = db.views.catalog();
-        let mut outputs = BatchAccumulator::default();
-        for (write, keyless) in &self.writes {
-            if let Some(blocker) = Blocker::for_output(write, &catalog, db) {
-                return Err(Rejection::Blocked(blocker.to_string()).into());
-            }
-            outputs
-                .add_output(deployment, &catalog, write, *keyless)
-                .expect("the topic is in this catalog");
-        }
-        let mut appends: Vec<Append> = outputs.into_appends(&db.schedule_ids).collect();
+        let mut appends = self.appends_of_writes(job)?;
+
+        // Bindings apply to the writes of a replay as to any other.
+        let rules = &job.supervisor.rules;
         let table = rules.table();
-        let (_copying, reach) = job.wait(rules.apply(&table, &mut appends, on_failure)).map_err(
-            |error| match error {
-                RuntimeError::State(StateError::ShuttingDown) => StateError::ShuttingDown,
-                error => to_rejection(error).into(),
-            },
-        )?;
+        let applied = job.wait(rules.apply(&table, &mut appends, on_failure));
+        let (_copying, reach) = applied.map_err(|error| match error {
+            RuntimeError::State(StateError::ShuttingDown) => StateError::ShuttingDown,
+            error => to_rejection(error).into(),
+        })?;
         let class = if appends.is_empty() { CommitClass::Progress } else { CommitClass::Produce };
+
         appends.extend(ReplaysRecord::appends(&self.records)?);
-        for batch in RecordBatch::pack(self.decisions.iter().map(DecisionsRecord::encode))? {
-            appends.extend(
-                PartitionId::decisions_of(deployment)
-                    .map(|partition| Append::new(partition, batch)),
-            );
+        if let Some(partition) = PartitionId::decisions_of(job.record.deployment) {
+            for batch in RecordBatch::pack(self.decisions.iter().map(DecisionsRecord::encode))? {
+                appends.push(Append::new(partition, batch));
+            }
         }
-        let committed = job.wait(db.commit(Commit {
-            appends,
-            preconditions: Vec::from_iter(precondition),
-            class,
-        }))?;
+
+        let preconditions = Vec::from_iter(precondition);
+        let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
         Ok(())
     }
+
+    fn appends_of_writes(&self, job: &Job) -> Result<Vec<Append>, StateError> {
+        let catalog = job.db.views.catalog();
+        let mut batches = BatchAccumulator::default();
+        for PendingWrite { write, partition_seed } in &self.writes {
+            if let Some(blocker) = Blocker::for_output(write, &catalog, &job.db) {
+                return Err(Rejection::Blocked(blocker.to_string()).into());
+            }
+            batches
+                .add_output(job.record.deployment, &catalog, write, *partition_seed)
+                .expect("the topic is in this catalog");
+        }
+        Ok(batches.into_appends(&job.db.schedule_ids).collect())
+    }
 }
 
-/// Whether a replay tries again after this error.
-pub(super) fn must_wait(error: &StateError) -> bool {
+/// Whether an operation that has failed with this error may succeed later.
+pub(super) fn is_transient(error: &StateError) -> bool {
     match error {
         StateError::Rejected(rejection) => !is_permanent(rejection),
         StateError::ShuttingDown => false,

@@ -12,7 +12,6 @@ use logmill_state::internal::{RecordedOrder, ReplayInput, ReplayLane, ReplayRang
 use logmill_wire::{ReplayId, ReplayRequest};
 
 use super::Result;
-use super::history::gone;
 use crate::limits::REPLAY_START_MARGIN_MS;
 use crate::{CatalogError, Error};
 
@@ -188,7 +187,7 @@ pub(super) fn move_starts(
                     let why = format!(
                         "this start is within repair {id}, whose first records were removed"
                     );
-                    return Err(gone(why, repair.applied_ts.plus_ms(1)));
+                    return Err(Error::history_gone(why, repair.applied_ts.plus_ms(1)));
                 }
                 match inputs.iter_mut().find(|input| input.source == source) {
                     Some(input) if forward => input.from = input.from.max(to),
@@ -205,7 +204,7 @@ pub(super) fn move_starts(
 }
 
 /// The error for history that is gone before a time. It names a start that no repair moves back.
-pub(super) async fn history_gone(
+pub(super) async fn suggest_start(
     db: &Database,
     id: DeploymentId,
     why: String,
@@ -224,7 +223,7 @@ pub(super) async fn history_gone(
             }
         }
     }
-    gone(why, time)
+    Error::history_gone(why, time)
 }
 
 /// Whether a deployment is a stream module, or has ever set state.

@@ -1,7 +1,5 @@
 //! Compares the replayed outcome of a record or timer with its current one, and keeps the first differences.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use bytes::Bytes;
 use itertools::Itertools as _;
 use logmill_model::{
@@ -9,9 +7,7 @@ use logmill_model::{
     TopicName,
 };
 use logmill_state::internal::ReplaysRecord;
-use logmill_wire::{
-    ReplayDescription, ReplayDifference, ReplayOutcome, ReplayOutput, ReplayTimer, ReplayVerdict,
-};
+use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayOutput, ReplayTimer, ReplayVerdict};
 
 use super::LaneReplay;
 use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
@@ -80,7 +76,7 @@ impl LaneReplay<'_> {
         let record =
             offset.map(|offset| RecordSource { topic: topic.to_string(), partition, offset });
         count_difference(counts, old.decision, new.decision, outputs, record);
-        let is_kept = self.admit_difference();
+        let is_kept = self.job.examples.admit();
         let recorded = attempt.and_then(|attempt| attempt.recorded.as_ref());
         let old_outputs = match (known.map(|(_, effective)| &effective.corrected), recorded) {
             _ if old.outputs == 0 || !(is_kept || self.findings.is_some()) => Vec::new(),
@@ -133,12 +129,6 @@ impl LaneReplay<'_> {
         findings.add(amendment, recorded.and_then(|recorded| recorded.open_letter), failure)
     }
 
-    /// Counts a difference against the limits of the replay, and returns whether it is to be kept.
-    pub(super) fn admit_difference(&self) -> bool {
-        self.job.differences.fetch_add(1, Relaxed) < ReplayDescription::EXAMPLES_MAX
-            && self.job.difference_bytes.load(Relaxed) < ReplayDescription::EXAMPLES_BYTES_MAX
-    }
-
     /// Adds an admitted difference to the next commit, with a partition and a number as its key.
     pub(super) fn keep_difference(
         &mut self,
@@ -146,7 +136,7 @@ impl LaneReplay<'_> {
         number: Offset,
         difference: ReplayDifference,
     ) {
-        self.job.difference_bytes.fetch_add(difference.bytes(), Relaxed);
+        self.job.examples.charge(&difference);
         let difference = Some(Box::new(difference));
         self.pending.records.push(ReplaysRecord::Difference(
             self.job.id,

@@ -241,7 +241,7 @@ impl LaneReplay<'_> {
         let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.progress.counts.state_failures);
         self.progress.counts.state_failures += 1;
         self.progress.counts.differences += 1;
-        if self.admit_difference() {
+        if self.job.examples.admit() {
             let input = &self.runner.consumer.inputs[call.at.input];
             let difference = ReplayDifference {
                 topic: input.topic.clone(),

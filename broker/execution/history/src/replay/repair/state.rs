@@ -1,7 +1,7 @@
-//! Compares the repaired state of a lane with the real one. Rows of tables do not depend on the module, and stay.
+//! Compares the repaired state of a lane with its live state. Rows of tables do not depend on the module, and are left out.
 //!
-//! Only the first comparison reads all keys. Later ones read those that differed and those that either side has changed
-//! since, so the time for which a repair stops the lanes does not depend on the size of the state.
+//! Only the first comparison reads all keys. A later one reads the keys that differed before, and the keys that either
+//! side has changed since. So the time for which a repair stops the lanes does not depend on the size of the state.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -21,133 +21,154 @@ use crate::replay::Result;
 use crate::replay::amendments::Pages;
 use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
-use crate::replay::lane::LaneReplay;
-use crate::replay::runner::add_keys;
+use crate::replay::runner::{Runner, add_keys};
 use crate::replay::spill::entries;
 use crate::state_value::{decode_value, lane_label};
 
-/// What the next comparison of a lane continues with.
-pub(super) struct Comparison {
-    /// A copy of the real state, and the reader of its later changes.
-    real: Arc<LaneState>,
+/// What the comparison of one lane keeps from round to round.
+pub(super) struct StateComparison {
+    /// A private copy of the lane's live state.
+    live: Arc<LaneState>,
+    /// Reads the changes of the live state that the copy lacks.
     history: HistoryReader,
-    /// In all other keys, the repaired state equals it. `None` if any may differ.
-    keys: Option<Arc<LaneState>>,
+    /// The set of keys in which the two states may differ. `None` if they may differ in any key.
+    candidates: Option<Arc<LaneState>>,
 }
 
-/// The real state of all lanes and its offset in `_state`, once a lane has needed it in a round.
-pub(super) type RealState = Mutex<Option<(Arc<DeploymentState>, Offset)>>;
+/// Copies the live state of all lanes at most once per round, since they are stored together.
+#[derive(Default)]
+pub(super) struct LiveStateLoader {
+    /// The copy, and the offset of the first change in `_state` that it lacks.
+    loaded: Mutex<Option<(Arc<DeploymentState>, Offset)>>,
+}
 
-/// A key with its real and its repaired value.
-type Pair = (Bytes, Option<Bytes>, Option<Bytes>);
+/// A key with its value in both states.
+struct KeyValues {
+    key: Bytes,
+    live: Option<Bytes>,
+    repaired: Option<Bytes>,
+}
 
-impl Comparison {
-    /// Compares a lane that was replayed as far as the real state is followed. Adds the differences to a summary, and to
-    /// any `swap`.
-    pub(super) fn run(
+impl LiveStateLoader {
+    /// A lane's state after the commit `end`, and the offset of the first change in `_state` that it lacks.
+    fn load(&self, job: &Job, lane: LaneId, end: Csn) -> Result<(Arc<LaneState>, Offset)> {
+        let mut loaded = self.loaded.lock();
+        let (state, next_change) = match &mut *loaded {
+            Some(copy) => copy,
+            empty => {
+                // This needs no history: compaction removes a value only for a later one, which the next round reads.
+                let any_time = Timestamp(u64::MAX);
+                let copying = copy_before(&job.db, lane.deployment, None, end.next(), any_time);
+                empty.insert(job.wait(copying)?)
+            }
+        };
+        Ok((state.lane(lane.source), *next_change))
+    }
+}
+
+impl StateComparison {
+    /// Brings the copy of the live state up to the commit `end`. Makes a new copy in the first round, or if compaction
+    /// has removed changes since the `previous` one.
+    pub(super) fn advance(
+        job: &Job,
+        previous: Option<Self>,
+        lane: LaneId,
+        end: Csn,
+        loader: &LiveStateLoader,
+    ) -> Result<Self> {
+        if let Some(Self { live, mut history, candidates: Some(candidates) }) = previous {
+            let is_complete = history.changes(lane.source, Csn::ZERO..=end, |changes| {
+                job.check()?;
+                add_keys(&candidates, changes.iter().map(|(key, _)| &key[..]))?;
+                Ok(live.restore(changes)?)
+            })?;
+            if is_complete {
+                history.shrink();
+                return Ok(Self { live, history, candidates: Some(candidates) });
+            }
+        }
+
+        let (live, next_change) = loader.load(job, lane, end)?;
+        let history = HistoryReader::new(job, Offset::ZERO, next_change);
+        Ok(Self { live, history, candidates: None })
+    }
+
+    /// Compares the live state with the state of a runner that has replayed the same commits, and counts the differences
+    /// in `summary`. The final round passes a `swap`, which gets the repaired value of each key that differs.
+    pub(super) fn compare(
         &mut self,
         job: &Job,
-        lane: &mut LaneReplay<'_>,
+        lane: LaneId,
+        runner: &mut Runner,
         summary: &mut RepairSummary,
         mut swap: Option<&mut Pages>,
     ) -> Result<()> {
-        let repaired = lane.runner.calls().applied()?;
-        let keys = scratch_state(&job.db);
-        let candidates = self.keys.replace(Arc::clone(&keys));
-        let consumer = &lane.runner.consumer;
-        let label = lane_label(
-            consumer.stream.as_ref().map(|stream| &stream.spec),
-            &consumer.spec().topic,
-            lane.id.source.index,
-        );
-        let clocks = job
-            .db
-            .views
-            .cursor(lane.id)
-            .and_then(|cursor| cursor.record.stream)
-            .map(|progress| progress.clocks)
-            .unwrap_or_default();
-        let mut differing = pairs(&self.real, &repaired, candidates.as_deref())
-            .filter_ok(|(_, before, after)| before != after)
+        let repaired = runner.calls().applied()?;
+        let stream = runner.consumer.stream.as_ref().map(|stream| &stream.spec);
+        let label = lane_label(stream, &runner.consumer.spec().topic, lane.source.index);
+        let progress = job.db.views.cursor(lane).and_then(|cursor| cursor.record.stream);
+        let clocks = progress.map(|progress| progress.clocks).unwrap_or_default();
+
+        let next_candidates = scratch_state(&job.db);
+        let candidates = self.candidates.replace(Arc::clone(&next_candidates));
+        let mut differing = read_both(&self.live, &repaired, candidates.as_deref())
+            .filter_ok(|values| values.live != values.repaired)
             .peekable();
         while differing.peek().is_some() {
             job.check()?;
-            let (mut page, mut bytes) = (Vec::new(), 0);
-            while let Some((key, before, after)) =
-                differing.next_if(|_| bytes < REPAIR_PAGE_BYTES as u64).transpose()?
+            let mut page = Vec::new();
+            let mut page_bytes = 0;
+            while page_bytes < REPAIR_PAGE_BYTES as u64
+                && let Some(values) = differing.next().transpose()?
             {
-                if &key[..] < StateKey::MODULE_END {
-                    count(summary, &label, clocks, &key, [before, after.clone()])?;
+                // Later keys are the broker's own, which the summary does not show.
+                if &values.key[..] < StateKey::MODULE_END {
+                    add_to_summary(summary, &label, clocks, &values)?;
                 }
-                bytes += cost(&key, after.as_deref().unwrap_or_default());
-                page.push((key, after));
+                page_bytes += cost(&values.key, values.repaired.as_deref().unwrap_or_default());
+                page.push((values.key, values.repaired));
             }
-            match &mut swap {
-                Some(swap) => swap.push(&SwapStep::State(lane.id.source, page))?,
-                None => add_keys(&keys, page.iter().map(|(key, _)| &key[..]))?,
-            }
-        }
-        lane.runner.calls().changed_keys = Some(keys);
-        Ok(())
-    }
 
-    /// Follows the real state up to the commit `end`. It is copied again if compaction has
-    /// removed changes since the `last` comparison.
-    pub(super) fn advance(
-        job: &Job,
-        last: Option<Self>,
-        id: LaneId,
-        end: Csn,
-        all: &RealState,
-    ) -> Result<Self> {
-        if let Some(Self { real, mut history, keys: Some(keys) }) = last
-            && history.changes(id.source, Csn::ZERO..=end, |changes| {
-                job.check()?;
-                add_keys(&keys, changes.iter().map(|(key, _)| &key[..]))?;
-                Ok(real.restore(changes)?)
-            })?
-        {
-            history.shrink();
-            return Ok(Self { real, history, keys: Some(keys) });
+            match &mut swap {
+                Some(swap) => swap.push(&SwapStep::State(lane.source, page))?,
+                None => add_keys(&next_candidates, page.iter().map(|(key, _)| &key[..]))?,
+            }
         }
-        // This needs no history: compaction removes a value only for a later one, which the next round follows.
-        let load =
-            || job.wait(copy_before(&job.db, id.deployment, None, end.next(), Timestamp(u64::MAX)));
-        let mut all = all.lock();
-        let loaded = all.take().map_or_else(load, Ok)?;
-        let (state, from) = all.insert(loaded);
-        Ok(Self {
-            real: state.lane(id.source),
-            history: HistoryReader::new(job, Offset::ZERO, *from),
-            keys: None,
-        })
+
+        // The keys that the runner changes from now on are candidates too.
+        runner.calls().changed_keys = Some(next_candidates);
+        Ok(())
     }
 }
 
-/// Counts a key that differs. An entry that has expired is as good as removed.
-fn count(
+/// Counts a key that differs, and keeps it as an example if there is room. An entry that has expired counts as absent.
+fn add_to_summary(
     summary: &mut RepairSummary,
     label: &StateLane,
     clocks: Clocks,
-    key: &Bytes,
-    values: [Option<Bytes>; 2],
+    values: &KeyValues,
 ) -> Result<()> {
-    let is_alive =
-        |shown: &StateValue| shown.due.is_none_or(|due| due.is_timer || !due.has_passed(clocks));
-    let [before, after] =
-        values.map(|value| value.map(|value| decode_value(label, key, value)).transpose());
-    let (mut before, mut after) = (before?.filter(is_alive), after?.filter(is_alive));
+    let decode_unexpired = |value: &Option<Bytes>| -> Result<Option<StateValue>> {
+        let Some(value) = value else { return Ok(None) };
+        let decoded = decode_value(label, &values.key, value.clone())?;
+        let has_expired = decoded.due.is_some_and(|due| !due.is_timer && due.has_passed(clocks));
+        Ok(if has_expired { None } else { Some(decoded) })
+    };
+    let mut before = decode_unexpired(&values.live)?;
+    let mut after = decode_unexpired(&values.repaired)?;
+
     match (&before, &after) {
         (None, None) => return Ok(()),
-        (None, _) => summary.counts.keys_added += 1,
-        (_, None) => summary.counts.keys_removed += 1,
-        _ => summary.counts.keys_changed += 1,
+        (None, Some(_)) => summary.counts.keys_added += 1,
+        (Some(_), None) => summary.counts.keys_removed += 1,
+        (Some(_), Some(_)) => summary.counts.keys_changed += 1,
     }
+
     if summary.state_examples.len() < RepairSummary::EXAMPLES_MAX {
         let mut truncated = false;
         for StateValue { value, .. } in before.iter_mut().chain(&mut after) {
             truncated |= value.len() > REPAIR_EXAMPLE_BYTES;
-            // A copy does not keep the whole value in memory.
+            // A slice would keep the whole value in memory.
             *value = Bytes::copy_from_slice(&value[..value.len().min(REPAIR_EXAMPLE_BYTES)]);
         }
         summary.state_examples.push(StateDifference { before, after, truncated });
@@ -155,30 +176,66 @@ fn count(
     Ok(())
 }
 
-/// The values of `keys` in two states, in order; with `None`, those of all their keys.
-fn pairs<'a>(
-    old: &'a LaneState,
-    new: &'a LaneState,
-    keys: Option<&'a LaneState>,
-) -> impl Iterator<Item = Result<Pair>> {
-    let all = |state| entries(state, Bytes::new(), Bytes::from_static(StateKey::REPAIRED_END));
-    if let Some(keys) = keys {
-        return Either::Left(all(keys).map(move |entry| {
+/// Reads the `candidates` from both states, in the order of the keys. Without candidates, reads all keys of either state.
+fn read_both<'a>(
+    live: &'a LaneState,
+    repaired: &'a LaneState,
+    candidates: Option<&'a LaneState>,
+) -> impl Iterator<Item = Result<KeyValues>> {
+    let scan = |state| entries(state, Bytes::new(), Bytes::from_static(StateKey::REPAIRED_END));
+    if let Some(candidates) = candidates {
+        return Either::Left(scan(candidates).map(move |entry| {
             let (key, _) = entry?;
-            let [before, after] =
-                [old, new].map(|state| state.get(&key, &mut DiskReads::default()));
-            Ok((key, before?, after?))
+            let live = live.get(&key, &mut DiskReads::default())?;
+            let repaired = repaired.get(&key, &mut DiskReads::default())?;
+            Ok(KeyValues { key, live, repaired })
         }));
     }
-    let merged = all(old).merge_join_by(all(new), |old, new| match (old, new) {
-        (Ok((old, _)), Ok((new, _))) => Ord::cmp(old, new),
-        // Reports the error at once.
-        _ => Ordering::Equal,
-    });
+
+    let merged =
+        scan(live).merge_join_by(scan(repaired), |live, repaired| match (live, repaired) {
+            (Ok((live_key, _)), Ok((repaired_key, _))) => Ord::cmp(live_key, repaired_key),
+            // Yields the error at once.
+            _ => Ordering::Equal,
+        });
     Either::Right(merged.map(|both| {
-        let (old, new) = both.left_and_right();
-        let (old_key, before) = old.transpose()?.unzip();
-        let (new_key, after) = new.transpose()?.unzip();
-        Ok((old_key.or(new_key).expect("one state has the key"), before, after))
+        let (live, repaired) = both.left_and_right();
+        let (live_key, live) = live.transpose()?.unzip();
+        let (repaired_key, repaired) = repaired.transpose()?.unzip();
+        let key = live_key.or(repaired_key).expect("one state has the key");
+        Ok(KeyValues { key, live, repaired })
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A state with one-letter keys and values.
+    fn state(pairs: &[(u8, u8)]) -> Arc<LaneState> {
+        let state = LaneState::in_memory();
+        // The first byte of a key is its kind.
+        let entries = pairs
+            .iter()
+            .map(|(key, value)| (Bytes::from(vec![0, *key]), Some(Bytes::from(vec![*value]))));
+        state.restore(entries).unwrap();
+        state
+    }
+
+    #[test]
+    fn the_first_round_reads_the_keys_of_both_states_and_a_later_one_only_its_candidates() {
+        let live = state(&[(b'a', 1), (b'b', 2)]);
+        let repaired = state(&[(b'b', 3), (b'c', 4)]);
+        let read = |candidates: Option<&LaneState>| -> Vec<_> {
+            let first_byte = |value: Option<Bytes>| value.map(|value| value[0]);
+            read_both(&live, &repaired, candidates)
+                .map(Result::unwrap)
+                .map(|values| (values.key[1], first_byte(values.live), first_byte(values.repaired)))
+                .collect()
+        };
+
+        let all = [(b'a', Some(1), None), (b'b', Some(2), Some(3)), (b'c', None, Some(4))];
+        assert_eq!(read(None), all);
+        assert_eq!(read(Some(&state(&[(b'c', 0)]))), all[2..]);
+    }
 }
