@@ -1,213 +1,178 @@
-//! A first pass over a deployment's history, which finds what a replay must know before it gets there: where it
-//! begins and ends in each lane, what became of the records that failed, and what earlier repairs have changed.
+//! The first of a replay's two passes over a deployment's decisions.
+//!
+//! How an attempt is replayed depends on what happened later. For example, a failed attempt is skipped if its dead letter
+//! was purged afterward. So the analysis reads ahead, without calling a module, and finds for each lane:
+//!
+//! - The [`Window`]: the attempts from the first to the last one in the replay's range.
+//! - The [`FailureHistory`] of each record that became a dead letter.
+//! - The amendments of earlier repairs, which replace recorded outcomes.
+
+mod failures;
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter::once;
 
-use itertools::Itertools as _;
+use logmill_catalog::Catalog;
 use logmill_model::{Csn, DeadLetter, FailureReason, Offset, PartitionId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordedAttempt, ReplayInput, ReplayLane};
 use logmill_state::views::dead_letters::DeadLetterIndex;
-use logmill_wire::{DeadLetterStatus, Decision, SkipReason};
-use serde::{Deserialize, Serialize};
+use logmill_wire::Decision;
 
 use super::Result;
-use super::amendments::{Amendment, AmendmentKey, RepairEntry, attempt_key, read_entries};
-use super::history::{HistoryReader, RecordedCommit, is_dead_letter};
+use super::amendments::{Amendment, RepairEntry, attempt_key, read_entries};
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter, is_retried};
 use super::job::Job;
 use super::spill::{SpillMap, key_of};
 use super::version::Version;
+use failures::Settlement;
 
-/// An attempt: its commit, and its index there.
-pub(super) type Point = (Csn, usize);
+pub(super) use failures::{FailureHistory, LatestDeadLetter};
 
-pub(super) struct Analysis {
-    pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
-    /// The last commit that it covers.
-    pub(super) end: Csn,
-    /// No attempt in the replay is older.
-    since: Timestamp,
-    history: HistoryReader,
-    /// The next offset of each partition with dead letters, and their status when the analysis began.
-    letters: BTreeMap<PartitionId, Option<Offset>>,
-    marks: DeadLetterIndex,
-    /// The number of redriven records and timers that the lanes have settled.
-    pub(super) redrives: u64,
+/// The place of an attempt in a lane's history. Later attempts compare greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AttemptPoint {
+    pub(super) csn: Csn,
+    /// The index of the attempt in its commit.
+    pub(super) index: usize,
 }
 
+/// What a replay knows about all lanes of its deployment, up to one commit.
+pub(super) struct Analysis {
+    /// By the lane's source, which is the timers partition for a stream module.
+    pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
+    /// The last commit that was analyzed.
+    pub(super) end: Csn,
+    /// The number of redriven records and timers that have had a final outcome up to `end`.
+    pub(super) redrives: u64,
+    /// No attempt in the replay is older than this.
+    since: Timestamp,
+    history: HistoryReader,
+    /// The partitions that may have dead letters of the deployment, each with the next offset to read there. That is
+    /// `None` before the first read.
+    dead_letter_partitions: BTreeMap<PartitionId, Option<Offset>>,
+    /// The status of all dead letters when the analysis began.
+    initial_statuses: DeadLetterIndex,
+}
+
+/// What a replay knows about one lane.
 pub(super) struct LaneAnalysis {
     pub(super) plan: ReplayLane,
-    /// `None` if no attempt in its ranges is recorded.
+    /// `None` if the lane has made no attempt in the planned ranges.
     pub(super) window: Option<Window>,
-    /// For each input of the plan, the lowest offset with an attempt.
+    /// For each input of the plan, the lowest offset in its range that had an attempt.
     pub(super) lowest: Vec<Option<Offset>>,
-    /// For each partition, the offset after the highest one with an attempt.
+    /// For each partition, the offset after the highest one that had an attempt.
     pub(super) reached: BTreeMap<PartitionId, Offset>,
-    /// The offsets of its ranges without an outcome.
-    missing: u64,
-    /// The records that await a retry, and the commit of their first attempt.
+    /// The number of offsets in the planned ranges whose outcome is yet to be found.
+    missing_outcomes: u64,
+    /// The records that await a retry at the end of the analysis, each with the commit of its first attempt.
     pub(super) parked: HashMap<RecordPosition, Csn>,
+    /// By record, oldest first. A record has several if resets have made the lane process it again.
     failures: SpillMap<Vec<FailureHistory>>,
-    /// By [`Amendment::key`]. The replay removes those that it has compared.
+    /// The amendments of earlier repairs, by [`Amendment::key`]. The replay removes those of timers once it has compared them.
     pub(super) amendments: SpillMap<Amendment>,
-    /// The failed attempts that earlier repairs have left to the lane, with the same keys.
+    /// The [keys](Amendment::key) of the failed attempts that earlier repairs have left to the lane's retries.
     pub(super) deferred: SpillMap<()>,
 }
 
-/// The attempts from the first to the last one in any of a lane's ranges.
+/// A lane's attempts from the first to the last one in any of the planned ranges. Attempts at other records may lie
+/// between them, and are replayed too if they can change state.
 pub(super) struct Window {
-    pub(super) start: Point,
+    pub(super) start: AttemptPoint,
     /// Exclusive.
-    pub(super) end: Point,
-    /// The first commit: its offset in `_decisions`, its time, and whether the lane had state before it.
-    pub(super) offset: Offset,
-    pub(super) time: Timestamp,
+    pub(super) end: AttemptPoint,
+    /// The offset of the first commit in `_decisions`.
+    pub(super) decisions_offset: Offset,
+    /// The time of the first commit.
+    pub(super) start_ts: Timestamp,
+    /// Whether the lane had state before the first commit.
     pub(super) had_state: bool,
 }
 
-/// The attempts that led to a dead letter, and those of its redrives.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct FailureHistory {
-    /// The commit of the first attempt.
-    start: Csn,
-    /// The commits in which the lane settled it.
-    pub(super) ends: Vec<Csn>,
-    /// Whether it is a dead letter after the last of them, and after all repairs.
-    is_dead_letter: bool,
-    /// The commit in which a redrive that has succeeded began.
-    pub(super) done_from: Option<Csn>,
-    /// Whether it had outputs before a repair made it a dead letter.
-    pub(super) had_outputs: bool,
-    /// Whether a repair has closed its dead letter, and that was not edited.
-    is_repaired_unedited: bool,
-    skip: Option<SkipReason>,
-    /// Its latest dead letter, if that is retained.
-    pub(super) letter: Option<LatestDeadLetter>,
-}
-
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct LatestDeadLetter {
-    pub(super) position: RecordPosition,
-    csn: Csn,
-    pub(super) status: DeadLetterStatus,
-    pub(super) is_edited: bool,
-}
-
-impl FailureHistory {
-    /// Whether its dead letter is gone, and may have been purged or edited.
-    pub(super) fn is_forgotten(&self) -> bool {
-        !self.ends.is_empty() && self.letter.is_none() && !self.is_repaired_unedited
-    }
-
-    /// Why its attempts are not repeated. Only a repair has to leave a pending redrive to the lane.
-    pub(super) fn skip(&self, is_repair: bool) -> Option<SkipReason> {
-        self.skip.or_else(|| {
-            match self.letter.filter(|_| self.is_dead_letter).map(|letter| letter.status) {
-                Some(DeadLetterStatus::Purged) => Some(SkipReason::Purged),
-                Some(DeadLetterStatus::Redriven) if is_repair => Some(SkipReason::Unsettled),
-                _ => None,
-            }
-        })
-    }
-}
-
 impl Analysis {
-    /// Reads the earlier repairs, and prepares the replay's versions with the keys that they have claimed.
+    /// Reads the earlier repairs, but no decision yet. Also returns the replayed version and then any baseline, which
+    /// know the idempotency keys that those repairs have claimed.
     pub(super) fn new(job: &Job) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
-        let mut since = record.created_ts;
-        // No decision is older than its record.
-        for input in record.order.lanes.iter().flat_map(|lane| &lane.inputs) {
-            let first = RecordPosition { partition: input.source, offset: input.from };
-            let first = HistoryReader::new(job, Offset::ZERO, Offset::ZERO).first_from(first)?;
-            since = first.map_or(since, |(_, stored)| since.min(stored.envelope.append_ts));
+        let since = oldest_record_time(job)?;
+        let mut versions = Vec::new();
+        for version in once(&record.version).chain(&record.baseline) {
+            versions.push(Version::new(job, version, since)?);
         }
-        let versions = once(&record.version).chain(&record.baseline);
-        let versions: Vec<_> =
-            versions.map(|version| Version::new(job, version, since)).try_collect()?;
-        let lanes =
-            record.order.lanes.iter().map(|plan| (plan.source, LaneAnalysis::new(db, plan)));
-        let lanes = BTreeMap::from_iter(lanes);
-        for (_, repair) in db.views.replays().repairs_of(record.deployment) {
-            let is_relevant = repair.applied_ts >= since.minus_ms(versions[0].owners.window_ms);
-            let mut next = repair.amendments.start;
-            while is_relevant && next < repair.amendments.end {
-                for entry in read_entries(job, &mut next)? {
-                    match entry {
-                        RepairEntry::Outcome(lane, amendment) => {
-                            lanes.get(&lane).map_or(Ok(()), |lane| {
-                                lane.amendments.insert(
-                                    &amendment.key,
-                                    &Amendment { retracted: Vec::new(), ..*amendment },
-                                )
-                            })
-                        }
-                        RepairEntry::Deferred(lane, key) => {
-                            lanes.get(&lane).map_or(Ok(()), |lane| lane.deferred.insert(&key, &()))
-                        }
-                        RepairEntry::Claim(key, owner) => versions
-                            .iter()
-                            .try_for_each(|version| version.owners.index.lock().add(key, owner)),
-                    }?;
-                }
-            }
+
+        let mut lanes = BTreeMap::new();
+        for plan in &record.order.lanes {
+            lanes.insert(plan.source, LaneAnalysis::new(db, plan));
         }
+        read_earlier_repairs(job, since, &lanes, &versions)?;
+
+        // An edit appends a dead letter without a decision, so it can be in any partition of the topic.
         let catalog = db.views.catalog();
-        let dlq =
+        let dead_letter_topic =
             catalog.settings(&record.name).and_then(|settings| catalog.topic(settings.dlq()?));
-        let letters = dlq
-            .iter()
-            .flat_map(|topic| topic.local_partitions())
-            .map(|partition| (partition, None))
-            .collect();
-        let history = HistoryReader::since(job, since)?;
-        let marks = DeadLetterIndex::clone(&db.views.dead_letters());
-        Ok((Self { lanes, end: Csn::ZERO, since, history, letters, marks, redrives: 0 }, versions))
+        let partitions = dead_letter_topic.iter().flat_map(|topic| topic.local_partitions());
+
+        let analysis = Self {
+            lanes,
+            end: Csn::ZERO,
+            redrives: 0,
+            since,
+            history: HistoryReader::since(job, since)?,
+            dead_letter_partitions: partitions.map(|partition| (partition, None)).collect(),
+            initial_statuses: DeadLetterIndex::clone(&db.views.dead_letters()),
+        };
+        Ok((analysis, versions))
     }
 
-    /// Continues up to the commit `end`.
+    /// Continues the analysis up to the commit `end`.
     pub(super) fn advance(&mut self, job: &Job, end: Csn) -> Result<()> {
         self.end = end;
-        // A repair must see every redrive.
+        // A repair must see every redrive. Other replays with an end position stop at their last outcome.
         let reads_all = job.record.order.is_open_ended || job.is_repair();
-        while (reads_all || self.lanes.values().any(|lane| lane.missing > 0))
+        while (reads_all || self.lanes.values().any(|lane| lane.missing_outcomes > 0))
             && let Some(commit) = self.history.next_commit(None, |envelope| envelope.csn <= end)?
         {
             job.check()?;
-            let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else { continue };
-            for (index, attempt) in commit.decisions.attempts().enumerate() {
-                let is_repeated = lane.locate(&commit, index, &attempt);
-                lane.follow(commit.csn, attempt_key(&commit, index), &attempt, is_repeated)?;
-                self.redrives += u64::from(
-                    attempt.is_redriven && !matches!(attempt.decision, Decision::Retried(_)),
-                );
-                for (written, _) in
-                    attempt.outputs.iter().filter(|_| is_dead_letter(attempt.decision))
-                {
-                    self.letters.entry(commit.decisions.written[*written as usize]).or_default();
+            self.add_commit(&commit)?;
+        }
+
+        if reads_all {
+            for window in self.lanes.values_mut().filter_map(|lane| lane.window.as_mut()) {
+                window.end = AttemptPoint { csn: end, index: usize::MAX };
+            }
+        }
+        if self.lanes.values().any(|lane| !lane.failures.is_empty()) {
+            self.read_dead_letters(job)?;
+        }
+        Ok(())
+    }
+
+    fn add_commit(&mut self, commit: &RecordedCommit) -> Result<()> {
+        let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else { return Ok(()) };
+        for (index, attempt) in commit.decisions.attempts().enumerate() {
+            lane.add_attempt(commit, index, &attempt)?;
+            if attempt.is_redriven && !is_retried(attempt.decision) {
+                self.redrives += 1;
+            }
+            // The deployment may have had another dead-letter topic at that time.
+            if is_dead_letter(attempt.decision) {
+                for (written, _) in attempt.outputs {
+                    let partition = commit.decisions.written[*written as usize];
+                    self.dead_letter_partitions.entry(partition).or_default();
                 }
             }
         }
-        for window in
-            self.lanes.values_mut().filter_map(|lane| lane.window.as_mut()).filter(|_| reads_all)
-        {
-            window.end = (end, usize::MAX);
-        }
-        match self.lanes.values().any(|lane| !lane.failures.is_empty()) {
-            true => self.read_letters(job),
-            false => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Finds the latest dead letter of each failed record. An edit appends one without a decision.
-    fn read_letters(&mut self, job: &Job) -> Result<()> {
+    /// Finds the latest dead letter of each failed record. Decisions do not suffice, since an edit makes none.
+    fn read_dead_letters(&mut self, job: &Job) -> Result<()> {
         let catalog = job.db.views.catalog();
-        let stream = job.record.version.version.settings.stream();
-        let timers = stream.and_then(|stream| catalog.topic(&stream.timers));
-        for (&partition, next) in &mut self.letters {
+        for (&partition, next) in &mut self.dead_letter_partitions {
             let mut offset = match *next {
                 Some(next) => next,
+                // A split has moved the partition to another shard, and left only a copy of its earlier records.
                 None if catalog.forwarded_to(partition).is_some() => Offset::ZERO,
                 None => job.wait(job.db.log.offset_at(partition, self.since))?,
             };
@@ -217,34 +182,19 @@ impl Analysis {
             {
                 job.check()?;
                 offset = found.next();
-                let provenance = DeadLetter::from_record(&stored.record.to_record());
-                if let Some(DeadLetter { source, source_topic_id, deployment, edited_from, .. }) =
-                    provenance
-                    && deployment == job.record.name.as_str()
-                    && let Some(topic) =
-                        source.topic.parse().ok().and_then(|name| catalog.topic(&name))
-                    && source_topic_id == Some(topic.identity())
+                if let Some(provenance) = DeadLetter::from_record(&stored.record.to_record())
+                    && let Some((lane, record)) = failed_record(job, &catalog, &provenance)
+                    && let Some(lane) = self.lanes.get(&lane)
                 {
-                    let input = PartitionId::new(topic.id, source.partition);
-                    let home = stream.zip(timers).map(|(stream, timers)| {
-                        PartitionId::new(timers.id, stream.lane_of(input.index))
-                    });
-                    let Some(lane) = self.lanes.get(&home.unwrap_or(input)) else { continue };
-                    let (position, csn) =
-                        (RecordPosition { partition, offset: found }, stored.envelope.csn);
+                    let position = RecordPosition { partition, offset: found };
                     let letter = LatestDeadLetter {
                         position,
-                        csn,
-                        status: self.marks.status(position),
-                        is_edited: edited_from.is_some(),
+                        csn: stored.envelope.csn,
+                        status: self.initial_statuses.status(position),
+                        is_edited: provenance.edited_from.is_some(),
                     };
-                    let record = RecordPosition { partition: input, offset: source.offset };
-                    lane.failures.update(&key_of(record), |all| {
-                        if let Some(failed) = all.iter_mut().rfind(|failed| failed.ends[0] <= csn) {
-                            failed.letter =
-                                failed.letter.filter(|other| other.csn > csn).or(Some(letter));
-                        }
-                    })?;
+                    let key = key_of(record);
+                    lane.failures.update(&key, |all| failures::add_dead_letter(all, letter))?;
                 }
             }
             *next = Some(offset);
@@ -256,11 +206,101 @@ impl Analysis {
     /// Whether a dead letter was redriven, edited or purged since the analysis began.
     pub(super) fn has_new_marks(&self, db: &Database) -> bool {
         let current = db.views.dead_letters();
-        self.letters.keys().any(|&partition| {
-            let (start, end) = (db.log.start_offset(partition), Offset(u64::MAX));
-            current.marked(partition, start, end) != self.marks.marked(partition, start, end)
+        self.dead_letter_partitions.keys().any(|&partition| {
+            let start = db.log.start_offset(partition);
+            let end = Offset(u64::MAX);
+            current.marked(partition, start, end)
+                != self.initial_statuses.marked(partition, start, end)
         })
     }
+}
+
+/// The append time of the oldest record in the replay's ranges. No attempt is older than its record.
+fn oldest_record_time(job: &Job) -> Result<Timestamp> {
+    let mut oldest = job.record.created_ts;
+    for input in job.record.order.lanes.iter().flat_map(|lane| &lane.inputs) {
+        let start = RecordPosition { partition: input.source, offset: input.from };
+        let mut reader = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+        if let Some((_, first)) = reader.first_from(start)? {
+            oldest = oldest.min(first.envelope.append_ts);
+        }
+    }
+    Ok(oldest)
+}
+
+/// Gives the lanes the amendments of the repairs that can affect attempts `since` a time, and the versions their claims.
+fn read_earlier_repairs(
+    job: &Job,
+    since: Timestamp,
+    lanes: &BTreeMap<PartitionId, LaneAnalysis>,
+    versions: &[Version],
+) -> Result<()> {
+    let oldest_claim = since.minus_ms(versions[0].owners.window_ms);
+    for (_, repair) in job.db.views.replays().repairs_of(job.record.deployment) {
+        if repair.applied_ts < oldest_claim {
+            continue;
+        }
+        let mut next = repair.amendments.start;
+        while next < repair.amendments.end {
+            for entry in read_entries(job, &mut next)? {
+                add_repair_entry(entry, lanes, versions)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn add_repair_entry(
+    entry: RepairEntry,
+    lanes: &BTreeMap<PartitionId, LaneAnalysis>,
+    versions: &[Version],
+) -> Result<()> {
+    match entry {
+        RepairEntry::Outcome(lane, mut amendment) => {
+            if let Some(lane) = lanes.get(&lane) {
+                // Retracted outputs are no part of the amended outcome, and may be large.
+                amendment.retracted.clear();
+                lane.amendments.insert(&amendment.key, &amendment)?;
+            }
+        }
+        RepairEntry::Deferred(lane, key) => {
+            if let Some(lane) = lanes.get(&lane) {
+                lane.deferred.insert(&key, &())?;
+            }
+        }
+        RepairEntry::Claim(hash, owner) => {
+            for version in versions {
+                version.owners.index.lock().add(hash, owner)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The lane and the position of the record that a dead letter stands for. `None` if another deployment wrote the dead
+/// letter, or if the record's topic was deleted since.
+fn failed_record(
+    job: &Job,
+    catalog: &Catalog,
+    provenance: &DeadLetter,
+) -> Option<(PartitionId, RecordPosition)> {
+    let DeadLetter { source, source_topic_id, deployment, .. } = provenance;
+    if deployment != job.record.name.as_str() {
+        return None;
+    }
+    let topic = catalog.topic(&source.topic.parse().ok()?)?;
+    if *source_topic_id != Some(topic.identity()) {
+        return None;
+    }
+
+    let partition = PartitionId::new(topic.id, source.partition);
+    let mut lane = partition;
+    if let Some(stream) = job.record.version.version.settings.stream()
+        && let Some(timers) = catalog.topic(&stream.timers)
+    {
+        lane = PartitionId::new(timers.id, stream.lane_of(partition.index));
+    }
+    Some((lane, RecordPosition { partition, offset: source.offset }))
 }
 
 impl LaneAnalysis {
@@ -270,7 +310,11 @@ impl LaneAnalysis {
             window: None,
             lowest: vec![None; plan.inputs.len()],
             reached: BTreeMap::new(),
-            missing: plan.inputs.iter().map(|input| input.from.distance_to(input.to)).sum(),
+            missing_outcomes: plan
+                .inputs
+                .iter()
+                .map(|input| input.from.distance_to(input.to))
+                .sum(),
             parked: HashMap::new(),
             failures: SpillMap::new(db),
             amendments: SpillMap::new(db),
@@ -278,110 +322,108 @@ impl LaneAnalysis {
         }
     }
 
-    /// Extends the window to an attempt in one of the ranges. Returns whether its record may have had an earlier one.
-    fn locate(
+    /// Accounts for the attempt with this index in a commit. Attempts must be added in their recorded order.
+    fn add_attempt(
         &mut self,
         commit: &RecordedCommit,
         index: usize,
         attempt: &RecordedAttempt<'_>,
-    ) -> bool {
+    ) -> Result<()> {
         let RecordPosition { partition, offset } = attempt.position;
         let reached = self.reached.entry(partition).or_default();
-        let is_repeated = offset < *reached;
+        let may_have_earlier_attempt = offset < *reached;
         *reached = offset.next().max(*reached);
-        let is_within = |input: &ReplayInput| {
+        let reached = *reached;
+
+        if !attempt.is_redriven {
+            self.extend_window(commit, index, attempt, reached);
+        }
+
+        let mut first_attempt = commit.csn;
+        if may_have_earlier_attempt
+            && let Some(parked_since) = self.parked.remove(&attempt.position)
+        {
+            if is_first_after_reset(attempt) {
+                let abandoned = FailureHistory::abandoned(parked_since, Csn(commit.csn.0 - 1));
+                self.failures.update(&key_of(attempt.position), |all| all.push(abandoned))?;
+            } else {
+                first_attempt = parked_since;
+            }
+        }
+        if is_retried(attempt.decision) {
+            self.parked.insert(attempt.position, first_attempt);
+            return Ok(());
+        }
+
+        let amendment = self.amendments.get(&attempt_key(commit, index))?;
+        let settlement = Settlement {
+            first_attempt,
+            last_attempt: commit.csn,
+            decision: attempt.decision,
+            is_redriven: attempt.is_redriven,
+            amendment: amendment.as_ref(),
+        };
+        // Processing a record again supersedes its earlier failures. One that has expired was not processed.
+        let supersedes = may_have_earlier_attempt && attempt.decision != Decision::Expired;
+        if settlement.involves_dead_letter() || supersedes {
+            let key = key_of(attempt.position);
+            self.failures.update(&key, |all| failures::add_settlement(all, &settlement))?;
+        }
+        Ok(())
+    }
+
+    /// Extends the window to an attempt if its record is in a planned range. `reached` is the offset after the highest
+    /// attempted one in the record's partition.
+    fn extend_window(
+        &mut self,
+        commit: &RecordedCommit,
+        index: usize,
+        attempt: &RecordedAttempt<'_>,
+        reached: Offset,
+    ) {
+        let RecordPosition { partition, offset } = attempt.position;
+        let has_record = |input: &ReplayInput| {
             input.source == partition && (input.from..input.to).contains(&offset)
         };
-        if let Some(input) =
-            self.plan.inputs.iter().position(is_within).filter(|_| !attempt.is_redriven)
-        {
-            let start = (commit.csn, index);
-            let first = Window {
-                start,
-                end: start,
-                offset: commit.offset,
-                time: commit.append_ts,
-                had_state: commit.decisions.had_state,
-            };
-            self.window.get_or_insert(first).end = (commit.csn, index + 1);
-            self.lowest[input] =
-                Some(self.lowest[input].map_or(offset, |lowest| lowest.min(offset)));
-            let is_final = !matches!(attempt.decision, Decision::Retried(_));
-            // A reset repeats outcomes, so their number alone proves nothing.
-            let is_behind = *reached < self.plan.inputs[input].to;
-            self.missing = self.missing.saturating_sub(is_final.into()).max(is_behind.into());
+        let Some(input) = self.plan.inputs.iter().position(has_record) else { return };
+
+        let point = AttemptPoint { csn: commit.csn, index };
+        let window = self.window.get_or_insert(Window {
+            start: point,
+            end: point,
+            decisions_offset: commit.offset,
+            start_ts: commit.append_ts,
+            had_state: commit.decisions.had_state,
+        });
+        window.end = AttemptPoint { index: index + 1, ..point };
+
+        let lowest = self.lowest[input].get_or_insert(offset);
+        *lowest = offset.min(*lowest);
+
+        if !is_retried(attempt.decision) {
+            self.missing_outcomes = self.missing_outcomes.saturating_sub(1);
         }
-        is_repeated
+        // A reset repeats outcomes, so their number alone does not prove that the range is complete.
+        if reached < self.plan.inputs[input].to {
+            self.missing_outcomes = self.missing_outcomes.max(1);
+        }
     }
 
-    /// Follows the retries, dead letters and redrives of a record.
-    fn follow(
-        &mut self,
-        csn: Csn,
-        key: AmendmentKey,
-        attempt: &RecordedAttempt<'_>,
-        is_repeated: bool,
-    ) -> Result<()> {
-        let RecordedAttempt { position, decision, is_redriven, .. } = *attempt;
-        let mut start = if is_repeated { self.parked.remove(&position) } else { None };
-        // A reset has ended the earlier attempts.
-        if let Some(start) = start.take_if(|_| {
-            attempt.attempt == 1
-                && !is_redriven
-                && decision.reason() != Some(FailureReason::Expired)
-        }) {
-            let skip = Some(SkipReason::Superseded);
-            self.failures.update(&key_of(position), |all| {
-                all.push(FailureHistory {
-                    start,
-                    ends: vec![Csn(csn.0 - 1)],
-                    skip,
-                    ..FailureHistory::default()
-                })
-            })?;
-        }
-        let start = start.unwrap_or(csn);
-        if let Decision::Retried(_) = decision {
-            self.parked.insert(position, start);
-            return Ok(());
-        }
-        let amended = self.amendments.get(&key)?;
-        let ends_dead = amended
-            .as_ref()
-            .map_or(Some(decision), |amended| amended.outcome.decision)
-            .is_some_and(is_dead_letter);
-        let has_failed = ends_dead || is_dead_letter(decision) || is_redriven;
-        // A record that expires after a reset was not processed again.
-        if !has_failed && (!is_repeated || decision == Decision::Expired) {
-            return Ok(());
-        }
-        self.failures.update(&key_of(position), |all| {
-            let earlier =
-                all.pop_if(|failed| is_redriven && failed.is_dead_letter && failed.skip.is_none());
-            for failed in all.iter_mut().filter(|failed| failed.is_dead_letter) {
-                failed.skip = Some(SkipReason::Superseded);
-            }
-            if has_failed {
-                let mut failed = earlier
-                    .unwrap_or_else(|| FailureHistory { start, ..FailureHistory::default() });
-                failed.ends.push(csn);
-                failed.is_dead_letter = ends_dead;
-                failed.done_from = (is_redriven && decision == Decision::Done).then_some(start);
-                failed.is_repaired_unedited =
-                    !ends_dead && amended.as_ref().is_some_and(|amended| !amended.is_edited);
-                failed.had_outputs |= amended.is_some_and(|amended| !amended.is_first_effect);
-                all.push(failed);
-            }
-        })
-    }
-
-    /// The failure that an attempt in this commit is part of.
-    pub(super) fn failed(
+    /// The failure history that includes a record's attempt in the commit `csn`, if any.
+    pub(super) fn failure_at(
         &self,
         record: RecordPosition,
         csn: Csn,
     ) -> Result<Option<FailureHistory>> {
-        let mut all = self.failures.get(&key_of(record))?.into_iter().flatten();
-        Ok(all.find(|failed| failed.start <= csn && Some(&csn) <= failed.ends.last()))
+        let all = self.failures.get(&key_of(record))?.unwrap_or_default();
+        Ok(all.into_iter().find(|history| history.includes(csn)))
     }
+}
+
+/// Whether an attempt at a parked record shows that a reset has ended its retries. A retry has a higher number, but
+/// a redrive or an expiry can be numbered 1 too.
+fn is_first_after_reset(attempt: &RecordedAttempt<'_>) -> bool {
+    attempt.attempt == 1
+        && !attempt.is_redriven
+        && attempt.decision.reason() != Some(FailureReason::Expired)
 }

@@ -1,8 +1,17 @@
-//! Turns the history of a lane into the events that each replayed version gets. It alone tracks the held keys.
+//! Turns the history of a lane into the sequence of events that each replayed version gets.
 //!
-//! Records without a recorded outcome come in the order of their commits: first those from before the lane began,
-//! then those of a source that the lane does not read, between the recorded attempts, and last all others. A repair
-//! has none of them.
+//! All versions get the same events, so any difference in their outcomes comes from their modules. A history has up to
+//! three [periods](ReplayPeriod):
+//!
+//! 1. The records from before the lane began.
+//! 2. The lane's commits. Each yields the table rows that it copied, its attempts in their recorded order and, for a
+//!    stream module, an advance of the clocks. Records of a source that the lane does not read are inserted by their age.
+//! 3. The records that the lane has not settled.
+//!
+//! A repair has only the recorded attempts of the second period.
+
+mod action;
+mod unrecorded;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,44 +24,52 @@ use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::stream::partitioners::Partitioners;
 use logmill_state::delivery::InputOffset;
 use logmill_state::internal::{
-    DecisionsRecord, RecordPosition, RecordedAttempt, ReplayInput, ReplayPeriod, ReplayPosition,
-    ReplayRecord, StreamDecisions,
+    DecisionsRecord, RecordPosition, RecordedAttempt, ReplayPeriod, ReplayPosition, ReplayRecord,
+    StreamDecisions,
 };
 use logmill_wasm::Failure;
-use logmill_wire::{DeadLetterStatus, Decision, SkipReason};
+use logmill_wire::{DeadLetterStatus, Decision};
 
 use super::Result;
 use super::amendments::attempt_key;
-use super::analysis::{FailureHistory, LaneAnalysis};
+use super::analysis::{AttemptPoint, FailureHistory, LaneAnalysis};
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
-use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_effect};
+use super::history::{
+    Change, HistoryReader, RecordedCommit, StoredRecord, is_retried, takes_effect,
+};
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
-use super::remaining::Remaining;
 use crate::Error;
+use action::AttemptFacts;
+use unrecorded::{Sources, UnrecordedRecord, UnrecordedRecords};
+
+pub(super) use action::Action;
 
 /// An event, and its place in the replay.
 pub(super) struct Step {
     pub(super) position: ReplayPosition,
-    /// Whether the timers that fire without a recorded attempt are compared and written.
+    /// Whether timers that fire in this step without a recorded attempt are reported.
     pub(super) selects_timers: bool,
     pub(super) event: Event,
 }
 
+/// Something that happened in a lane, and that a replayed version repeats.
 #[expect(clippy::large_enum_variant, reason = "nearly all events are attempts")]
 pub(super) enum Event {
-    /// The state is forgotten.
+    /// A reset has forgotten the state.
     Reset,
     /// Rows of tables are set or deleted.
     Rows(Vec<Change>),
     Attempt(Attempt),
-    /// The clocks pass the entries of all keys but those whose [`key_hash`] is `held` by a parked record.
-    /// It ends a `commit`, if it is recorded.
+    /// The clocks of a stream module advance, so timers fire and entries expire.
     Advance {
         clocks: Clocks,
+        /// The time that the module sees in the calls of those timers.
         now: Timestamp,
+        /// The keys whose timers and entries wait for a parked record.
         held: HeldKeys,
+        /// The commit that ends with this event; `None` outside the recorded period.
         commit: Option<Arc<RecordedCommit>>,
     },
 }
@@ -60,84 +77,72 @@ pub(super) enum Event {
 /// An attempt at a record or timer.
 pub(super) struct Attempt {
     pub(super) position: RecordPosition,
-    /// `None` if it was removed.
+    /// The record, or the dead letter that replaces it; `None` if neither can be read.
     pub(super) stored: Option<StoredRecord>,
-    /// Whether that is its dead letter, and whether that was edited.
-    pub(super) is_letter: bool,
+    /// Whether `stored` is a dead letter.
+    pub(super) is_from_dead_letter: bool,
+    /// Whether an operator has edited that dead letter.
     pub(super) is_edited: bool,
+    /// Set if `stored` is the record of a timer.
     pub(super) timer: Option<Box<Timer>>,
-    /// From 1.
+    /// The number of the attempt, from 1. A redrive starts at 1 again.
     pub(super) number: u32,
+    /// The time that the module sees.
     pub(super) now: Timestamp,
+    /// Set for a stream module.
     pub(super) clocks: Option<Clocks>,
-    /// Whether a parked record holds the entries of its key.
+    /// Whether a parked record keeps the timers of its key from firing before this attempt.
     pub(super) is_held: bool,
     pub(super) action: Action,
     /// Whether a retry or a redrive follows. The outcome is compared at the last attempt.
     pub(super) continues: bool,
-    /// Whether it is compared and written.
+    /// Whether its outcome is reported. Otherwise it only changes the state.
     pub(super) is_selected: bool,
+    /// `None` if the lane has not made this attempt.
     pub(super) recorded: Option<OriginalAttempt>,
 }
 
-pub(super) enum Action {
-    Call,
-    /// It fails without a call.
-    Fail(Box<Failure>),
-    /// It is left to a later attempt.
-    Defer,
-    Skip(SkipReason),
-}
-
-/// Which attempts in its window a replay selects.
+/// Which of the recorded attempts in its window a replay reports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
-    /// Those of the first pass over its ranges. The others only change the state.
+    /// In a dry run or shadow replay: the first outcome of each record in the ranges, and its redrives. All other attempts
+    /// only change the state.
     FirstPass,
-    /// Those of its ranges, in a repair without state. The others are left out.
+    /// In a repair without state: all attempts at records in the ranges. The others are left out.
     Ranges,
-    /// All, in a repair with state.
+    /// In a repair with state: all attempts.
     All,
 }
 
+/// Produces the events of one lane.
 pub(super) struct Events<'a> {
     job: &'a Job,
     pub(super) history: HistoryReader,
-    /// That of the replayed version.
+    /// The settings and inputs of the replayed version.
     consumer: Arc<Consumer>,
     selection: Selection,
-    inputs: Vec<Input>,
-    /// Set for a stream module, unless this is a repair.
+    unrecorded: UnrecordedRecords<'a>,
+    /// Simulates the clocks for records without a recorded attempt. Set for a stream module, except in a repair.
     clocks: Option<LaneClocks>,
-    /// The rest of the current commit, each with [`Step::selects_timers`].
+    /// The remaining events of the current commit or record, each with its [`Step::selects_timers`].
     queue: VecDeque<(Event, bool)>,
+    /// The position of the last step.
     position: ReplayPosition,
-    /// The [`DecisionsRecord::history_ts`] of the last commit, and the processing time before the first one with it,
-    /// if a record was parked then.
-    pub(super) origin: Option<(Timestamp, Option<Timestamp>)>,
+    /// `None` before the first commit.
+    pub(super) epoch: Option<StateEpoch>,
     parked: ParkedRecords,
-    /// Where a lane writes the HTTP requests that it withholds.
+    /// The deployment's corrections topic, to which a lane writes the HTTP requests that it withholds.
     corrections: Option<TopicId>,
 }
 
-/// The records of a source that have had no outcome so far.
-struct Input {
-    source: PartitionId,
-    is_selected: bool,
-    /// Whether it has been removed from the deployment, so that only its recorded attempts count.
-    is_former: bool,
-    remaining: Remaining,
-    /// Where the lane began to read it; `None` if it never has.
-    began: Option<Offset>,
-    /// The first remaining record, once it was read.
-    head: Option<(Offset, StoredRecord)>,
-}
-
-impl Input {
-    /// Whether the next offset is from before the lane began.
-    fn is_earlier(&self) -> bool {
-        self.remaining.first().is_some_and(|first| Some(first.start) < self.began)
-    }
+/// A part of a lane's history in which no reset has forgotten the state.
+#[derive(Clone, Copy)]
+pub(super) struct StateEpoch {
+    /// The [`DecisionsRecord::history_ts`] of its commits.
+    pub(super) history_ts: Timestamp,
+    /// Set if records were already parked at its first replayed commit, to the processing time then. Their keys are
+    /// unknown, so the replay cannot tell which timers they hold until the lane has settled that time.
+    unknown_parked_until: Option<Timestamp>,
 }
 
 impl<'a> Events<'a> {
@@ -147,45 +152,29 @@ impl<'a> Events<'a> {
         consumer: Arc<Consumer>,
         selection: Selection,
     ) -> Self {
-        let former = &job.record.order.former_sources;
-        let is_source =
-            |input: &ReplayInput| consumer.stream.is_none() || input.source != analysis.plan.source;
-        let inputs = analysis.plan.inputs.iter().zip(&analysis.lowest);
-        let inputs = inputs
-            .filter(|(input, _)| !job.is_repair() && input.from < input.to && is_source(input));
-        let inputs = inputs.map(|(input, lowest)| Input {
-            source: input.source,
-            is_selected: job.record.ranges.contains(&input.range()),
-            is_former: former.contains(&input.source.topic),
-            remaining: Remaining::new(input.from..input.to),
-            began: lowest.iter().copied().chain(input.cursor).min(),
-            head: None,
-        });
         let catalog = job.db.views.catalog();
+        let corrections = catalog.corrections_of(&job.record.name);
         Self {
             job,
             history: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
             selection,
-            inputs: inputs.collect(),
-            clocks: LaneClocks::new(&consumer, former).filter(|_| !job.is_repair()),
+            unrecorded: UnrecordedRecords::new(job, analysis, &consumer),
+            clocks: simulated_clocks(job, &consumer),
             consumer,
             queue: VecDeque::new(),
             position: ReplayPosition::default(),
-            origin: None,
+            epoch: None,
             parked: ParkedRecords::default(),
-            corrections: catalog
-                .corrections_of(&job.record.name)
-                .and_then(|name| Some(catalog.topic(name)?.id)),
+            corrections: corrections.and_then(|name| Some(catalog.topic(name)?.id)),
         }
     }
 
-    /// Whether it has records, and the lane has yet to get to all of them.
+    /// Whether the range has records, and the lane has yet to reach all of them.
     pub(super) fn are_all_later(&self) -> bool {
-        let inputs = || self.inputs.iter().filter(|input| !input.is_former);
-        inputs().next().is_some() && !inputs().any(Input::is_earlier)
+        self.unrecorded.are_all_later()
     }
 
-    /// The next event of a period. Periods are read in order.
+    /// The next step of a period, or `None` at its end. Periods must be read in order.
     pub(super) fn next(
         &mut self,
         analysis: &LaneAnalysis,
@@ -194,379 +183,456 @@ impl<'a> Events<'a> {
         while self.queue.is_empty() {
             self.job.check()?;
             let time = match period {
-                ReplayPeriod::Recorded => self.read_commit(analysis)?,
-                _ => self.read_unrecorded(analysis, period)?,
+                ReplayPeriod::Recorded => self.queue_next_commit(analysis)?,
+                ReplayPeriod::Earlier | ReplayPeriod::Later => {
+                    self.queue_next_unrecorded(analysis, period)?
+                }
             };
             let Some(time) = time else { return Ok(None) };
             self.position =
                 self.position.max(ReplayPosition { period, time, event: 0, outcome: 0 });
         }
         if period == ReplayPeriod::Recorded && self.clocks.is_some() {
-            self.follow_clocks()?;
+            self.insert_older_unrecorded()?;
+            self.follow_clocks();
         }
+
         self.position.event += 1;
-        let position = self.position;
-        Ok(self.queue.pop_front().map(|(event, selects_timers)| Step {
-            position,
-            selects_timers,
-            event,
-        }))
+        let (event, selects_timers) = self.queue.pop_front().expect("the queue was just filled");
+        Ok(Some(Step { position: self.position, selects_timers, event }))
     }
 
-    /// Queues the events of the lane's next commit.
-    fn read_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
+    /// Queues the events of the lane's next commit, and returns its time. Returns `None` at the end of the window.
+    fn queue_next_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
         let Some(window) = &analysis.window else { return Ok(None) };
-        let commit = self
-            .history
-            .next_commit(Some(analysis.plan.source), |envelope| envelope.csn <= window.end.0)?;
-        let Some(commit) = commit.map(Arc::new) else { return Ok(None) };
-        let DecisionsRecord { stream, history_ts, time, .. } = &commit.decisions;
-        if self.origin.is_none_or(|(known, _)| known != *history_ts) {
-            let start = stream
-                .as_ref()
-                .filter(|stream| stream.had_parked)
-                .map(|stream| stream.start.processing);
-            self.queue
-                .extend(self.origin.replace((*history_ts, start)).map(|_| (Event::Reset, false)));
-            self.parked = ParkedRecords::default();
-            self.clocks = self.clocks.take().and_then(|_| {
-                LaneClocks::new(&self.consumer, &self.job.record.order.former_sources)
-            });
+        let is_in_window = |envelope: &Envelope| envelope.csn <= window.end.csn;
+        let Some(commit) = self.history.next_commit(Some(analysis.plan.source), is_in_window)?
+        else {
+            return Ok(None);
+        };
+        let commit = Arc::new(commit);
+
+        if self.epoch.is_none_or(|epoch| epoch.history_ts != commit.decisions.history_ts) {
+            self.begin_epoch(&commit.decisions);
         }
-        if let Some(stream) = stream.as_ref().filter(|_| self.job.has_tables()) {
-            let catalog = self.job.db.views.catalog();
-            for (name, then) in &stream.tables {
-                if let Some(now) = catalog.topic(name).filter(|now| now.id != *then) {
-                    return Err(Error::history_gone(
-                        format!("the topic of its table {name} was deleted and created again"),
-                        now.created_ts,
-                    ));
-                }
-            }
+        if let Some(stream) = &commit.decisions.stream
+            && self.job.has_tables()
+        {
+            self.check_tables_are_the_same(stream)?;
             self.queue.push_back((Event::Rows(self.history.rows(&commit)?), false));
         }
-        for (index, attempt) in commit.decisions.attempts().enumerate() {
-            let point = (commit.csn, index);
+
+        for (index, recorded) in commit.decisions.attempts().enumerate() {
+            let point = AttemptPoint { csn: commit.csn, index };
             if point >= window.end {
+                // The lane's clocks advanced only after the remaining attempts.
                 return Ok(Some(commit.append_ts));
             }
             let selects_timers = analysis.plan.selects_timers
                 && (point >= window.start || self.selection == Selection::All);
-            let attempt = self.recorded(analysis, &commit, index, &attempt, selects_timers)?;
-            self.queue.extend(attempt.map(|attempt| (Event::Attempt(attempt), selects_timers)));
-        }
-        if let Some(StreamDecisions { settled, swept, .. }) = stream {
-            self.forget_abandoned(&commit, settled.processing);
-            // The keys of the records that were parked before the replay's start are unknown.
-            let knows_keys = self.origin.is_some_and(|(_, start)| Some(settled.processing) > start);
-            let swept = swept.filter(|_| knows_keys && !self.holds_all());
-            let held = swept.map(|_| self.parked.keys.clone()).unwrap_or_default();
-            let advance = Event::Advance {
-                clocks: swept.unwrap_or(*settled),
-                now: *time,
-                held,
-                commit: Some(Arc::clone(&commit)),
+            let is_selected = if commit.is_timer(&recorded) {
+                selects_timers
+            } else {
+                self.select_record(analysis, &recorded)?
             };
+            if !is_selected && self.selection == Selection::Ranges {
+                continue;
+            }
+            let attempt = self.recorded_attempt(analysis, &commit, index, &recorded)?;
+            let attempt = Attempt { is_selected, ..attempt };
+            self.queue.push_back((Event::Attempt(attempt), selects_timers));
+        }
+
+        if let Some(stream) = &commit.decisions.stream {
+            self.forget_abandoned(&commit, stream.settled.processing);
+            let advance = self.advance_after(&commit, stream);
             self.queue.push_back((advance, analysis.plan.selects_timers));
         }
         Ok(Some(commit.append_ts))
     }
 
-    /// Forgets the parked records that have left the lane without another attempt: they were lost, so that
-    /// the `settled` time has passed them, or their source was removed, and perhaps added again.
-    fn forget_abandoned(&mut self, commit: &RecordedCommit, settled: Timestamp) {
-        let (job, catalog) = (self.job, self.job.db.views.catalog());
-        let version = catalog.version(&job.record.name, commit.decisions.version);
-        let start_of = |source: PartitionId| match version.zip(catalog.topic_name(source.topic)) {
-            Some((version, topic)) if version.settings.inputs().all(|input| input != topic) => {
-                Some(commit.offset)
-            }
-            _ => Some(job.db.views.cursor(job.lane(source))?.record.history_start?.decisions)
-                .filter(|added| *added <= commit.offset),
-        };
-        self.parked.remove_before(settled, start_of);
+    /// Starts over at the first replayed commit, or at the first one after a reset that has forgotten the state.
+    fn begin_epoch(&mut self, first: &DecisionsRecord) {
+        if self.epoch.is_some() {
+            self.queue.push_back((Event::Reset, false));
+        }
+        let with_parked = first.stream.as_ref().filter(|stream| stream.had_parked);
+        let unknown_parked_until = with_parked.map(|stream| stream.start.processing);
+        self.epoch = Some(StateEpoch { history_ts: first.history_ts, unknown_parked_until });
+        self.parked = ParkedRecords::default();
+        self.clocks = simulated_clocks(self.job, &self.consumer);
     }
 
-    fn holds_all(&self) -> bool {
+    /// Rows are stored under the ID of their topic, so those of a deleted topic cannot be found by its name.
+    fn check_tables_are_the_same(&self, stream: &StreamDecisions) -> Result<()> {
+        let catalog = self.job.db.views.catalog();
+        for (name, recorded_id) in &stream.tables {
+            if let Some(current) = catalog.topic(name)
+                && current.id != *recorded_id
+            {
+                let why = format!("the topic of its table {name} was deleted and created again");
+                return Err(Error::history_gone(why, current.created_ts));
+            }
+        }
+        Ok(())
+    }
+
+    /// The event that ends a commit of a stream module.
+    ///
+    /// The lane had fired all timers by its `settled` clocks, and those of the keys without a parked record by its
+    /// `swept` clocks. The latter can be used only if the keys of all parked records are known.
+    fn advance_after(&self, commit: &Arc<RecordedCommit>, stream: &StreamDecisions) -> Event {
+        let unknown_until = self.epoch.and_then(|epoch| epoch.unknown_parked_until);
+        let knows_held_keys = unknown_until.is_none_or(|time| stream.settled.processing > time);
+        let (clocks, held) = match stream.swept {
+            Some(swept) if knows_held_keys && !self.holds_all_keys() => {
+                (swept, self.parked.keys.clone())
+            }
+            _ => (stream.settled, HeldKeys::default()),
+        };
+        Event::Advance {
+            clocks,
+            now: commit.decisions.time,
+            held,
+            commit: Some(Arc::clone(commit)),
+        }
+    }
+
+    /// Forgets the parked records that have left the lane without another attempt. Either they were lost, so that
+    /// the `settled` time has passed them, or their source was removed, and perhaps added again.
+    fn forget_abandoned(&mut self, commit: &RecordedCommit, settled: Timestamp) {
+        let job = self.job;
+        let catalog = job.db.views.catalog();
+        let version = catalog.version(&job.record.name, commit.decisions.version);
+        // The offset in `_decisions` before which the attempts in a partition no longer count.
+        let history_start = |source: PartitionId| {
+            if let Some(version) = version
+                && let Some(topic) = catalog.topic_name(source.topic)
+                && version.settings.inputs().all(|input| input != topic)
+            {
+                return Some(commit.offset);
+            }
+            let added_at = job.db.views.cursor(job.lane(source))?.record.history_start?.decisions;
+            (added_at <= commit.offset).then_some(added_at)
+        };
+        self.parked.remove_before(settled, history_start);
+    }
+
+    /// Whether a parked record holds the timers of all keys, as it does in partition order.
+    fn holds_all_keys(&self) -> bool {
         self.consumer.spec().policy.order == Order::Partition && !self.parked.keys.is_empty()
     }
 
-    /// Decides what to do with a recorded attempt.
-    fn recorded(
+    /// Whether the outcome of an attempt at a record is reported. Call this once for each attempt, since it also removes
+    /// a settled record from the unrecorded ones.
+    fn select_record(
+        &mut self,
+        analysis: &LaneAnalysis,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<bool> {
+        let RecordPosition { partition, offset } = attempt.position;
+        // A repair also covers the records that arrive while it runs.
+        let has_no_end = self.job.is_repair() && self.job.record.order.is_open_ended;
+        let is_in_range = || {
+            analysis.plan.inputs.iter().any(|input| {
+                input.source == partition
+                    && input.from <= offset
+                    && (offset < input.to || has_no_end)
+            })
+        };
+        match self.selection {
+            Selection::All => Ok(true),
+            Selection::Ranges => Ok(is_in_range()),
+            Selection::FirstPass if is_retried(attempt.decision) => Ok(false),
+            Selection::FirstPass => {
+                let is_first_outcome =
+                    self.unrecorded.remove(attempt.position, &mut self.history)?;
+                Ok(self.unrecorded.is_selected(partition)
+                    && (is_first_outcome || (attempt.is_redriven && is_in_range())))
+            }
+        }
+    }
+
+    /// Combines the attempt with this index in a commit with its record and with what the analysis knows about it. The
+    /// result is not selected.
+    fn recorded_attempt(
         &mut self,
         analysis: &LaneAnalysis,
         commit: &Arc<RecordedCommit>,
         index: usize,
         attempt: &RecordedAttempt<'_>,
-        selects_timers: bool,
-    ) -> Result<Option<Attempt>> {
+    ) -> Result<Attempt> {
         let RecordedAttempt { position, decision, is_redriven, clocks, .. } = *attempt;
-        let is_timer = clocks.is_some() && position.partition == analysis.plan.source;
-        let is_retried = matches!(decision, Decision::Retried(_));
-        let is_selected = if is_timer { selects_timers } else { self.select(analysis, attempt)? };
-        if !is_selected && self.selection == Selection::Ranges {
-            return Ok(None);
-        }
-        let key = attempt_key(commit, index);
-        let amended = analysis.amendments.get(&key)?.map(EffectiveOutcome::from);
-        let failed = match takes_effect(decision) && !is_redriven && amended.is_none() {
-            true => FailureHistory::default(),
-            false => analysis.failed(position, commit.csn)?.unwrap_or_default(),
+        let amended =
+            analysis.amendments.get(&attempt_key(commit, index))?.map(EffectiveOutcome::from);
+        // Nearly all records succeed at once, and need no lookup.
+        let failure = if takes_effect(decision) && !is_redriven && amended.is_none() {
+            FailureHistory::default()
+        } else {
+            analysis.failure_at(position, commit.csn)?.unwrap_or_default()
         };
-        let edited = failed.letter.filter(|letter| letter.is_edited);
-        let mut letter = edited.map(|letter| letter.position).or(attempt.dead_letter);
-        let mut stored = None;
-        if self.consumer.inputs.iter().any(|input| input.source == position.partition) {
-            stored = self.history.record(letter.unwrap_or(position))?;
-            // A dead letter may outlive its record.
-            if let Some(last) = failed.letter.filter(|_| stored.is_none()) {
-                stored = self.history.record(*letter.insert(last.position))?;
+        let is_edited = failure.dead_letter.is_some_and(|letter| letter.is_edited);
+        let (stored, is_from_dead_letter) = self.read_record(attempt, &failure)?;
+
+        let mut action = Action::choose(AttemptFacts {
+            csn: commit.csn,
+            decision,
+            is_retained: stored.is_some(),
+            parked_since: analysis.parked.get(&position).copied(),
+            skip_reason: failure.skip_reason(self.job.record.mode),
+            edited_redrive: if is_edited { failure.successful_redrive } else { None },
+            is_deferred_by_repair: is_retried(decision)
+                && analysis.deferred.get(&attempt_key(commit, index))?.is_some(),
+        });
+        let mut timer = None;
+        if let Some(stored) = &stored {
+            if commit.is_timer(attempt) {
+                timer = Timer::try_from(&stored.record.to_record()).ok().map(Box::new);
+            } else if action == Action::Call
+                && decision == Decision::DeadLettered(FailureReason::Rejected)
+                && let Some(failure) = self.misplaced_key(commit, position, stored)
+            {
+                action = Action::Fail(Box::new(failure));
             }
         }
-        stored.take_if(|_| self.job.is_repair() && !is_redriven && failed.is_forgotten());
-        let action = match (&stored, failed.skip(self.job.is_repair())) {
-            _ if is_retried
-                && analysis.parked.get(&position).is_some_and(|since| *since <= commit.csn) =>
-            {
-                Action::Skip(SkipReason::Unsettled)
-            }
-            (_, Some(reason)) => Action::Skip(reason),
-            _ if decision.reason() == Some(FailureReason::Expired) => {
-                Action::Skip(SkipReason::Expired)
-            }
-            (None, _) => Action::Skip(SkipReason::Removed),
-            _ if edited.is_some() && Some(commit.csn) < failed.done_from => Action::Defer,
-            _ if is_retried && analysis.deferred.get(&key)?.is_some() => Action::Defer,
-            (Some(stored), _)
-                if !is_timer && decision == Decision::DeadLettered(FailureReason::Rejected) =>
-            {
-                self.misplaced_key(commit, position, stored).map_or(Action::Call, Action::Fail)
-            }
-            _ => Action::Call,
-        };
-        let retry = clocks.filter(|_| is_retried).map(|clocks| {
-            let key = stored.as_ref().and_then(|stored| stored.record.key()).unwrap_or_default();
-            LastAttempt {
-                key: key_hash(key),
-                processing: clocks.processing,
-                decisions: commit.offset,
-            }
-        });
-        self.parked.set(position, retry);
-        let mut effective = amended.unwrap_or_else(|| EffectiveOutcome {
-            outcome: attempt.into(),
-            ..EffectiveOutcome::default()
-        });
-        let mut topics = attempt
-            .outputs
-            .iter()
-            .map(|(written, _)| commit.decisions.written[*written as usize].topic);
-        effective.had_outputs |= effective.outcome.outputs > 0 || failed.had_outputs;
-        effective.had_requests |=
-            topics.any(|topic| topic == TopicId::REQUESTS || Some(topic) == self.corrections);
-        let recorded = OriginalAttempt {
+        self.track_parking(commit, attempt, stored.as_ref());
+
+        let open_letter =
+            failure.dead_letter.filter(|letter| letter.status == DeadLetterStatus::Open);
+        let original = OriginalAttempt {
             commit: Arc::clone(commit),
             index,
             decision,
             is_redriven,
             claims: attempt.claims.to_vec(),
-            effective,
-            open_letter: failed
-                .letter
-                .filter(|letter| letter.status == DeadLetterStatus::Open)
-                .map(|letter| letter.position),
+            effective: self.effective_outcome(commit, attempt, amended, &failure),
+            open_letter: open_letter.map(|letter| letter.position),
         };
-        let last = analysis.window.as_ref().map(|window| window.end.0);
-        Ok(Some(Attempt {
+        let is_redriven_later = analysis
+            .window
+            .as_ref()
+            .is_some_and(|window| failure.is_settled_again(commit.csn, window.end.csn));
+        Ok(Attempt {
             position,
-            timer: stored
-                .as_ref()
-                .filter(|_| is_timer)
-                .and_then(|stored| Timer::try_from(&stored.record.to_record()).ok())
-                .map(Box::new),
             stored,
-            is_letter: letter.is_some(),
-            is_edited: edited.is_some(),
+            is_from_dead_letter,
+            is_edited,
+            timer,
             number: attempt.attempt,
             now: commit.decisions.time,
             clocks,
             is_held: false,
             action,
-            continues: is_retried
-                || failed.ends.iter().any(|end| *end > commit.csn && Some(*end) <= last),
-            is_selected,
-            recorded: Some(recorded),
-        }))
+            continues: is_retried(decision) || is_redriven_later,
+            is_selected: false,
+            recorded: Some(original),
+        })
     }
 
-    /// Whether an attempt at a record is selected. Removes the record from those without an outcome, once it has one.
-    fn select(&mut self, analysis: &LaneAnalysis, attempt: &RecordedAttempt<'_>) -> Result<bool> {
-        let RecordPosition { partition, offset } = attempt.position;
-        let is_open = self.job.is_repair() && self.job.record.order.is_open_ended;
-        let is_within = || {
-            analysis.plan.inputs.iter().any(|input| {
-                input.source == partition && input.from <= offset && (offset < input.to || is_open)
-            })
-        };
-        if self.selection != Selection::FirstPass {
-            return Ok(self.selection == Selection::All || is_within());
+    /// Reads what the module gets in an attempt, and returns whether that is a dead letter. An operator's edit replaces
+    /// the record in all its attempts.
+    fn read_record(
+        &mut self,
+        attempt: &RecordedAttempt<'_>,
+        failure: &FailureHistory,
+    ) -> Result<(Option<StoredRecord>, bool)> {
+        let edited = failure.dead_letter.filter(|letter| letter.is_edited);
+        let mut dead_letter = edited.map(|letter| letter.position).or(attempt.dead_letter);
+        let mut stored = None;
+        if input_of(&self.consumer, attempt.position.partition).is_some() {
+            stored = self.history.record(dead_letter.unwrap_or(attempt.position))?;
+            // A dead letter may outlive its record.
+            if stored.is_none()
+                && let Some(latest) = failure.dead_letter
+            {
+                dead_letter = Some(latest.position);
+                stored = self.history.record(latest.position)?;
+            }
         }
-        let input = self.inputs.iter_mut().find(|input| input.source == partition);
-        let Some(input) = input.filter(|_| !matches!(attempt.decision, Decision::Retried(_)))
-        else {
-            return Ok(false);
-        };
-        let is_first = input.remaining.take(offset);
-        input.remaining.prune(|offset| {
-            Ok(self
-                .history
-                .first_from(RecordPosition { partition, offset })?
-                .map(|(first, _)| first))
-        })?;
-        Ok(input.is_selected && (is_first || (attempt.is_redriven && is_within())))
+
+        // A repair must not give an effect to a record that an operator may have purged.
+        if self.job.is_repair() && !attempt.is_redriven && failure.is_forgotten() {
+            stored = None;
+        }
+        Ok((stored, dead_letter.is_some()))
     }
 
-    /// The failure of a record that the lane rejected for its key. The partitioners that remain today are among those
-    /// that remained then, so none of them fits it.
+    /// Updates the parked records of a stream module after an attempt.
+    fn track_parking(
+        &mut self,
+        commit: &RecordedCommit,
+        attempt: &RecordedAttempt<'_>,
+        stored: Option<&StoredRecord>,
+    ) {
+        let last_attempt = match attempt.clocks {
+            Some(clocks) if is_retried(attempt.decision) => Some(LastAttempt {
+                key: key_hash(stored.and_then(|stored| stored.record.key()).unwrap_or_default()),
+                processing: clocks.processing,
+                decisions: commit.offset,
+            }),
+            _ => None,
+        };
+        self.parked.set(attempt.position, last_attempt);
+    }
+
+    /// The outcome that a replay compares with: the `amended` one if a repair has changed it, and else the lane's.
+    fn effective_outcome(
+        &self,
+        commit: &RecordedCommit,
+        attempt: &RecordedAttempt<'_>,
+        amended: Option<EffectiveOutcome>,
+        failure: &FailureHistory,
+    ) -> EffectiveOutcome {
+        let mut effective = amended.unwrap_or_else(|| EffectiveOutcome {
+            outcome: attempt.into(),
+            ..EffectiveOutcome::default()
+        });
+        effective.had_outputs |= effective.outcome.outputs > 0 || failure.had_outputs;
+        effective.had_requests |= attempt.outputs.iter().any(|(written, _)| {
+            let topic = commit.decisions.written[*written as usize].topic;
+            topic == TopicId::REQUESTS || Some(topic) == self.corrections
+        });
+        effective
+    }
+
+    /// The failure of a record that the lane rejected because its key belongs to another partition.
+    ///
+    /// Decisions do not say why a record was rejected, so the check is repeated. A lane only ever excludes
+    /// partitioners, so a key that fitted none of them then fits none of today's.
     fn misplaced_key(
         &self,
         commit: &RecordedCommit,
         position: RecordPosition,
         stored: &StoredRecord,
-    ) -> Option<Box<Failure>> {
+    ) -> Option<Failure> {
         let Job { db, record, .. } = self.job;
         let lanes = self.consumer.stream.as_ref()?.spec.lanes;
         let catalog = db.views.catalog();
-        let stream = catalog
-            .version(&record.name, commit.decisions.version)
-            .and_then(|version| version.settings.stream());
-        if stream.is_some_and(|stream| stream.misplaced_keys != MisplacedKeys::DeadLetter) {
+        let version_then = catalog.version(&record.name, commit.decisions.version);
+        let stream_then = version_then.and_then(|version| version.settings.stream());
+        if stream_then.is_some_and(|stream| stream.misplaced_keys != MisplacedKeys::DeadLetter) {
             return None;
         }
-        let excluded = db
-            .views
-            .cursor(self.job.lane(commit.decisions.source))?
-            .record
-            .stream?
-            .excluded_partitioners;
-        let why = Partitioners::new(lanes, excluded)
-            .check(stored.record.key()?, position.partition.index)
-            .err()?;
-        Some(Box::new(Failure {
+
+        let progress = db.views.cursor(self.job.lane(commit.decisions.source))?.record.stream?;
+        let partitioners = Partitioners::new(lanes, progress.excluded_partitioners);
+        let why = partitioners.check(stored.record.key()?, position.partition.index).err()?;
+        Some(Failure {
             reason: FailureReason::Rejected,
             detail: why.to_string(),
             instance_lost: false,
-        }))
+        })
     }
 
-    /// Puts a record of a source that the lane does not read before the next recorded event, if it is older.
-    /// Otherwise follows the clocks of that event.
-    fn follow_clocks(&mut self) -> Result<()> {
-        let Some(((event, selects_timers), lane)) = self.queue.front().zip(self.clocks.as_ref())
+    /// Puts the next record of a source that the lane does not read before the next recorded event, if it is older.
+    fn insert_older_unrecorded(&mut self) -> Result<()> {
+        let (Some((next, selects_timers)), Some(clocks)) = (self.queue.front(), &mut self.clocks)
         else {
             return Ok(());
         };
         let selects_timers = *selects_timers;
-        let (csn, time) = match event {
-            Event::Attempt(Attempt { timer: Some(timer), .. }) => {
-                let is_wall_time = timer.domain == TimeDomain::Processing || !lane.has_event_time();
-                (None, is_wall_time.then(|| timer.at.plus_ms(1)))
-            }
-            Event::Attempt(attempt) => {
-                (attempt.stored.as_ref().map(|stored| stored.envelope.csn), None)
-            }
-            Event::Advance { clocks, .. } => (None, Some(clocks.processing)),
-            Event::Reset | Event::Rows(_) => (None, None),
-        };
-        let is_older =
-            |envelope: &Envelope| Some(envelope.csn) < csn || Some(envelope.append_ts) < time;
-        if let Some(mut attempt) = self.unrecorded(|input| input.began.is_none(), is_older)? {
-            attempt.clocks =
-                self.clocks.as_mut().map(|lane| lane.advance_processing_time(attempt.now));
-            let key = attempt.key().map(key_hash);
-            attempt.is_held =
-                self.holds_all() || key.is_some_and(|key| self.parked.keys.get(&key).is_some());
-            self.queue.push_front((Event::Attempt(attempt), selects_timers));
-        }
-        match (self.queue.front(), &mut self.clocks) {
-            (Some((Event::Attempt(attempt @ Attempt { timer: None, .. }), _)), Some(lane)) => {
-                attempt.note(&self.consumer, lane)
-            }
-            (Some((Event::Advance { clocks, .. }, _)), Some(lane)) => lane.raise(*clocks),
-            _ => {}
-        }
+        let is_older = |envelope: &Envelope| next.follows(envelope, clocks);
+        let record = self.unrecorded.take_next(Sources::NeverRead, &mut self.history, is_older)?;
+        let Some(record) = record else { return Ok(()) };
+
+        let mut attempt = Attempt::from(record);
+        attempt.clocks = Some(clocks.advance_processing_time(attempt.now));
+        attempt.is_held = self.holds_all_keys()
+            || attempt.key().is_some_and(|key| self.parked.keys.get(&key_hash(key)).is_some());
+        self.queue.push_front((Event::Attempt(attempt), selects_timers));
         Ok(())
     }
 
-    /// Queues the next record from before or after the lane's commits, behind the timers that are due by then.
-    /// After the last one, timers fire up to the start of a replay that has no end.
-    fn read_unrecorded(
+    /// Keeps the simulated clocks in step with the next event, so that later unrecorded records continue from there.
+    fn follow_clocks(&mut self) {
+        let Some(simulated) = &mut self.clocks else { return };
+        match self.queue.front() {
+            Some((Event::Attempt(attempt), _)) if attempt.timer.is_none() => {
+                attempt.move_clocks(&self.consumer, simulated);
+            }
+            Some((Event::Advance { clocks, .. }, _)) => simulated.raise(*clocks),
+            _ => {}
+        }
+    }
+
+    /// Queues the next record from before or after the lane's commits, behind the timers that are due by then, and
+    /// returns its time. Returns `None` at the end of the period.
+    ///
+    /// After the last record of a replay without an end, the clocks advance once more, to the time when it was created.
+    fn queue_next_unrecorded(
         &mut self,
         analysis: &LaneAnalysis,
         period: ReplayPeriod,
     ) -> Result<Option<Timestamp>> {
+        const AFTER_ALL_RECORDS: Timestamp = Timestamp(u64::MAX);
         let ReplayRecord { order, created_ts, .. } = &*self.job.record;
         let is_later = period == ReplayPeriod::Later;
-        let mut attempt = self.unrecorded(|input| is_later || input.is_earlier(), |_| true)?;
-        let time = attempt.as_ref().map_or(Timestamp(u64::MAX), |attempt| attempt.now);
-        if attempt.is_none() && !(is_later && order.is_open_ended && self.position.time < time) {
-            self.inputs.iter_mut().for_each(|input| input.head = None);
-            return Ok(None);
-        }
-        if let Some(lane) = &mut self.clocks {
-            let now = attempt.as_ref().map_or(*created_ts, |attempt| attempt.now);
-            let clocks = lane.advance(now);
-            self.queue.push_back((
-                Event::Advance { clocks, now, held: HeldKeys::default(), commit: None },
-                analysis.plan.selects_timers,
-            ));
+        let sources = if is_later { Sources::All } else { Sources::BeforeLane };
+        let record = self.unrecorded.take_next(sources, &mut self.history, |_| true)?;
+        let mut attempt = record.map(Attempt::from);
+
+        let is_final_advance_due =
+            is_later && order.is_open_ended && self.position.time < AFTER_ALL_RECORDS;
+        let (time, now) = match &attempt {
+            Some(attempt) => (attempt.now, attempt.now),
+            None if is_final_advance_due => (AFTER_ALL_RECORDS, *created_ts),
+            None => {
+                self.unrecorded.forget_heads();
+                return Ok(None);
+            }
+        };
+
+        let selects_timers = analysis.plan.selects_timers;
+        if let Some(simulated) = &mut self.clocks {
+            let clocks = simulated.advance(now);
+            let advance = Event::Advance { clocks, now, held: HeldKeys::default(), commit: None };
+            self.queue.push_back((advance, selects_timers));
             if let Some(attempt) = &mut attempt {
                 attempt.clocks = Some(clocks);
-                attempt.note(&self.consumer, lane);
+                attempt.move_clocks(&self.consumer, simulated);
             }
         }
-        self.queue
-            .extend(attempt.map(|attempt| (Event::Attempt(attempt), analysis.plan.selects_timers)));
+        if let Some(attempt) = attempt {
+            self.queue.push_back((Event::Attempt(attempt), selects_timers));
+        }
         Ok(Some(time))
     }
+}
 
-    /// Takes the remaining record that was committed first among some inputs, if its batch `is_due`.
-    fn unrecorded(
-        &mut self,
-        is_included: impl Fn(&Input) -> bool,
-        is_due: impl Fn(&Envelope) -> bool,
-    ) -> Result<Option<Attempt>> {
-        for input in self.inputs.iter_mut().filter(|input| !input.is_former && is_included(input)) {
-            while input.head.is_none()
-                && let Some(first) = input.remaining.first()
-            {
-                let position = RecordPosition { partition: input.source, offset: first.start };
-                input.head =
-                    self.history.first_from(position)?.filter(|(offset, _)| *offset < first.end);
-                let next = input.head.as_ref().map_or(first.end, |(offset, _)| *offset);
-                if input.is_selected && next > first.start {
-                    self.job.check_retained(self.consumer.spec().source, position)?;
-                }
-                input.remaining.skip_to(next);
+/// The clocks for records without a recorded attempt. `None` unless a stream module may get such records.
+fn simulated_clocks(job: &Job, consumer: &Consumer) -> Option<LaneClocks> {
+    if job.is_repair() {
+        return None;
+    }
+    LaneClocks::new(consumer, &job.record.order.former_sources)
+}
+
+impl Event {
+    /// Whether a lane that had also read the batch with this envelope would have handled it before this event.
+    fn follows(&self, batch: &Envelope, clocks: &LaneClocks) -> bool {
+        match self {
+            Self::Attempt(Attempt { timer: Some(timer), .. }) => {
+                let is_wall_time =
+                    timer.domain == TimeDomain::Processing || !clocks.has_event_time();
+                is_wall_time && batch.append_ts <= timer.at
             }
+            Self::Attempt(attempt) => {
+                attempt.stored.as_ref().is_some_and(|stored| batch.csn < stored.envelope.csn)
+            }
+            Self::Advance { clocks, .. } => batch.append_ts < clocks.processing,
+            Self::Reset | Self::Rows(_) => false,
         }
-        let inputs =
-            self.inputs.iter_mut().filter(|input| input.head.is_some() && is_included(input));
-        let Some(input) =
-            inputs.min_by_key(|input| input.head.as_ref().map(|(_, stored)| stored.envelope.csn))
-        else {
-            return Ok(None);
-        };
-        let Some((offset, stored)) = input.head.take_if(|(_, stored)| is_due(&stored.envelope))
-        else {
-            return Ok(None);
-        };
-        input.remaining.take(offset);
-        Ok(Some(Attempt {
-            position: RecordPosition { partition: input.source, offset },
+    }
+}
+
+/// The only attempt at a record that the lane has not handled. It happens when the record was appended.
+impl From<UnrecordedRecord> for Attempt {
+    fn from(UnrecordedRecord { position, stored, is_selected }: UnrecordedRecord) -> Self {
+        Self {
+            position,
             now: stored.envelope.append_ts,
             stored: Some(stored),
-            is_letter: false,
+            is_from_dead_letter: false,
             is_edited: false,
             timer: None,
             number: 1,
@@ -574,13 +640,14 @@ impl<'a> Events<'a> {
             is_held: false,
             action: Action::Call,
             continues: false,
-            is_selected: input.is_selected,
+            is_selected,
             recorded: None,
-        }))
+        }
     }
 }
 
 impl Attempt {
+    /// The key of its record or timer.
     pub(super) fn key(&self) -> Option<&[u8]> {
         self.stored.as_ref()?.record.key()
     }
@@ -589,30 +656,35 @@ impl Attempt {
         self.recorded.as_ref().is_some_and(|recorded| recorded.is_redriven)
     }
 
-    /// The first call of a version on the stored record; `None` if there is none, or if it does not read it.
+    /// Whether it is neither a retry nor a redrive.
+    pub(super) fn is_first(&self) -> bool {
+        self.number <= 1 && !self.is_redriven()
+    }
+
+    /// A first call of a version on the stored record. `None` if there is no record, or the version does not read its topic.
     pub(super) fn call(&self, consumer: &Consumer) -> Option<Call> {
         let StoredRecord { envelope, record } = self.stored.as_ref()?;
-        let at = InputOffset {
-            input: input_of(consumer, self.position.partition)?,
-            offset: self.position.offset,
-        };
-        let call = Call::new(at, envelope, record.clone(), self.now);
-        let call = if self.is_letter { call.into_redriven() } else { call };
+        let input = input_of(consumer, self.position.partition)?;
+        let at = InputOffset { input, offset: self.position.offset };
+        let mut call = Call::new(at, envelope, record.clone(), self.now);
+        if self.is_from_dead_letter {
+            call = call.into_redriven();
+        }
         Some(consumer.with_clocks(call, self.clocks.unwrap_or_default()))
     }
 
-    /// Lets the clocks for records without a recorded outcome follow this one.
-    fn note(&self, consumer: &Consumer, lane: &mut LaneClocks) {
-        lane.raise(self.clocks.unwrap_or_default());
+    /// Raises the simulated clocks to those of this attempt, and accounts for the event time of its record.
+    fn move_clocks(&self, consumer: &Consumer, simulated: &mut LaneClocks) {
+        simulated.raise(self.clocks.unwrap_or_default());
         match self.call(consumer) {
-            Some(call) if self.recorded.is_some() => lane.note_event_time(&call),
-            Some(call) => lane.note_read(&call),
+            Some(call) if self.recorded.is_some() => simulated.note_event_time(&call),
+            Some(call) => simulated.note_read(&call),
             None => {}
         }
     }
 }
 
-/// The index of a partition among the inputs; `None` if this version does not read it.
+/// The index of a partition among a version's inputs; `None` if that version does not read it.
 pub(super) fn input_of(consumer: &Consumer, partition: PartitionId) -> Option<usize> {
     consumer.inputs.iter().position(|input| input.source == partition)
 }

@@ -16,7 +16,9 @@ use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::run::OpenBatch;
 use logmill_runtime::lanes::store::{Kept, kept};
 use logmill_state::database::Database;
-use logmill_state::internal::{DecisionsRecord, RecordPosition, StateKey, StateRecord};
+use logmill_state::internal::{
+    DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord,
+};
 use logmill_wire::Decision;
 use tokio::runtime::Handle;
 
@@ -51,6 +53,14 @@ pub(super) struct RecordedCommit {
     pub(super) csn: Csn,
     pub(super) append_ts: Timestamp,
     pub(super) decisions: DecisionsRecord,
+}
+
+impl RecordedCommit {
+    /// Whether one of its attempts was at a timer. Only a stream module's attempts have clocks, and the source of its lane
+    /// is the timers partition.
+    pub(super) fn is_timer(&self, attempt: &RecordedAttempt<'_>) -> bool {
+        attempt.clocks.is_some() && attempt.position.partition == self.decisions.source
+    }
 }
 
 /// A record, with the envelope of its batch.
@@ -292,6 +302,11 @@ impl Reader {
 /// Whether the module has accepted a record, which then keeps its claims.
 pub(super) fn takes_effect(decision: Decision) -> bool {
     kept(decision) != Kept::Nothing
+}
+
+/// Whether an attempt has failed, and was not the last.
+pub(super) fn is_retried(decision: Decision) -> bool {
+    matches!(decision, Decision::Retried(_))
 }
 
 pub(super) fn is_dead_letter(decision: Decision) -> bool {

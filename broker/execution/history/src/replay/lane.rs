@@ -99,8 +99,9 @@ impl<'a> LaneReplay<'a> {
     /// Continues at the first commit of the window, with the state that the lane had before it.
     pub(super) fn enter(&mut self, window: &Window) -> Result<()> {
         let is_needed = window.had_state || self.job.has_tables();
-        let state_from = self.load_state(is_needed.then_some((window.start.0, window.time)))?;
-        self.events.history = HistoryReader::new(self.job, window.offset, state_from);
+        let state_from =
+            self.load_state(is_needed.then_some((window.start.csn, window.start_ts)))?;
+        self.events.history = HistoryReader::new(self.job, window.decisions_offset, state_from);
         Ok(())
     }
 

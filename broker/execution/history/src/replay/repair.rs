@@ -523,7 +523,7 @@ impl LaneRepair<'_> {
             return Err(rejected("a source was removed during the repair"));
         };
 
-        let replayed_history = self.replay.events.origin.map(|(history_ts, _)| history_ts);
+        let replayed_history = self.replay.events.epoch.map(|epoch| epoch.history_ts);
         if replayed_history.is_some_and(|history_ts| history_ts != cursor.record.history_ts()) {
             // A reset has forgotten the state since the lane's last commit.
             self.replay.runner.restart(Some(scratch_state(db)));

@@ -382,7 +382,7 @@ impl CallDriver {
     }
 
     fn step_attempt(&mut self, attempt: &Attempt) -> Result<()> {
-        let is_first = attempt.number <= 1 && !attempt.is_redriven();
+        let is_first = attempt.is_first();
         let firing = attempt.timer.as_deref().filter(|_| is_first);
         let mut timer = None;
         if let Some((key, clocks)) = attempt

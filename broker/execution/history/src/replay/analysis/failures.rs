@@ -1,0 +1,247 @@
+//! Follows a failed record through its dead letters, redrives, resets and repairs. Does no IO.
+//!
+//! A replay treats all attempts from a record's first one to its last redrive as one unit, because the record must take
+//! effect at most once. If the replayed version succeeds in the first attempt, the redrive is not repeated.
+
+use logmill_model::Csn;
+use logmill_state::internal::RecordPosition;
+use logmill_wire::{DeadLetterStatus, Decision, ReplayMode, SkipReason};
+use serde::{Deserialize, Serialize};
+
+use crate::replay::amendments::Amendment;
+use crate::replay::history::is_dead_letter;
+
+/// The attempts that made a record a dead letter, and the attempts of its redrives. The default value stands for a
+/// record that never was one.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::replay) struct FailureHistory {
+    /// The commit of the first attempt.
+    first_attempt: Csn,
+    /// The commits in which the lane gave the record a final outcome: the first one, and one more for each redrive.
+    settled_in: Vec<Csn>,
+    /// Whether the record is a dead letter after the last of those commits, and after all repairs.
+    is_dead_letter: bool,
+    /// Whether a reset has made the lane process the record again, so that these attempts no longer count.
+    is_superseded: bool,
+    /// Whether a repair has closed its dead letter, and used the record's original value.
+    is_repaired_unedited: bool,
+    /// If the last redrive has succeeded, the commit of that redrive's first attempt.
+    pub(in crate::replay) successful_redrive: Option<Csn>,
+    /// Whether the record had outputs before a repair made it a dead letter.
+    pub(in crate::replay) had_outputs: bool,
+    /// `None` if retention has removed its dead letters.
+    pub(in crate::replay) dead_letter: Option<LatestDeadLetter>,
+}
+
+/// The latest dead letter of a record. An edit and a failed redrive each append a new one.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(in crate::replay) struct LatestDeadLetter {
+    pub(in crate::replay) position: RecordPosition,
+    /// The commit that appended it.
+    pub(super) csn: Csn,
+    pub(in crate::replay) status: DeadLetterStatus,
+    pub(in crate::replay) is_edited: bool,
+}
+
+/// A series of attempts at a record that has ended with a final outcome.
+pub(super) struct Settlement<'a> {
+    /// The commits of its first and its last attempt.
+    pub(super) first_attempt: Csn,
+    pub(super) last_attempt: Csn,
+    /// The outcome that the lane recorded.
+    pub(super) decision: Decision,
+    pub(super) is_redriven: bool,
+    /// Set if a repair has changed that outcome.
+    pub(super) amendment: Option<&'a Amendment>,
+}
+
+impl Settlement<'_> {
+    /// Whether the record was read from a dead letter, or became one in the lane or in a repair.
+    pub(super) fn involves_dead_letter(&self) -> bool {
+        self.is_redriven || is_dead_letter(self.decision) || self.ends_as_dead_letter()
+    }
+
+    /// Whether its outcome is a dead letter after all repairs.
+    fn ends_as_dead_letter(&self) -> bool {
+        match self.amendment {
+            Some(amendment) => amendment.outcome.decision.is_some_and(is_dead_letter),
+            None => is_dead_letter(self.decision),
+        }
+    }
+}
+
+impl FailureHistory {
+    /// The failed attempts in these commits, whose retries a reset has ended.
+    pub(super) fn abandoned(first_attempt: Csn, last_commit: Csn) -> Self {
+        Self {
+            first_attempt,
+            settled_in: vec![last_commit],
+            is_superseded: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether an attempt at its record in this commit belongs to it.
+    pub(super) fn includes(&self, csn: Csn) -> bool {
+        self.settled_in.last().is_some_and(|last| (self.first_attempt..=*last).contains(&csn))
+    }
+
+    /// Whether the record has another final outcome after the commit `csn`, up to the commit `end`.
+    pub(in crate::replay) fn is_settled_again(&self, csn: Csn, end: Csn) -> bool {
+        self.settled_in.iter().any(|settled| csn < *settled && *settled <= end)
+    }
+
+    /// Whether retention has removed its dead letter, so that an operator may have purged or edited it unseen.
+    pub(in crate::replay) fn is_forgotten(&self) -> bool {
+        !self.settled_in.is_empty() && self.dead_letter.is_none() && !self.is_repaired_unedited
+    }
+
+    /// Why a replay in this mode does not repeat these attempts, if it does not.
+    pub(in crate::replay) fn skip_reason(&self, mode: ReplayMode) -> Option<SkipReason> {
+        if self.is_superseded {
+            return Some(SkipReason::Superseded);
+        }
+        if !self.is_dead_letter {
+            return None;
+        }
+        match self.dead_letter?.status {
+            DeadLetterStatus::Purged => Some(SkipReason::Purged),
+            // The lane has yet to run the redrive. If a repair ran the record too, it would take effect twice.
+            DeadLetterStatus::Redriven if mode == ReplayMode::Repair => Some(SkipReason::Unsettled),
+            _ => None,
+        }
+    }
+}
+
+/// Adds a final outcome to the failure histories of its record.
+///
+/// A redrive continues the latest history. Any other outcome follows a reset, and supersedes the dead letters so far.
+pub(super) fn add_settlement(all: &mut Vec<FailureHistory>, settlement: &Settlement<'_>) {
+    let continued =
+        all.pop_if(|last| settlement.is_redriven && last.is_dead_letter && !last.is_superseded);
+    for earlier in all.iter_mut().filter(|earlier| earlier.is_dead_letter) {
+        earlier.is_superseded = true;
+    }
+    if !settlement.involves_dead_letter() {
+        return;
+    }
+
+    let Settlement { first_attempt, last_attempt, decision, is_redriven, amendment } = *settlement;
+    let mut history =
+        continued.unwrap_or_else(|| FailureHistory { first_attempt, ..FailureHistory::default() });
+    history.settled_in.push(last_attempt);
+    history.is_dead_letter = settlement.ends_as_dead_letter();
+    history.successful_redrive =
+        (is_redriven && decision == Decision::Done).then_some(first_attempt);
+    history.is_repaired_unedited =
+        !history.is_dead_letter && amendment.is_some_and(|amendment| !amendment.is_edited);
+    history.had_outputs |= amendment.is_some_and(|amendment| !amendment.is_first_effect);
+    all.push(history);
+}
+
+/// Gives a dead letter to the latest history that had failed by the time when it was appended, unless that history
+/// has a newer one. Dead letters may be added in any order.
+pub(super) fn add_dead_letter(all: &mut [FailureHistory], letter: LatestDeadLetter) {
+    if let Some(history) = all.iter_mut().rfind(|history| history.settled_in[0] <= letter.csn)
+        && history.dead_letter.is_none_or(|known| known.csn <= letter.csn)
+    {
+        history.dead_letter = Some(letter);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{FailureReason, Offset, PartitionId, TopicId};
+
+    use super::*;
+
+    const DEAD_LETTERED: Decision = Decision::DeadLettered(FailureReason::Trap);
+
+    /// An outcome in one attempt, in the commit `csn`.
+    fn outcome(csn: u64, decision: Decision) -> Settlement<'static> {
+        let csn = Csn(csn);
+        Settlement {
+            first_attempt: csn,
+            last_attempt: csn,
+            decision,
+            is_redriven: false,
+            amendment: None,
+        }
+    }
+
+    fn redrive(csn: u64, decision: Decision) -> Settlement<'static> {
+        Settlement { is_redriven: true, ..outcome(csn, decision) }
+    }
+
+    fn histories(settlements: &[Settlement<'_>]) -> Vec<FailureHistory> {
+        let mut all = Vec::new();
+        for settlement in settlements {
+            add_settlement(&mut all, settlement);
+        }
+        all
+    }
+
+    fn letter(csn: u64, status: DeadLetterStatus) -> LatestDeadLetter {
+        let partition = PartitionId::new(TopicId(40), 0);
+        let position = RecordPosition { partition, offset: Offset(csn) };
+        LatestDeadLetter { position, csn: Csn(csn), status, is_edited: false }
+    }
+
+    #[test]
+    fn redrives_continue_the_history_of_their_dead_letter() {
+        let all = histories(&[
+            outcome(10, DEAD_LETTERED),
+            redrive(20, DEAD_LETTERED),
+            redrive(30, Decision::Done),
+        ]);
+        let [history] = &all[..] else { panic!("{all:?}") };
+        assert_eq!(
+            [9, 10, 30, 31].map(|csn| history.includes(Csn(csn))),
+            [false, true, true, false]
+        );
+        assert_eq!(history.successful_redrive, Some(Csn(30)));
+        assert!(history.is_settled_again(Csn(20), Csn(30)));
+        assert!(!history.is_settled_again(Csn(20), Csn(29)));
+        assert_eq!(history.skip_reason(ReplayMode::Repair), None);
+    }
+
+    #[test]
+    fn a_record_that_is_processed_again_after_a_reset_supersedes_only_an_open_failure() {
+        let skip_reasons = |settlements: &[Settlement<'_>]| -> Vec<_> {
+            let all = histories(settlements);
+            all.iter().map(|history| history.skip_reason(ReplayMode::Repair)).collect()
+        };
+        let superseded = Some(SkipReason::Superseded);
+        let failed = || outcome(10, DEAD_LETTERED);
+        assert_eq!(skip_reasons(&[failed(), outcome(20, Decision::Done)]), [superseded]);
+        assert_eq!(skip_reasons(&[failed(), outcome(20, DEAD_LETTERED)]), [superseded, None]);
+        let redriven = [failed(), redrive(20, Decision::Done), outcome(30, Decision::Done)];
+        assert_eq!(skip_reasons(&redriven), [None]);
+    }
+
+    #[test]
+    fn a_purged_record_is_never_replayed_and_a_pending_redrive_is_not_repaired() {
+        for (status, in_dry_run, in_repair) in [
+            (DeadLetterStatus::Open, None, None),
+            (DeadLetterStatus::Purged, Some(SkipReason::Purged), Some(SkipReason::Purged)),
+            (DeadLetterStatus::Redriven, None, Some(SkipReason::Unsettled)),
+        ] {
+            let mut all = histories(&[outcome(10, DEAD_LETTERED)]);
+            assert!(all[0].is_forgotten(), "it has no dead letter yet");
+            add_dead_letter(&mut all, letter(10, status));
+            assert!(!all[0].is_forgotten());
+            assert_eq!(all[0].skip_reason(ReplayMode::DryRun), in_dry_run, "{status:?}");
+            assert_eq!(all[0].skip_reason(ReplayMode::Repair), in_repair, "{status:?}");
+        }
+    }
+
+    #[test]
+    fn each_history_gets_its_own_newest_dead_letter() {
+        let mut all = histories(&[outcome(10, DEAD_LETTERED), outcome(20, DEAD_LETTERED)]);
+        for csn in [25, 15, 20, 10, 5] {
+            add_dead_letter(&mut all, letter(csn, DeadLetterStatus::Open));
+        }
+        let newest: Vec<_> = all.iter().map(|history| history.dead_letter.unwrap().csn.0).collect();
+        assert_eq!(newest, [15, 25]);
+    }
+}

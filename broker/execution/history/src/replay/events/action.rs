@@ -1,0 +1,133 @@
+//! Decides whether a replay repeats a recorded attempt. Does no IO.
+
+use logmill_model::{Csn, FailureReason};
+use logmill_wasm::Failure;
+use logmill_wire::{Decision, SkipReason};
+
+use crate::replay::history::is_retried;
+
+/// What the replayed version does with an attempt.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::replay) enum Action {
+    /// The module is called.
+    Call,
+    /// The attempt fails without a call, as it did in the lane.
+    Fail(Box<Failure>),
+    /// The module is not called now, but in a later attempt at the same record.
+    Defer,
+    /// The module is not called, and the record is reported as skipped.
+    Skip(SkipReason),
+}
+
+/// What is known about a recorded attempt and the later fate of its record.
+#[derive(Clone, Copy)]
+pub(super) struct AttemptFacts {
+    /// The commit of the attempt.
+    pub(super) csn: Csn,
+    pub(super) decision: Decision,
+    /// Whether the record, or a dead letter that replaces it, can still be read.
+    pub(super) is_retained: bool,
+    /// If the record still awaits a retry, the commit of its first attempt.
+    pub(super) parked_since: Option<Csn>,
+    /// Set if the record was purged, processed again after a reset, or awaits a redrive.
+    pub(super) skip_reason: Option<SkipReason>,
+    /// If an operator has edited the record's dead letter and its redrive has succeeded, the commit in which that
+    /// redrive began.
+    pub(super) edited_redrive: Option<Csn>,
+    /// Whether an earlier repair has left this failed attempt to the lane's retries.
+    pub(super) is_deferred_by_repair: bool,
+}
+
+impl Action {
+    /// Chooses the action. It is never [`Action::Fail`], which depends on the record's key.
+    pub(super) fn choose(facts: AttemptFacts) -> Self {
+        let is_retried = is_retried(facts.decision);
+        if is_retried && facts.parked_since.is_some_and(|since| since <= facts.csn) {
+            // The lane will try again. If the replay succeeded too, the record would take effect twice.
+            return Self::Skip(SkipReason::Unsettled);
+        }
+        if let Some(reason) = facts.skip_reason {
+            return Self::Skip(reason);
+        }
+        if facts.decision.reason() == Some(FailureReason::Expired) {
+            return Self::Skip(SkipReason::Expired);
+        }
+        if !facts.is_retained {
+            return Self::Skip(SkipReason::Removed);
+        }
+
+        // The edited value would succeed in these earlier attempts, and move the record's effect although nothing has changed.
+        let precedes_edited_redrive = facts.edited_redrive.is_some_and(|start| facts.csn < start);
+        if precedes_edited_redrive || (is_retried && facts.is_deferred_by_repair) {
+            return Self::Defer;
+        }
+        Self::Call
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::{Call, Defer, Skip};
+    use super::*;
+
+    const DONE: AttemptFacts = AttemptFacts {
+        csn: Csn(10),
+        decision: Decision::Done,
+        is_retained: true,
+        parked_since: None,
+        skip_reason: None,
+        edited_redrive: None,
+        is_deferred_by_repair: false,
+    };
+    const RETRIED: AttemptFacts =
+        AttemptFacts { decision: Decision::Retried(FailureReason::Trap), ..DONE };
+    const DEAD: AttemptFacts =
+        AttemptFacts { decision: Decision::DeadLettered(FailureReason::Trap), ..DONE };
+
+    #[test]
+    fn an_attempt_is_repeated_unless_its_record_could_take_effect_twice_or_against_an_operator() {
+        let purged = Some(SkipReason::Purged);
+        let expired_to_dead_letter = Decision::DeadLettered(FailureReason::Expired);
+        let cases = [
+            ("done", DONE, Call),
+            ("retried, and settled later", RETRIED, Call),
+            ("a dead letter", DEAD, Call),
+            (
+                "still parked",
+                AttemptFacts { parked_since: Some(Csn(10)), ..RETRIED },
+                Skip(SkipReason::Unsettled),
+            ),
+            (
+                "parked only after a reset",
+                AttemptFacts { parked_since: Some(Csn(11)), ..RETRIED },
+                Call,
+            ),
+            ("purged", AttemptFacts { skip_reason: purged, ..DEAD }, Skip(SkipReason::Purged)),
+            (
+                "purged and removed",
+                AttemptFacts { skip_reason: purged, is_retained: false, ..DEAD },
+                Skip(SkipReason::Purged),
+            ),
+            (
+                "expired",
+                AttemptFacts { decision: expired_to_dead_letter, ..DONE },
+                Skip(SkipReason::Expired),
+            ),
+            ("removed", AttemptFacts { is_retained: false, ..DONE }, Skip(SkipReason::Removed)),
+            ("before an edit", AttemptFacts { edited_redrive: Some(Csn(11)), ..DEAD }, Defer),
+            (
+                "the redrive of an edit",
+                AttemptFacts { edited_redrive: Some(Csn(10)), ..DONE },
+                Call,
+            ),
+            (
+                "left to the lane by a repair",
+                AttemptFacts { is_deferred_by_repair: true, ..RETRIED },
+                Defer,
+            ),
+        ];
+        for (case, facts, expected) in cases {
+            assert_eq!(Action::choose(facts), expected, "{case}");
+        }
+    }
+}
