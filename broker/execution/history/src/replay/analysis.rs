@@ -270,7 +270,7 @@ fn add_repair_entry(
         }
         RepairEntry::Claim(hash, owner) => {
             for version in versions {
-                version.owners.index.lock().add(hash, owner)?;
+                version.owners.add_earlier(hash, owner)?;
             }
         }
     }

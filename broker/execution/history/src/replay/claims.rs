@@ -1,8 +1,14 @@
-//! The claims that a replayed module sees.
+//! The idempotency keys that a replayed module sees.
 //!
-//! An attempt that took effect gets its recorded results. For any other, **a key is taken if another record took
-//! effect with it within the window, before or after**. A failed attempt is first repeated with its recorded results,
-//! so that an unchanged module fails again.
+//! If a repair makes a failed payment succeed, and the customer has meanwhile paid again with the same key, the payment
+//! must not count twice. So a replay cannot decide claims in the order of time, as a lane does:
+//!
+//! - An attempt that took effect in the lane gets its recorded results.
+//! - For any other attempt, **a key is taken if another record took effect with it within the window, before or after**.
+//!
+//! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
+//! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
+//! call is *contested*, and is made again. An unchanged module thus fails again in the same way as it did in the lane.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,7 +21,7 @@ use logmill_runtime::lanes::store::{CALL_FULL, CallClaims, ClaimCheck, ClaimWait
 use logmill_runtime::limits::CLAIMS_CALL_BYTES_MAX;
 use logmill_state::database::Database;
 use logmill_state::fingerprints::Fingerprint;
-use logmill_state::internal::{RecordPosition, RecordedClaim};
+use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
 use logmill_state::keys::KeyWindow;
 use logmill_wasm::{CancelFlag, Claim, StateLimitExceeded};
 use logmill_wire::Decision;
@@ -23,46 +29,51 @@ use parking_lot::Mutex;
 
 use super::Result;
 use super::compare::OriginalAttempt;
-use super::history::{HistoryReader, takes_effect};
+use super::history::{HistoryReader, RecordedCommit, takes_effect};
 use super::job::Job;
 use super::spill::SpillMap;
 use crate::{Error, StateError};
 
-/// A record that took effect with a key, and when.
+/// A record that took effect with an idempotency key, and the time when it did.
 pub(super) type ClaimOwner = (RecordPosition, Timestamp);
 
-/// The owners of the idempotency keys, for one version in all lanes.
+/// The owners of all idempotency keys, as one replayed version sees them. All its lanes share this.
 #[derive(Default)]
 pub(super) struct ClaimOwners {
+    /// The version's idempotency window.
     pub(super) window_ms: u64,
-    /// The versions with other idempotency settings, whose recorded results say nothing about this one's keys.
-    others: BTreeSet<u32>,
-    pub(super) index: Mutex<Index>,
-    /// The keys that the replay has claimed. Changed only while the index is locked.
+    /// The numbers of the versions with other idempotency settings. Their recorded results say nothing about the keys
+    /// that the broker would claim for the replayed version.
+    incomparable_versions: BTreeSet<u32>,
+    index: Mutex<OwnerIndex>,
+    /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
     new: SpillMap<(Bytes, ClaimOwner)>,
 }
 
+/// Finds the owners of a key.
 #[derive(Default)]
-pub(super) struct Index {
-    /// By [`Fingerprint::hash`]: the owners that the deployment's table lacks.
+struct OwnerIndex {
+    /// By [`Fingerprint::hash`], the owners that the live claims lack: claims that have left the window, and claims of
+    /// this replay and of earlier repairs.
     known: SpillMap<Vec<ClaimOwner>>,
-    /// `None` in a module test.
-    deployment: Option<Deployment>,
+    /// `None` in a module test and in a trial.
+    deployment: Option<DeploymentClaims>,
 }
 
-/// The claims of the deployment. Those within its window are in memory; older ones are read from its history.
-struct Deployment {
+/// The claims that the deployment's lanes have made. Recent ones are in memory, and older ones are read from decisions.
+struct DeploymentClaims {
     db: Arc<Database>,
-    /// None if the deployment was deleted.
-    claims: Option<Arc<KeyWindow>>,
+    /// The claims within the window; `None` if the deployment was deleted.
+    live: Option<Arc<KeyWindow>>,
+    /// Positioned at the first commit whose claims are not in the index yet.
     history: HistoryReader,
-    /// Extracts the keys that the broker claims, if it does.
+    /// Extracts the key that the broker claims for a record. `None` if only the module claims keys.
     consumer: Option<Consumer>,
     stop: CancelFlag,
 }
 
 impl ClaimOwners {
-    /// For a replay whose attempts were made `since` a time.
+    /// Creates the owners for a replay whose attempts were all made `since` a time.
     pub(super) fn new(
         job: &Job,
         settings: &ConsumerSpec,
@@ -71,33 +82,41 @@ impl ClaimOwners {
     ) -> Result<Self> {
         let Job { db, record, store, stop, .. } = job;
         let window_ms = settings.idempotency_window_ms;
-        let catalog = db.views.catalog();
-        let differs = |other: &ConsumerSpec| {
-            (&other.idempotency, other.idempotency_scope)
-                != (&settings.idempotency, settings.idempotency_scope)
-        };
-        let others = catalog
-            .stored_versions(&record.name)
-            .filter(|(_, version)| version.settings.consumer().is_some_and(differs));
-        let deployment = Deployment {
+
+        let mut incomparable_versions = BTreeSet::new();
+        for (number, version) in db.views.catalog().stored_versions(&record.name) {
+            if let Some(other) = version.settings.consumer()
+                && (other.idempotency != settings.idempotency
+                    || other.idempotency_scope != settings.idempotency_scope)
+            {
+                incomparable_versions.insert(number);
+            }
+        }
+
+        let deployment = DeploymentClaims {
             db: Arc::clone(db),
-            claims: db.keys.claims(store.deployment()),
+            live: db.keys.claims(store.deployment()),
             history: HistoryReader::since(job, since.minus_ms(window_ms))?,
-            consumer: (!settings.idempotency.is_none()).then_some(consumer),
+            consumer: if settings.idempotency.is_none() { None } else { Some(consumer) },
             stop: stop.clone(),
         };
-        let index = Index { known: SpillMap::new(db), deployment: Some(deployment) };
+        let index = OwnerIndex { known: SpillMap::new(db), deployment: Some(deployment) };
         Ok(Self {
             window_ms,
-            others: others.map(|(number, _)| number).collect(),
-            new: SpillMap::new(db),
+            incomparable_versions,
             index: Mutex::new(index),
+            new: SpillMap::new(db),
         })
     }
 
-    /// Without a deployment.
+    /// Creates the owners for a module that runs without a deployment, so that no key is taken at first.
     pub(super) fn empty(window_ms: u64) -> Self {
         Self { window_ms, ..Self::default() }
+    }
+
+    /// Adds a claim of an earlier repair, by the [hash](Fingerprint::hash) of its key.
+    pub(super) fn add_earlier(&self, hash: u64, owner: ClaimOwner) -> Result<()> {
+        self.index.lock().add(hash, owner)
     }
 
     /// Passes each key that the replay has claimed to `visit`.
@@ -121,144 +140,188 @@ impl ClaimOwners {
     }
 }
 
-impl Index {
-    pub(super) fn add(&self, key: u64, owner: ClaimOwner) -> Result<()> {
-        self.known.update(&[key], |owners| owners.push(owner))
+impl OwnerIndex {
+    fn add(&self, hash: u64, owner: ClaimOwner) -> Result<()> {
+        self.known.update(&[hash], |owners| owners.push(owner))
     }
 
-    /// The records that took effect with a key less than a window from a time.
+    /// The records that took effect with a key less than a window before or after the time `now`.
     fn find(
         &mut self,
-        all: &ClaimOwners,
+        version: &ClaimOwners,
         key: Fingerprint,
         now: Timestamp,
     ) -> Result<Vec<RecordPosition>> {
-        let latest = self
-            .deployment
-            .as_mut()
-            .map(|one| one.owner(all, &self.known, key, now))
-            .transpose()?;
-        let owners = self.known.get(&[key.hash()])?.into_iter().flatten().chain(latest.flatten());
-        let within = owners.filter(|(_, time)| time.0.abs_diff(now.0) < all.window_ms);
-        Ok(within.map(|(record, _)| record).collect())
+        let mut live_owner = None;
+        if let Some(deployment) = &mut self.deployment {
+            // In this order, a claim that leaves the window in between is not missed.
+            live_owner = deployment.live_owner(key, now);
+            deployment.read_expired(version, &self.known, now.plus_ms(version.window_ms))?;
+        }
+
+        let owners = self.known.get(&[key.hash()])?.into_iter().flatten().chain(live_owner);
+        let within_window = owners.filter(|(_, time)| time.0.abs_diff(now.0) < version.window_ms);
+        Ok(within_window.map(|(record, _)| record).collect())
     }
 }
 
-impl Deployment {
-    /// The owner of a key in the window. Then adds the claims that have left the window to `known`.
-    fn owner(
+impl DeploymentClaims {
+    fn live_owner(&self, key: Fingerprint, now: Timestamp) -> Option<ClaimOwner> {
+        let claim = self.live.as_ref()?.get(key, now)?;
+        Some((claim.record, claim.time))
+    }
+
+    /// Adds the claims that have left the live window to `known`, as far as they were made `until` a time.
+    fn read_expired(
         &mut self,
-        owners: &ClaimOwners,
+        version: &ClaimOwners,
         known: &SpillMap<Vec<ClaimOwner>>,
-        key: Fingerprint,
-        now: Timestamp,
-    ) -> Result<Option<ClaimOwner>> {
-        let Some(claims) = &self.claims else { return Ok(None) };
-        let owner = claims.get(key, now).map(|claim| (claim.record, claim.time));
-        let until =
-            self.db.entry_time().minus_ms(claims.window_ms()).min(now.plus_ms(owners.window_ms));
+        until: Timestamp,
+    ) -> Result<()> {
+        let Some(live) = &self.live else { return Ok(()) };
+        let until = until.min(self.db.entry_time().minus_ms(live.window_ms()));
         while let Some(commit) =
             self.history.next_commit(None, |envelope| envelope.append_ts <= until)?
         {
             if self.stop.is_canceled() {
                 return Err(StateError::ShuttingDown.into());
             }
-            let consumer = self
-                .consumer
-                .as_ref()
-                .filter(|_| !owners.others.contains(&commit.decisions.version));
+            let is_comparable = !version.incomparable_versions.contains(&commit.decisions.version);
             for attempt in
                 commit.decisions.attempts().filter(|attempt| takes_effect(attempt.decision))
             {
-                let is_timer = attempt.clocks.is_some()
-                    && attempt.position.partition == commit.decisions.source;
-                let mut declared = None;
-                if let Some(consumer) = consumer.filter(|_| !is_timer)
-                    && let Some(stored) =
-                        self.history.record(attempt.dead_letter.unwrap_or(attempt.position))?
-                {
-                    declared = consumer
-                        .claimed_key(&stored.record)
-                        .map(|key| Fingerprint::from_key(&key).hash());
-                }
-                let claimed = attempt.claims.iter().filter(|claim| claim.claimant().is_none());
-                for key in claimed.map(|claim| claim.key).chain(declared) {
-                    known.update(&[key], |all| all.push((attempt.position, commit.append_ts)))?;
+                let declared =
+                    if is_comparable { self.declared_key(&commit, &attempt)? } else { None };
+                let acquired = attempt.claims.iter().filter(|claim| claim.claimant().is_none());
+                for hash in acquired.map(|claim| claim.key).chain(declared) {
+                    known.update(&[hash], |all| all.push((attempt.position, commit.append_ts)))?;
                 }
             }
         }
-        Ok(owner)
+        Ok(())
+    }
+
+    /// The hash of the key that the broker claimed in an attempt. Decisions omit it, since it follows from the record.
+    fn declared_key(
+        &mut self,
+        commit: &RecordedCommit,
+        attempt: &RecordedAttempt<'_>,
+    ) -> Result<Option<u64>> {
+        let Some(consumer) = &self.consumer else { return Ok(None) };
+        if commit.is_timer(attempt) {
+            return Ok(None);
+        }
+        let stored = self.history.record(attempt.dead_letter.unwrap_or(attempt.position))?;
+        let key = stored.and_then(|stored| consumer.claimed_key(&stored.record));
+        Ok(key.map(|key| Fingerprint::from_key(&key).hash()))
     }
 }
 
-/// The claims of one lane's calls.
+/// Which of the keys that a call has claimed are looked up after it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClaimLookup {
+    /// The call takes effect. All its keys are looked up, and it acquires them unless one is taken.
+    Acquire,
+    /// The call has no effect, but all its keys are looked up, to find out whether its record is a duplicate.
+    AllKeys,
+    /// The call has no effect, and keys that were free in the lane's attempt count as free.
+    UnrecordedKeys,
+}
+
+/// The claims of one version's calls in one lane.
 pub(super) struct ReplayClaims {
     pub(super) owners: Arc<ClaimOwners>,
-    /// Names a topic for the module.
-    name: Box<dyn Fn(TopicId) -> String + Send>,
-    /// The current record, and the time when it is handled.
+    /// Names the topic of a key's owner for the module.
+    topic_name: Box<dyn Fn(TopicId) -> String + Send>,
+    /// The current record, and the time at which it is handled.
     call: Option<ClaimOwner>,
-    /// The recorded results of the attempt: that of the record's own key, and those of the module's keys.
-    declared: Option<ClaimCheck>,
-    results: Vec<RecordedClaim>,
-    /// Whether the attempt took effect with them.
-    are_binding: bool,
-    /// The keys that the call has got without a binding result, whether each was free then, and their size in bytes.
-    keys: HashMap<Fingerprint, (Bytes, bool)>,
-    bytes: usize,
-    /// The keys that earlier calls for this attempt have found taken.
+    recorded: RecordedResults,
+    /// The keys that the current call has got without a lookup.
+    tentative: HashMap<Fingerprint, TentativeClaim>,
+    /// The size of those keys, in bytes.
+    tentative_bytes: usize,
+    /// The keys that lookups have found taken during the current attempt, with their owners.
     taken: HashMap<Fingerprint, RecordPosition>,
-    /// Whether any key was claimed, so that later records depend on earlier ones.
+    /// Whether any key was acquired, so that later records depend on earlier ones.
     pub(super) has_new: bool,
+}
+
+/// The results that the lane got in the current attempt. Empty if it did not make that attempt.
+#[derive(Default)]
+struct RecordedResults {
+    /// For the key that the broker claims. `None` if the lane's version had other idempotency settings.
+    declared: Option<ClaimCheck>,
+    /// For the keys that the module claimed itself.
+    by_module: Vec<RecordedClaim>,
+    /// Whether the attempt took effect, so that the keys that were free are its own.
+    took_effect: bool,
+}
+
+struct TentativeClaim {
+    key: Bytes,
+    prior: PriorResult,
+}
+
+/// What the lane's attempt shows about a key, if it did not find it taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PriorResult {
+    Free,
+    /// The lane did not claim this key.
+    Unknown,
 }
 
 impl ReplayClaims {
     pub(super) fn new(
         owners: Arc<ClaimOwners>,
-        name: impl Fn(TopicId) -> String + Send + 'static,
+        topic_name: impl Fn(TopicId) -> String + Send + 'static,
     ) -> Self {
-        let (call, declared, results, are_binding, keys, bytes, taken, has_new) =
-            Default::default();
         Self {
             owners,
-            name: Box::new(name),
-            call,
-            declared,
-            results,
-            are_binding,
-            keys,
-            bytes,
-            taken,
-            has_new,
+            topic_name: Box::new(topic_name),
+            call: None,
+            recorded: RecordedResults::default(),
+            tentative: HashMap::new(),
+            tentative_bytes: 0,
+            taken: HashMap::new(),
+            has_new: false,
         }
     }
 
-    /// Sets the recorded results for the next calls.
-    pub(super) fn expect(&mut self, recorded: Option<&OriginalAttempt>) {
-        let comparable = recorded
-            .filter(|recorded| !self.owners.others.contains(&recorded.commit.decisions.version));
-        self.declared = comparable.map(|recorded| match recorded.decision {
-            Decision::Duplicate => ClaimCheck::Duplicate,
-            _ => ClaimCheck::First,
-        });
-        self.results.clear();
+    /// Begins an attempt. Its calls get the results of the `original` one, if the lane has made it.
+    pub(super) fn expect(&mut self, original: Option<&OriginalAttempt>) {
         self.taken.clear();
-        self.results.extend(recorded.iter().flat_map(|recorded| &recorded.claims));
-        self.are_binding = recorded.is_some_and(|recorded| takes_effect(recorded.decision));
+        let recorded = &mut self.recorded;
+        recorded.declared = None;
+        recorded.by_module.clear();
+        recorded.took_effect = false;
+        let Some(original) = original else { return };
+
+        if !self.owners.incomparable_versions.contains(&original.commit.decisions.version) {
+            recorded.declared = Some(match original.decision {
+                Decision::Duplicate => ClaimCheck::Duplicate,
+                _ => ClaimCheck::First,
+            });
+        }
+        recorded.by_module.extend(&original.claims);
+        recorded.took_effect = takes_effect(original.decision);
     }
 
-    /// Looks up the keys of a call that has ended, since that may take longer than a call may. Returns whether another
-    /// record owns one: the call is then to be made again, and will see that. Keys that were free in the recorded
-    /// attempt count only if the call `keeps` its keys, or `is_strict`.
-    pub(super) fn is_contested(&mut self, keeps: bool, is_strict: bool) -> Result<bool> {
-        let Some((record, now)) = self.call.filter(|_| !self.keys.is_empty()) else {
+    /// Looks up the keys of a call that has ended. Returns whether another record owns one. The call must then be made
+    /// again, and will find that key taken.
+    pub(super) fn is_contested(&mut self, lookup: ClaimLookup) -> Result<bool> {
+        let Some((record, now)) = self.call else { return Ok(false) };
+        if self.tentative.is_empty() {
             return Ok(false);
-        };
+        }
+
+        // The lock keeps two lanes from acquiring one key.
         let mut index = self.owners.index.lock();
-        let (mut free, taken) = (Vec::new(), self.taken.len());
-        for (fingerprint, (key, _)) in
-            self.keys.drain().filter(|(_, (_, was_free))| keeps || is_strict || !was_free)
-        {
+        let taken_before = self.taken.len();
+        let mut free = Vec::new();
+        for (fingerprint, TentativeClaim { key, prior }) in self.tentative.drain() {
+            if lookup == ClaimLookup::UnrecordedKeys && prior == PriorResult::Free {
+                continue;
+            }
             let owners = index.find(&self.owners, fingerprint, now)?;
             if owners.is_empty() {
                 free.push((fingerprint.hash(), key));
@@ -266,60 +329,89 @@ impl ReplayClaims {
                 self.taken.insert(fingerprint, owners[0]);
             }
         }
-        let is_contested = self.taken.len() > taken;
-        for (hash, key) in free.into_iter().filter(|_| keeps && !is_contested) {
-            index.add(hash, (record, now))?;
-            self.owners.new.insert(&[now.0, hash], &(key, (record, now)))?;
-            self.has_new = true;
+        if self.taken.len() > taken_before {
+            return Ok(true);
         }
-        Ok(is_contested)
+
+        if lookup == ClaimLookup::Acquire {
+            for (hash, key) in free {
+                index.add(hash, (record, now))?;
+                self.owners.new.insert(&[now.0, hash], &(key, (record, now)))?;
+                self.has_new = true;
+            }
+        }
+        Ok(false)
     }
 
-    /// Returns the owner of a key, if one is known, or gives the key to the call.
-    fn try_claim(&mut self, key: Bytes, was_free: bool) -> Option<RecordPosition> {
-        if was_free && self.are_binding {
+    /// Returns the owner of a key, if one is known. Otherwise gives the key to the call.
+    fn try_claim(&mut self, key: Bytes, prior: PriorResult) -> Option<RecordPosition> {
+        if prior == PriorResult::Free && self.recorded.took_effect {
             return None;
         }
         let fingerprint = Fingerprint::from_key(&key);
-        let owner = self.taken.get(&fingerprint).copied().or_else(|| {
-            // A module test has nothing to read, so it makes no second call.
-            let (record, now) = self.call.filter(|_| !was_free)?;
-            let mut index =
-                self.owners.index.try_lock().filter(|index| index.deployment.is_none())?;
-            let owners = index.find(&self.owners, fingerprint, now).ok()?;
-            owners.first().copied().filter(|_| !owners.contains(&record))
-        });
-        let bytes = HELD_OVERHEAD_BYTES + key.len();
-        if owner.is_none() && self.keys.insert(fingerprint, (key, was_free)).is_none() {
-            self.bytes += bytes;
+        if let Some(owner) = self.taken.get(&fingerprint) {
+            return Some(*owner);
         }
-        owner
+        if prior == PriorResult::Unknown
+            && let Some(owner) = self.owner_in_memory(fingerprint)
+        {
+            return Some(owner);
+        }
+
+        let bytes = HELD_OVERHEAD_BYTES + key.len();
+        if self.tentative.insert(fingerprint, TentativeClaim { key, prior }).is_none() {
+            self.tentative_bytes += bytes;
+        }
+        None
+    }
+
+    /// Looks a key up during the call if there is no history to read. A module test thus never makes a call twice.
+    fn owner_in_memory(&self, key: Fingerprint) -> Option<RecordPosition> {
+        let (record, now) = self.call?;
+        let mut index = self.owners.index.try_lock()?;
+        if index.deployment.is_some() {
+            return None;
+        }
+        // After an error, the lookup that follows the call reports it.
+        let owners = index.find(&self.owners, key, now).ok()?;
+        if owners.contains(&record) { None } else { owners.first().copied() }
     }
 }
 
 impl CallClaims for ReplayClaims {
     fn begin(&mut self, record: RecordPosition, now: Timestamp) {
-        self.keys.clear();
-        (self.call, self.bytes) = (Some((record, now)), 0);
+        self.call = Some((record, now));
+        self.tentative.clear();
+        self.tentative_bytes = 0;
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
-        let is_duplicate = self.declared == Some(ClaimCheck::Duplicate)
-            || self.try_claim(key, self.declared.is_some()).is_some();
-        if is_duplicate { ClaimCheck::Duplicate } else { ClaimCheck::First }
+        let prior = match self.recorded.declared {
+            Some(ClaimCheck::Duplicate) => return ClaimCheck::Duplicate,
+            Some(_) => PriorResult::Free,
+            None => PriorResult::Unknown,
+        };
+        match self.try_claim(key, prior) {
+            Some(_) => ClaimCheck::Duplicate,
+            None => ClaimCheck::First,
+        }
     }
 
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let hash = Fingerprint::from_key(&key).hash();
-        let recorded =
-            self.results.iter().find(|claim| claim.key == hash).map(RecordedClaim::claimant);
-        match recorded.flatten().or_else(|| self.try_claim(key, recorded.is_some())) {
+        let owner = match self.recorded.by_module.iter().find(|claim| claim.key == hash) {
+            Some(recorded) => {
+                recorded.claimant().or_else(|| self.try_claim(key, PriorResult::Free))
+            }
+            None => self.try_claim(key, PriorResult::Unknown),
+        };
+        match owner {
             Some(RecordPosition { partition, offset }) => Ok(Claim::Seen(RecordSource {
-                topic: (self.name)(partition.topic),
+                topic: (self.topic_name)(partition.topic),
                 partition: partition.index,
                 offset,
             })),
-            None if self.bytes > CLAIMS_CALL_BYTES_MAX => Err(CALL_FULL),
+            None if self.tentative_bytes > CLAIMS_CALL_BYTES_MAX => Err(CALL_FULL),
             None => Ok(Claim::First),
         }
     }
@@ -348,7 +440,7 @@ mod tests {
         claims.expect(None);
         claims.begin(at(offset), Timestamp(offset));
         let mut claim = claims.claim(key.into()).unwrap();
-        if claims.is_contested(true, false).unwrap() {
+        if claims.is_contested(ClaimLookup::Acquire).unwrap() {
             claims.begin(at(offset), Timestamp(offset));
             claim = claims.claim(key.into()).unwrap();
         }
@@ -373,13 +465,29 @@ mod tests {
     fn a_failed_attempt_keeps_its_result_until_it_succeeds() {
         let claims = &mut claims();
         claim(claims, 2, "a");
-        claims.declared = Some(ClaimCheck::First);
-        for keeps in [false, true] {
+        claims.recorded.declared = Some(ClaimCheck::First);
+        for (lookup, is_contested) in
+            [(ClaimLookup::UnrecordedKeys, false), (ClaimLookup::Acquire, true)]
+        {
             claims.begin(at(1), Timestamp(1));
             assert_eq!(claims.claim_declared("a".into()), ClaimCheck::First);
-            assert_eq!(claims.is_contested(keeps, false).unwrap(), keeps);
+            assert_eq!(claims.is_contested(lookup).unwrap(), is_contested);
         }
         assert_eq!(claims.claim_declared("a".into()), ClaimCheck::Duplicate);
+    }
+
+    #[test]
+    fn a_repair_finds_that_a_record_which_still_fails_is_a_duplicate_but_claims_nothing_for_it() {
+        let claims = &mut claims();
+        claim(claims, 2, "taken");
+        for (key, is_contested) in [("taken", true), ("free", false)] {
+            claims.expect(None);
+            claims.recorded.declared = Some(ClaimCheck::First);
+            claims.begin(at(1), Timestamp(1));
+            assert_eq!(claims.claim_declared(key.into()), ClaimCheck::First);
+            assert_eq!(claims.is_contested(ClaimLookup::AllKeys).unwrap(), is_contested, "{key}");
+        }
+        assert_eq!(claim(claims, 3, "free"), Claim::First);
     }
 
     #[test]

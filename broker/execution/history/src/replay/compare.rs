@@ -1,16 +1,22 @@
-//! Compares record outcomes and counts the differences. Pure.
+//! The outcomes that a replay compares, and their comparison. Does no IO.
+//!
+//! One side is the [`ReplayedOutcome`] of the replayed version. The other is the [`EffectiveOutcome`] that the record has
+//! today, or the replayed outcome of a baseline version. Both are reduced to an [`Outcome`], in which a hash stands for the
+//! outputs, so that an unchanged record needs no read of its old outputs.
 
 use std::sync::Arc;
 
 use logmill_model::{RecordSource, Timer, serialize_as_array};
 use logmill_runtime::lanes::stream::fingerprint;
+use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
+use logmill_wasm::Failure;
 use logmill_wire::{
     Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,
 };
 use serde::{Deserialize, Serialize};
 
-use super::history::RecordedCommit;
+use super::history::{RecordedCommit, is_retried};
 use super::outputs::RecordedOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
@@ -26,25 +32,81 @@ pub(crate) struct Outcome {
 
 serialize_as_array!(Outcome [decision, outputs, hash]);
 
-/// The outcome that a record or timer has, after any repair. By default, it is a timer that has not fired.
-#[derive(Default, Serialize, Deserialize)]
+/// The outcome that a record or timer has today: the lane's, or the one of the last repair that has changed it. The
+/// default value stands for a timer that has not fired.
+#[derive(Default)]
 pub(super) struct EffectiveOutcome {
     pub(super) outcome: Outcome,
-    /// Whether it has ever had outputs of any kind, and HTTP requests.
+    /// Whether the record has ever had outputs or HTTP requests, including ones that a repair has retracted.
     pub(super) had_outputs: bool,
+    /// Whether it has ever had HTTP requests.
     pub(super) had_requests: bool,
-    /// Its outputs, if a repair has changed the outcome.
+    /// Its outputs, if a repair has changed the outcome. Otherwise they are read from their destinations.
     pub(super) corrected: Option<Vec<RecordedOutput>>,
 }
 
+/// The outcome of a replayed version's attempts at a record or timer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ReplayedOutcome {
+    /// The decision of the last attempt.
+    pub(super) decision: Decision,
+    /// The number of outputs and HTTP requests.
+    pub(super) output_count: u32,
+    /// The hash of all outputs and requests; `None` if there are none.
+    pub(super) outputs_hash: Option<u32>,
+    /// The outputs, followed by the requests. Left empty if they equal the recorded ones and are not written anywhere.
+    pub(super) outputs: Vec<RecordWrite>,
+    /// Whether these are the requests of a timer that had sent them before a repair armed it again.
+    pub(super) were_requests_sent: bool,
+    /// Set if the last attempt has failed for good.
+    pub(super) dead_letter: Option<Box<RecordWrite>>,
+    /// The failed attempts in order, each with the retry delay that the module requested, in milliseconds.
+    pub(super) failures: Vec<(Failure, Option<u64>)>,
+    /// The module's reason for dropping the record.
+    pub(super) drop_reason: Option<String>,
+}
+
+impl ReplayedOutcome {
+    /// An outcome without outputs or failures.
+    pub(super) fn new(decision: Decision) -> Self {
+        Self {
+            decision,
+            output_count: 0,
+            outputs_hash: None,
+            outputs: Vec::new(),
+            were_requests_sent: false,
+            dead_letter: None,
+            failures: Vec::new(),
+            drop_reason: None,
+        }
+    }
+
+    /// Whether no retry follows.
+    pub(super) fn is_final(&self) -> bool {
+        !is_retried(self.decision)
+    }
+}
+
+impl From<&ReplayedOutcome> for Outcome {
+    fn from(replayed: &ReplayedOutcome) -> Self {
+        Self {
+            decision: Some(replayed.decision),
+            outputs: replayed.output_count,
+            hash: replayed.outputs_hash,
+        }
+    }
+}
+
 impl Outcome {
+    /// The outcome of a timer in a version that does not have it.
     pub(crate) const NOT_FIRED: Self = Self { decision: None, outputs: 0, hash: None };
 }
 
 impl From<&RecordedAttempt<'_>> for Outcome {
     fn from(&RecordedAttempt { decision, outputs, hash, .. }: &RecordedAttempt<'_>) -> Self {
-        let outputs =
-            outputs.iter().filter(|_| decision == Decision::Done).map(|(_, count)| count).sum();
+        let written = outputs.iter().map(|(_, count)| count).sum();
+        // The only record that a failed attempt writes is its dead letter.
+        let outputs = if decision == Decision::Done { written } else { 0 };
         Self { decision: Some(decision), outputs, hash }
     }
 }
@@ -93,15 +155,18 @@ pub(super) fn count_difference(
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
 }
 
-/// What the lane, and any repair since, has made of an attempt.
+/// An attempt as the lane made it, and as any repair has amended it since.
 pub(super) struct OriginalAttempt {
     pub(super) commit: Arc<RecordedCommit>,
+    /// The index of the attempt in that commit.
     pub(super) index: usize,
-    /// That of the lane.
+    /// The lane's decision, whatever a repair has made of it.
     pub(super) decision: Decision,
     pub(super) is_redriven: bool,
+    /// The results that the module got for the idempotency keys that it claimed.
     pub(super) claims: Vec<RecordedClaim>,
     pub(super) effective: EffectiveOutcome,
+    /// The position of the record's dead letter, if that is neither redriven nor purged.
     pub(super) open_letter: Option<RecordPosition>,
 }
 

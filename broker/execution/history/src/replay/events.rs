@@ -661,6 +661,11 @@ impl Attempt {
         self.number <= 1 && !self.is_redriven()
     }
 
+    /// The recorded timer that leaves the state with this attempt. Its retries and redrives read it from its record.
+    pub(super) fn fired_timer(&self) -> Option<&Timer> {
+        if self.is_first() { self.timer.as_deref() } else { None }
+    }
+
     /// A first call of a version on the stored record. `None` if there is no record, or the version does not read its topic.
     pub(super) fn call(&self, consumer: &Consumer) -> Option<Call> {
         let StoredRecord { envelope, record } = self.stored.as_ref()?;

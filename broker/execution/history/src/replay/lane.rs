@@ -24,13 +24,13 @@ use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::{Findings, attempt_key, timer_key, timers_of};
 use super::analysis::{LaneAnalysis, Window};
-use super::compare::{EffectiveOutcome, OriginalAttempt};
+use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome};
 use super::events::{Action, Attempt, Event, Events, Selection, Step};
 use super::history::{HistoryReader, StoredRecord, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
-use super::runner::{ReplayedOutcome, Runner, identity, stopped};
+use super::runner::{Runner, timer_identity};
 use super::version::Version;
 use super::{Result, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
@@ -63,13 +63,16 @@ impl<'a> LaneReplay<'a> {
         selection: Selection,
     ) -> Result<Self> {
         let source = analysis.plan.source;
-        let runner = versions[0].runner(job, source)?;
+        let runner = Runner::for_lane(job, &versions[0], source)?;
         Ok(Self {
             job,
             id: job.lane(source),
             events: Events::new(job, analysis, Arc::clone(&runner.consumer), selection),
             runner,
-            baseline: versions.get(1).map(|version| version.runner(job, source)).transpose()?,
+            baseline: versions
+                .get(1)
+                .map(|version| Runner::for_lane(job, version, source))
+                .transpose()?,
             outputs: OutputReader::new(job),
             findings: job.is_repair().then(|| Findings::new(&job.db, source)),
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
@@ -113,7 +116,7 @@ impl<'a> LaneReplay<'a> {
                 .map(|(csn, time)| job.wait(state_before(&job.db, id, csn, time)))
                 .transpose()?;
             let (state, from) = loaded.unwrap_or_else(|| (scratch_state(&job.db), Offset::ZERO));
-            runner.restart(Some(state));
+            runner.restart_with(state);
             Ok(from)
         })
     }
@@ -220,7 +223,7 @@ impl<'a> LaneReplay<'a> {
                     if let Some(ReplayTimer { key, name, at, .. }) =
                         new_timer.as_ref().filter(|_| effective.had_requests)
                     {
-                        self.runner.calls().store.state.rearm(key, name, *at).map_err(stopped)?;
+                        self.runner.state().mark_requests_sent(key, name, *at)?;
                     }
                     if self.advance(&mut at, step.selects_timers) {
                         let known = Some((key, &effective));
@@ -237,8 +240,8 @@ impl<'a> LaneReplay<'a> {
     fn next_new_timer(&mut self, step: usize) -> Result<Option<Timer>> {
         let mut first = None::<Timer>;
         for runner in self.runners() {
-            if let Some(timer) = runner.peek(step)?.and_then(|settled| settled.new_timer.as_deref())
-                && first.as_ref().is_none_or(|first| identity(timer) < identity(first))
+            if let Some(timer) = runner.next_new_timer(step)?
+                && first.as_ref().is_none_or(|first| timer_identity(timer) < timer_identity(first))
             {
                 first = Some(timer.clone());
             }
@@ -359,8 +362,8 @@ impl<'a> LaneReplay<'a> {
 
     /// Commits that all events so far are replayed, and frees what only a running lane needs.
     pub(super) fn complete(&mut self) -> Result<()> {
-        let state = self.runner.calls().applied()?;
-        self.runner.restart(Some(state));
+        let state = self.runner.state().flush()?;
+        self.runner.restart_with(state);
         self.events.history.shrink();
         self.outputs = OutputReader::new(self.job);
         self.progress.is_complete = true;
@@ -371,8 +374,8 @@ impl<'a> LaneReplay<'a> {
         let (job, source) = (self.job, self.id.source);
         let has_changed = self
             .runners()
-            .map(Runner::calls)
-            .any(|calls| calls.has_changed || calls.store.claims.has_new);
+            .map(Runner::state)
+            .any(|state| state.has_changed || state.store.claims.has_new);
         self.progress.has_state |= has_changed;
         let durable = job.progress(source);
         if durable.as_deref() != Some(&self.progress) {

@@ -20,7 +20,7 @@ use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
 use super::clocks::LaneClocks;
-use super::runner::ReplayedOutcome;
+use super::compare::ReplayedOutcome;
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::{Error, StateError};
@@ -154,7 +154,7 @@ impl ModuleTest {
     /// Drops the instance but keeps the state. The next record gets a new instance.
     pub fn restart(&mut self) {
         match &mut self.kind {
-            Kind::Consumer(lane) => lane.runner.restart(None),
+            Kind::Consumer(lane) => lane.runner.drop_instance(),
             Kind::Other { instance, .. } => *instance = None,
         }
     }
@@ -185,7 +185,7 @@ impl ModuleTest {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let lane = self.lane()?;
-        let next_due = lane.runner.next_times();
+        let next_due = lane.runner.next_due_times();
         lane.clocks.as_ref()?.next_wakeup(next_due)
     }
 
@@ -361,7 +361,7 @@ fn attempt(verdict: TracedVerdict) -> TestedAttempt {
 
 impl From<ReplayedOutcome> for TestedRecord {
     fn from(handled: ReplayedOutcome) -> Self {
-        let ReplayedOutcome { decision, outputs, failures, dropped, .. } = handled;
+        let ReplayedOutcome { decision, outputs, failures, drop_reason, .. } = handled;
         let failures_len = failures.len();
         let mut attempts: Vec<_> = failures
             .iter()
@@ -382,7 +382,7 @@ impl From<ReplayedOutcome> for TestedRecord {
             })
             .collect();
         if !matches!(decision, Decision::DeadLettered(_)) {
-            attempts.push(TestedAttempt { reason: dropped, ..attempt(decision.into()) });
+            attempts.push(TestedAttempt { reason: drop_reason, ..attempt(decision.into()) });
         }
         let failures = failures.into_iter().map(|(failure, _)| failure).collect();
         Self { attempts, outputs: outputs.into_iter().map(output).collect(), failures }

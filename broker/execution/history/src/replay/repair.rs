@@ -499,7 +499,7 @@ impl LaneRepair<'_> {
         self.replay.play(analysis, ReplayPeriod::Recorded)?;
         self.follow_cursor(context)?;
         self.replay.complete()?;
-        if context.has_state || self.replay.runner.calls().has_changed {
+        if context.has_state || self.replay.runner.state().has_changed {
             self.check_state_is_complete(job)?;
         }
 
@@ -526,7 +526,7 @@ impl LaneRepair<'_> {
         let replayed_history = self.replay.events.epoch.map(|epoch| epoch.history_ts);
         if replayed_history.is_some_and(|history_ts| history_ts != cursor.record.history_ts()) {
             // A reset has forgotten the state since the lane's last commit.
-            self.replay.runner.restart(Some(scratch_state(db)));
+            self.replay.runner.restart_with(scratch_state(db));
         }
         if context.round == Round::Final && self.replay.runner.consumer.stream.is_some() {
             self.remove_unattempted_timers(&cursor)?;
@@ -545,7 +545,7 @@ impl LaneRepair<'_> {
             if let Some(stored) = self.replay.events.history.record(position)?
                 && let Ok(timer) = Timer::try_from(&stored.record.to_record())
             {
-                self.replay.runner.calls().remove_timer(&timer)?;
+                self.replay.runner.state().remove_timer(&timer)?;
             }
         }
         Ok(())

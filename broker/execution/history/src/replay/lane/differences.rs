@@ -13,10 +13,11 @@ use super::LaneReplay;
 use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
 use crate::replay::Result;
 use crate::replay::amendments::{Amendment, AmendmentKey, difference};
-use crate::replay::compare::{EffectiveOutcome, Outcome, compare, count, count_difference};
+use crate::replay::compare::{
+    EffectiveOutcome, Outcome, ReplayedOutcome, compare, count, count_difference,
+};
 use crate::replay::events::{Attempt, input_of};
 use crate::replay::outputs::RecordedOutput;
-use crate::replay::runner::ReplayedOutcome;
 
 /// A record or timer that is compared.
 pub(super) struct Subject<'a> {
@@ -106,7 +107,7 @@ impl LaneReplay<'_> {
         };
         let ([kept, retracted], added) =
             difference(old_outputs, handled.map_or(&[], |handled| &handled.outputs));
-        let were_sent = handled.is_some_and(|handled| handled.were_sent);
+        let were_sent = handled.is_some_and(|handled| handled.were_requests_sent);
         let cursor = self.job.db.views.cursor(self.job.lane(source));
         let is_repeated =
             cursor.is_some_and(|cursor| cursor.record.is_reset_since(Timestamp(key[0]), offset));

@@ -25,8 +25,9 @@ use super::differences::shown;
 use crate::backward::{BackwardReader, batch_bytes};
 use crate::replay::Result;
 use crate::replay::claims::ClaimOwners;
+use crate::replay::compare::ReplayedOutcome;
 use crate::replay::events::input_of;
-use crate::replay::runner::{Purpose, ReplayedOutcome, Runner};
+use crate::replay::runner::{Purpose, Runner};
 use crate::replay::spill::entries;
 
 /// The size of a sample of records or timers.
@@ -103,8 +104,8 @@ impl LaneReplay<'_> {
         // Makes the differences of the replay visible, so that they are not reported twice.
         self.commit()?;
         for runner in self.runners() {
-            runner.restart(Some(Arc::clone(&state)));
-            runner.calls().store.claims.owners = Arc::new(ClaimOwners::empty(0));
+            runner.restart_with(Arc::clone(&state));
+            runner.state().store.claims.owners = Arc::new(ClaimOwners::empty(0));
         }
 
         let is_stream = self.runner.consumer.stream.is_some();

@@ -72,7 +72,7 @@ impl TestLane {
         );
         let mut runner =
             Runner::new(Consumer::new(inputs, context, version, spec, guest), claims, None);
-        runner.restart(Some(Arc::clone(&states[0])));
+        runner.restart_with(Arc::clone(&states[0]));
         let mut clocks = LaneClocks::new(&runner.consumer, &[]);
         if let Some(clocks) = &mut clocks {
             clocks.advance(version.created_ts);
@@ -91,7 +91,7 @@ impl TestLane {
             )));
         };
         let row = StateKey::row(*table, key);
-        self.runner.calls().change(&row, record.value.as_deref())
+        self.runner.state().change(&row, record.value.as_deref())
     }
 
     /// Handles a record of the source with this index, as one of `topic`.
@@ -103,7 +103,7 @@ impl TestLane {
         record: Record,
     ) -> Result<TestedRecord> {
         if self.clocks.is_none() && self.state != source {
-            self.runner.calls().set_state(Arc::clone(&self.states[source]));
+            self.runner.state().replace(Arc::clone(&self.states[source]));
             self.state = source;
         }
         let input = source + usize::from(self.clocks.is_some());
@@ -125,8 +125,8 @@ impl TestLane {
         let Some(clocks) = self.clocks.as_ref().map(LaneClocks::current) else {
             return Ok(None);
         };
-        let Some(timer) = self.runner.calls().next_timer(clocks, &HeldKeys::default())? else {
-            return self.runner.calls().applied().map(|_| None);
+        let Some(timer) = self.runner.state().next_timer(clocks, &HeldKeys::default())? else {
+            return self.runner.state().flush().map(|_| None);
         };
         let offset = self.next_timer;
         self.next_timer = offset.next();
@@ -154,7 +154,7 @@ impl TestLane {
                 Error::ReplayRejected(why) => rejected(why).into(),
                 error => error,
             })?;
-        self.runner.calls().applied()?;
+        self.runner.state().flush()?;
         self.requests.add(&self.runner.consumer, call, &handled.outputs);
         Ok(handled.into())
     }

@@ -103,7 +103,7 @@ impl StateComparison {
         summary: &mut RepairSummary,
         mut swap: Option<&mut Pages>,
     ) -> Result<()> {
-        let repaired = runner.calls().applied()?;
+        let repaired = runner.state().flush()?;
         let stream = runner.consumer.stream.as_ref().map(|stream| &stream.spec);
         let label = lane_label(stream, &runner.consumer.spec().topic, lane.source.index);
         let progress = job.db.views.cursor(lane).and_then(|cursor| cursor.record.stream);
@@ -136,7 +136,7 @@ impl StateComparison {
         }
 
         // The keys that the runner changes from now on are candidates too.
-        runner.calls().changed_keys = Some(next_candidates);
+        runner.state().changed_keys = Some(next_candidates);
         Ok(())
     }
 }
