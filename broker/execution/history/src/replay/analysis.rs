@@ -20,9 +20,10 @@ use logmill_state::views::dead_letters::DeadLetterIndex;
 use logmill_wire::Decision;
 
 use super::Result;
-use super::amendments::{Amendment, RepairEntry, attempt_key, read_entries};
+use super::amendments::{Amendment, AmendmentKey, RepairEntry};
 use super::history::{HistoryReader, RecordedCommit, is_dead_letter, is_retried};
 use super::job::Job;
+use super::pages::read_page;
 use super::spill::{SpillMap, key_of};
 use super::version::Version;
 use failures::Settlement;
@@ -242,7 +243,7 @@ fn read_earlier_repairs(
         }
         let mut next = repair.amendments.start;
         while next < repair.amendments.end {
-            for entry in read_entries(job, &mut next)? {
+            for entry in read_page(job, &mut next)? {
                 add_repair_entry(entry, lanes, versions)?;
             }
         }
@@ -260,12 +261,12 @@ fn add_repair_entry(
             if let Some(lane) = lanes.get(&lane) {
                 // Retracted outputs are no part of the amended outcome, and may be large.
                 amendment.retracted.clear();
-                lane.amendments.insert(&amendment.key, &amendment)?;
+                lane.amendments.insert(amendment.key.parts(), &amendment)?;
             }
         }
         RepairEntry::Deferred(lane, key) => {
             if let Some(lane) = lanes.get(&lane) {
-                lane.deferred.insert(&key, &())?;
+                lane.deferred.insert(key.parts(), &())?;
             }
         }
         RepairEntry::Claim(hash, owner) => {
@@ -355,7 +356,7 @@ impl LaneAnalysis {
             return Ok(());
         }
 
-        let amendment = self.amendments.get(&attempt_key(commit, index))?;
+        let amendment = self.amendments.get(AmendmentKey::for_attempt(commit, index).parts())?;
         let settlement = Settlement {
             first_attempt,
             last_attempt: commit.csn,

@@ -31,7 +31,7 @@ use logmill_wasm::Failure;
 use logmill_wire::{DeadLetterStatus, Decision};
 
 use super::Result;
-use super::amendments::attempt_key;
+use super::amendments::AmendmentKey;
 use super::analysis::{AttemptPoint, FailureHistory, LaneAnalysis};
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
@@ -363,8 +363,8 @@ impl<'a> Events<'a> {
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Attempt> {
         let RecordedAttempt { position, decision, is_redriven, clocks, .. } = *attempt;
-        let amended =
-            analysis.amendments.get(&attempt_key(commit, index))?.map(EffectiveOutcome::from);
+        let key = AmendmentKey::for_attempt(commit, index);
+        let amended = analysis.amendments.get(key.parts())?.map(EffectiveOutcome::from);
         // Nearly all records succeed at once, and need no lookup.
         let failure = if takes_effect(decision) && !is_redriven && amended.is_none() {
             FailureHistory::default()
@@ -382,7 +382,7 @@ impl<'a> Events<'a> {
             skip_reason: failure.skip_reason(self.job.record.mode),
             edited_redrive: if is_edited { failure.successful_redrive } else { None },
             is_deferred_by_repair: is_retried(decision)
-                && analysis.deferred.get(&attempt_key(commit, index))?.is_some(),
+                && analysis.deferred.get(key.parts())?.is_some(),
         });
         let mut timer = None;
         if let Some(stored) = &stored {

@@ -1,9 +1,11 @@
 //! Replays one lane: passes its events to the versions, compares their outcomes, and commits the progress.
 //!
-//! Each commit is conditional on the previous one, and holds the outputs of a shadow replay, which are therefore
-//! written once. After a restart, a module with state gets the earlier events again, without any effect.
+//! Each commit of progress is conditional on the previous one, and holds the outputs of a shadow replay, which are
+//! therefore written once. The private state is not durable. So after a restart, a module with state gets the earlier
+//! events again, and their outcomes are discarded.
 
 mod differences;
+mod examples;
 mod trial;
 
 use std::collections::BTreeSet;
@@ -22,11 +24,12 @@ use logmill_state::store::{scratch_state, state_before};
 use logmill_state::views::replays::revision_precondition;
 use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
 
-use super::amendments::{Findings, attempt_key, timer_key, timers_of};
+use super::amendments::AmendmentKey;
 use super::analysis::{LaneAnalysis, Window};
 use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome};
 use super::events::{Action, Attempt, Event, Events, Selection, Step};
-use super::history::{HistoryReader, StoredRecord, takes_effect};
+use super::findings::Findings;
+use super::history::{HistoryReader, RecordedCommit, StoredRecord, is_retried, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
@@ -34,7 +37,7 @@ use super::runner::{Runner, timer_identity};
 use super::version::Version;
 use super::{Result, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
-use differences::Subject;
+use differences::{Current, Subject};
 
 /// A lane that is being replayed.
 pub(super) struct LaneReplay<'a> {
@@ -42,20 +45,30 @@ pub(super) struct LaneReplay<'a> {
     /// For a stream module, its source is the timers partition.
     pub(super) id: LaneId,
     pub(super) events: Events<'a>,
+    /// Runs the replayed version.
     pub(super) runner: Runner,
     /// Runs the version that the outcomes are compared with, if there is one.
     baseline: Option<Runner>,
+    /// Reads the old outputs of the records that differ.
     outputs: OutputReader,
     /// Set in a repair.
     pub(super) findings: Option<Findings>,
+    /// Includes the outcomes in `pending`.
     pub(super) progress: ReplayProgressRecord,
-    /// The changes for the next commit.
     pending: PendingCommit,
-    committed: Instant,
+    last_commit_at: Instant,
+}
+
+/// The outcomes of a record or timer in the versions that run. One is `None` if its version has not fired the timer, or
+/// has not got the record.
+#[derive(Default)]
+struct Outcomes {
+    replayed: Option<ReplayedOutcome>,
+    baseline: Option<ReplayedOutcome>,
 }
 
 impl<'a> LaneReplay<'a> {
-    /// Begins at the durable progress, with empty state.
+    /// Begins at the durable progress, with empty state. `versions` has the replayed version, and then any baseline.
     pub(super) fn new(
         job: &'a Job,
         analysis: &LaneAnalysis,
@@ -64,26 +77,23 @@ impl<'a> LaneReplay<'a> {
     ) -> Result<Self> {
         let source = analysis.plan.source;
         let runner = Runner::for_lane(job, &versions[0], source)?;
+        let baseline = versions.get(1).map(|version| Runner::for_lane(job, version, source));
         Ok(Self {
             job,
             id: job.lane(source),
             events: Events::new(job, analysis, Arc::clone(&runner.consumer), selection),
             runner,
-            baseline: versions
-                .get(1)
-                .map(|version| Runner::for_lane(job, version, source))
-                .transpose()?,
+            baseline: baseline.transpose()?,
             outputs: OutputReader::new(job),
             findings: job.is_repair().then(|| Findings::new(&job.db, source)),
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
             pending: PendingCommit::default(),
-            committed: Instant::now(),
+            last_commit_at: Instant::now(),
         })
     }
 
     /// Makes a dry run or a shadow replay, in which the history ends with the commit `end`.
     pub(super) fn run(mut self, analysis: &LaneAnalysis, end: Csn) -> Result<()> {
-        let job = self.job;
         if self.progress.is_complete {
             return Ok(());
         }
@@ -92,7 +102,8 @@ impl<'a> LaneReplay<'a> {
             self.enter(window)?;
             self.play(analysis, ReplayPeriod::Recorded)?;
         } else if self.events.are_all_later() {
-            self.load_state(Some((Csn(end.0 + 1), job.record.created_ts)))?;
+            // The lane will handle these records with the state that it has now.
+            self.load_state_before(end.next(), self.job.record.created_ts)?;
         }
         self.play(analysis, ReplayPeriod::Later)?;
         self.try_on_current_state()?;
@@ -101,144 +112,149 @@ impl<'a> LaneReplay<'a> {
 
     /// Continues at the first commit of the window, with the state that the lane had before it.
     pub(super) fn enter(&mut self, window: &Window) -> Result<()> {
-        let is_needed = window.had_state || self.job.has_tables();
-        let state_from =
-            self.load_state(is_needed.then_some((window.start.csn, window.start_ts)))?;
-        self.events.history = HistoryReader::new(self.job, window.decisions_offset, state_from);
+        let job = self.job;
+        let mut state_offset = Offset::ZERO;
+        // A version with tables needs the offset even if the state was empty, to find the rows of later commits.
+        if window.had_state || job.has_tables() {
+            state_offset = self.load_state_before(window.start.csn, window.start_ts)?;
+        } else {
+            for runner in self.runners() {
+                runner.restart_with(scratch_state(&job.db));
+            }
+        }
+        self.events.history = HistoryReader::new(job, window.decisions_offset, state_offset);
         Ok(())
     }
 
-    /// Gives each version the state before a commit, or none. Returns the offset of that commit in `_state`.
-    fn load_state(&mut self, before: Option<(Csn, Timestamp)>) -> Result<Offset> {
-        let (job, id) = (self.job, self.id);
-        self.runners().try_fold(Offset::ZERO, |_, runner| {
-            let loaded = before
-                .map(|(csn, time)| job.wait(state_before(&job.db, id, csn, time)))
-                .transpose()?;
-            let (state, from) = loaded.unwrap_or_else(|| (scratch_state(&job.db), Offset::ZERO));
+    /// Gives each version its own copy of the lane's state before a commit, which was made at this time. Returns the
+    /// offset of that commit in `_state`.
+    fn load_state_before(&mut self, csn: Csn, time: Timestamp) -> Result<Offset> {
+        let Self { job, id, .. } = *self;
+        let mut state_offset = Offset::ZERO;
+        for runner in self.runners() {
+            let (state, offset) = job.wait(state_before(&job.db, id, csn, time))?;
             runner.restart_with(state);
-            Ok(from)
-        })
+            state_offset = offset;
+        }
+        Ok(state_offset)
     }
 
-    /// The runner of the replayed version, and then that of the baseline.
+    /// The runner of the replayed version, and then the runner of the baseline.
     fn runners(&mut self) -> impl Iterator<Item = &mut Runner> {
         once(&mut self.runner).chain(&mut self.baseline)
     }
 
-    /// Replays the events of a period, as far as they are surveyed.
+    /// Replays the events of a period, as far as they are analyzed.
     pub(super) fn play(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<()> {
         loop {
             let steps = Arc::new(self.read_steps(analysis, period)?);
-            self.runners().for_each(|runner| runner.feed(Arc::clone(&steps)));
+            for runner in self.runners() {
+                runner.feed(Arc::clone(&steps));
+            }
             if steps.is_empty() {
                 return Ok(());
             }
-            steps
-                .iter()
-                .enumerate()
-                .try_for_each(|(index, step)| self.play_step(analysis, index, step))?;
+            for (index, step) in steps.iter().enumerate() {
+                self.play_step(analysis, index, step)?;
+            }
         }
     }
 
+    /// Reads as many steps as the runners may get at once. Returns none at the end of the period.
     fn read_steps(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<Vec<Step>> {
-        let (mut steps, mut bytes, mut batches) =
-            (Vec::with_capacity(REPLAY_STEPS_MAX), 0, BTreeSet::new());
+        let mut steps = Vec::with_capacity(REPLAY_STEPS_MAX);
+        let mut memory = StepsMemory::default();
         while steps.len() < REPLAY_STEPS_MAX
-            && bytes < REPLAY_CHANGES_BYTES
+            && memory.bytes < REPLAY_CHANGES_BYTES
             && let Some(step) = self.events.next(analysis, period)?
         {
-            bytes += match &step.event {
-                // A call before a restart that changed nothing need not be repeated.
-                Event::Attempt(attempt)
-                    if !attempt.continues
-                        && !self.progress.has_state
-                        && step.position < self.progress.position =>
-                {
-                    continue;
-                }
-                // A record keeps its whole batch in memory.
-                Event::Attempt(Attempt {
-                    stored: Some(StoredRecord { envelope, record }), ..
-                }) => {
-                    let is_new = batches.insert(envelope.crc);
-                    if is_new {
-                        envelope.bytes as usize
-                    } else {
-                        record.value().map_or(0, <[u8]>::len)
-                    }
-                }
-                Event::Rows(rows) => rows
-                    .iter()
-                    .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len))
-                    .sum(),
-                // The versions must not pass it before the timers of earlier repairs are looked at.
-                Event::Advance { .. } if !analysis.amendments.is_empty() => REPLAY_CHANGES_BYTES,
-                Event::Advance { held, .. } => held.len() * size_of::<u64>(),
-                _ => 0,
-            };
+            if self.is_unnecessary_after_restart(&step) {
+                continue;
+            }
+            memory.add(&step.event);
+            // `report_vanished_timers` may change the state, so the runners must not get ahead of it.
+            let must_be_last =
+                matches!(step.event, Event::Advance { .. }) && !analysis.amendments.is_empty();
             steps.push(step);
+            if must_be_last {
+                break;
+            }
         }
         Ok(steps)
     }
 
-    /// Compares the outcomes of one event.
+    /// Whether a step was reported before a restart, and later steps cannot depend on it.
+    fn is_unnecessary_after_restart(&self, step: &Step) -> bool {
+        matches!(&step.event, Event::Attempt(attempt) if !attempt.continues)
+            && !self.progress.has_state
+            && step.position < self.progress.position
+    }
+
+    /// Reports the outcomes of the step with this index: first those of its new timers, and then its own.
     fn play_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
-        let mut at = step.position;
-        let place = match &step.event {
-            Event::Attempt(Attempt { recorded: Some(recorded), .. }) => {
-                Some((&recorded.commit, recorded.index))
-            }
-            Event::Advance { commit: Some(commit), .. } => Some((commit, usize::MAX)),
-            _ => None,
-        };
+        let mut position = step.position;
         while let Some(timer) = self.next_new_timer(index)? {
-            let outcomes = self.take(index, Some(&timer));
-            let key = place.map(|(commit, index)| timer_key(commit, index, &timer));
-            let amended = key.map(|key| analysis.amendments.remove(&key)).transpose()?.flatten();
-            if self.advance(&mut at, step.selects_timers) {
-                let effective = amended.map(EffectiveOutcome::from).unwrap_or_default();
-                let known = (at.period == ReplayPeriod::Recorded)
-                    .then(|| (key.unwrap_or_default(), &effective));
-                self.report(
-                    Subject { attempt: None, new_timer: Some((&timer).into()), known },
-                    outcomes,
-                )?;
+            let outcomes = self.take_outcomes(index, Some(&timer));
+            let key = new_timer_key(&step.event, &timer);
+            // An earlier repair may have fired the same timer.
+            let amendment = match &key {
+                Some(key) => analysis.amendments.remove(key.parts())?,
+                None => None,
+            };
+            if self.pass_outcome(&mut position) && step.selects_timers {
+                let effective = amendment.map(EffectiveOutcome::from).unwrap_or_default();
+                let current = Current { key: key.unwrap_or_default(), effective: &effective };
+                let is_recorded = position.period == ReplayPeriod::Recorded;
+                let subject = Subject::NewTimer(ReplayTimer::from(&timer));
+                self.report(&subject, is_recorded.then_some(current), outcomes)?;
             }
         }
+
         match &step.event {
             Event::Attempt(attempt) => {
-                let outcomes = self.take(index, None);
-                if self.advance(&mut at, true) {
+                let outcomes = self.take_outcomes(index, None);
+                if self.pass_outcome(&mut position) {
                     self.report_attempt(attempt, outcomes)?;
                 }
             }
-            // The timers that only an earlier repair has fired in this commit.
             Event::Advance { commit: Some(commit), .. } if !analysis.amendments.is_empty() => {
-                for amended in analysis.amendments.values(&timers_of(commit)) {
-                    let mut amended = amended?;
-                    let (key, new_timer, effective) =
-                        (amended.key, amended.new_timer.take(), EffectiveOutcome::from(amended));
-                    analysis.amendments.remove(&key)?;
-                    if let Some(ReplayTimer { key, name, at, .. }) =
-                        new_timer.as_ref().filter(|_| effective.had_requests)
-                    {
-                        self.runner.state().mark_requests_sent(key, name, *at)?;
-                    }
-                    if self.advance(&mut at, step.selects_timers) {
-                        let known = Some((key, &effective));
-                        self.report(Subject { attempt: None, new_timer, known }, [None, None])?;
-                    }
-                }
+                self.report_vanished_timers(analysis, commit, step, position)?;
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// The first of the timers that the versions fire next in a step.
+    /// Reports the timers that an earlier repair has fired in a commit, but no version has now. These are the amendments
+    /// of new timers that remain at the end of the commit.
+    fn report_vanished_timers(
+        &mut self,
+        analysis: &LaneAnalysis,
+        commit: &RecordedCommit,
+        step: &Step,
+        mut position: ReplayPosition,
+    ) -> Result<()> {
+        for amendment in analysis.amendments.values(&AmendmentKey::new_timers_prefix(commit)) {
+            let mut amendment = amendment?;
+            let key = amendment.key;
+            analysis.amendments.remove(key.parts())?;
+            let timer = amendment.new_timer.take().expect("its key is that of a new timer");
+            let effective = EffectiveOutcome::from(amendment);
+
+            if effective.had_requests {
+                self.runner.state().mark_requests_sent(&timer.key, &timer.name, timer.at)?;
+            }
+            if self.pass_outcome(&mut position) && step.selects_timers {
+                let current = Current { key, effective: &effective };
+                self.report(&Subject::NewTimer(timer), Some(current), Outcomes::default())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The earliest of the new timers that the versions fire next in a step.
     fn next_new_timer(&mut self, step: usize) -> Result<Option<Timer>> {
-        let mut first = None::<Timer>;
+        let mut first: Option<Timer> = None;
         for runner in self.runners() {
             if let Some(timer) = runner.next_new_timer(step)?
                 && first.as_ref().is_none_or(|first| timer_identity(timer) < timer_identity(first))
@@ -249,118 +265,133 @@ impl<'a> LaneReplay<'a> {
         Ok(first)
     }
 
-    fn take(&mut self, step: usize, new_timer: Option<&Timer>) -> [Option<ReplayedOutcome>; 2] {
-        [
-            self.runner.take(step, new_timer),
-            self.baseline.as_mut().and_then(|baseline| baseline.take(step, new_timer)),
-        ]
+    fn take_outcomes(&mut self, step: usize, new_timer: Option<&Timer>) -> Outcomes {
+        Outcomes {
+            replayed: self.runner.take(step, new_timer),
+            baseline: self.baseline.as_mut().and_then(|baseline| baseline.take(step, new_timer)),
+        }
     }
 
-    /// Moves the progress to an outcome. Returns whether that is selected, and was not reported before a restart.
-    fn advance(&mut self, at: &mut ReplayPosition, is_selected: bool) -> bool {
-        let is_new = *at > self.progress.position;
-        self.progress.position = self.progress.position.max(*at);
-        at.outcome += 1;
-        is_new && is_selected
+    /// Moves the progress to the outcome at `position`, and `position` to the step's next outcome. Returns false if the
+    /// outcome was already reported before a restart.
+    fn pass_outcome(&mut self, position: &mut ReplayPosition) -> bool {
+        let is_new = *position > self.progress.position;
+        self.progress.position = self.progress.position.max(*position);
+        position.outcome += 1;
+        is_new
     }
 
-    fn report_attempt(
-        &mut self,
-        attempt: &Attempt,
-        outcomes: [Option<ReplayedOutcome>; 2],
-    ) -> Result<()> {
-        let RecordPosition { partition, offset } = attempt.position;
-        if let (Action::Skip(reason), None, Some(recorded)) =
-            (&attempt.action, &outcomes[0], &attempt.recorded)
+    fn report_attempt(&mut self, attempt: &Attempt, outcomes: Outcomes) -> Result<()> {
+        if let Action::Skip(reason) = attempt.action
+            && outcomes.replayed.is_none()
+            && let Some(original) = &attempt.recorded
         {
-            return self.skip(attempt, recorded, *reason);
+            return self.report_skipped(attempt, original, reason);
         }
         if attempt.continues || !attempt.is_selected {
             return Ok(());
         }
+
+        let RecordPosition { partition, offset } = attempt.position;
         match self.progress.next.iter_mut().find(|(source, _)| *source == partition) {
             Some((_, next)) => *next = offset.next().max(*next),
             None => self.progress.next.push((partition, offset.next())),
         }
-        let known = attempt
-            .recorded
-            .as_ref()
-            .map(|then| (attempt_key(&then.commit, then.index), &then.effective));
-        self.report(Subject { attempt: Some(attempt), new_timer: None, known }, outcomes)
+        let current = attempt.recorded.as_ref().map(|original| Current {
+            key: AmendmentKey::for_attempt(&original.commit, original.index),
+            effective: &original.effective,
+        });
+        self.report(&Subject::Attempt(attempt), current, outcomes)
     }
 
     /// Accounts for a recorded attempt that the replayed version has not got.
-    fn skip(
+    fn report_skipped(
         &mut self,
         attempt: &Attempt,
-        recorded: &OriginalAttempt,
+        original: &OriginalAttempt,
         reason: SkipReason,
     ) -> Result<()> {
         let is_removed = reason == SkipReason::Removed;
+        // The private state lacks whatever this record has changed in the lane.
         let is_omitted =
-            is_removed && recorded.effective.outcome.decision.is_some_and(takes_effect);
-        // A record that awaits a retry has no last attempt.
-        let is_counted = match reason {
-            SkipReason::Unsettled => attempt.number <= 1 && !recorded.is_redriven,
+            is_removed && original.effective.outcome.decision.is_some_and(takes_effect);
+        if is_omitted {
+            self.progress.counts.omitted += 1;
+        }
+        // Each record counts once, at its last attempt. One that awaits a retry has none, and counts at its first.
+        let stands_for_record = match reason {
+            SkipReason::Unsettled => attempt.is_first(),
             _ => !attempt.continues,
         };
-        match &mut self.findings {
-            Some(findings) => {
-                findings.skip(attempt.position, recorded, reason, is_counted, is_omitted)?
-            }
-            None if is_removed && attempt.is_selected && !recorded.is_redriven => {
-                self.job.check_retained(self.id.source, attempt.position)?
-            }
-            None => {}
+        // A dry run reports removed records as a period, not one by one.
+        let is_counted = !is_removed || self.job.is_repair();
+        if stands_for_record && attempt.is_selected && is_counted {
+            self.progress.counts.skipped += 1;
         }
-        let counts = &mut self.progress.counts;
-        counts.omitted += u64::from(is_omitted);
-        counts.skipped += u64::from(
-            is_counted && attempt.is_selected && (!is_removed || self.findings.is_some()),
-        );
+
+        let Some(findings) = &mut self.findings else {
+            if is_removed && attempt.is_selected && !original.is_redriven {
+                self.job.check_retained(self.id.source, attempt.position)?;
+            }
+            return Ok(());
+        };
+        if is_omitted {
+            findings.omitted = Some((attempt.position, original.commit.append_ts));
+        }
+        if stands_for_record {
+            findings.list_skipped(attempt.position, reason);
+        }
+        if reason == SkipReason::Unsettled && is_retried(original.decision) {
+            findings.defer(AmendmentKey::for_attempt(&original.commit, original.index))?;
+        }
         Ok(())
     }
 
-    /// Compares and writes an outcome.
+    /// Compares an outcome, writes its shadow outputs, and commits the progress if that is due. `current` is `None`
+    /// outside the lane's commits.
     fn report(
         &mut self,
-        subject: Subject<'_>,
-        outcomes: [Option<ReplayedOutcome>; 2],
+        subject: &Subject<'_>,
+        current: Option<Current<'_>>,
+        outcomes: Outcomes,
     ) -> Result<()> {
-        let (job, [handled, baseline]) = (self.job, outcomes);
+        let job = self.job;
         job.pace()?;
-        let keyless = subject.attempt.map_or(0, |attempt| attempt.position.offset.0);
-        self.compare(subject, handled.as_ref(), baseline.as_ref())?;
-        if let Some(ReplayedOutcome { outputs, dead_letter, .. }) =
-            handled.filter(|_| job.record.mode == ReplayMode::Shadow)
+        self.compare(subject, current, &outcomes)?;
+        if job.record.mode == ReplayMode::Shadow
+            && let Some(replayed) = outcomes.replayed
         {
-            // Shadow outputs exist only for comparison, so none is delayed and no request is sent.
-            for write in outputs
-                .into_iter()
-                .chain(dead_letter.map(|letter| *letter))
-                .filter(|write| !write.is_request())
-            {
-                self.pending.push(
-                    RecordWrite {
-                        topic: shadow_topic(&write.topic, job.id)?,
-                        deliver_at: None,
-                        ..write
-                    },
-                    keyless,
-                );
-            }
+            self.write_shadow_outputs(subject, replayed)?;
         }
-        let checks_clock = job.record.rate.is_some() || self.runner.is_drained();
         self.pending.end_outcome();
-        if self.pending.is_full(job)
-            || (checks_clock && self.committed.elapsed() >= REPLAY_COMMIT_EVERY)
-        {
+
+        // Without a rate, the outcomes of a batch call take no time to report, so one look at the clock suffices.
+        let may_be_due = job.record.rate.is_some() || self.runner.is_drained();
+        let is_due = may_be_due && self.last_commit_at.elapsed() >= REPLAY_COMMIT_EVERY;
+        if is_due || self.pending.is_full(job) {
             self.commit()?;
         }
         Ok(())
     }
 
-    /// Commits that all events so far are replayed, and frees what only a running lane needs.
+    /// Shadow outputs exist only for comparison, so none is delayed, and no request is sent.
+    fn write_shadow_outputs(
+        &mut self,
+        subject: &Subject<'_>,
+        outcome: ReplayedOutcome,
+    ) -> Result<()> {
+        let partition_seed = subject.offset().unwrap_or_default().0;
+        let dead_letter = outcome.dead_letter.map(|letter| *letter);
+        for write in outcome.outputs.into_iter().chain(dead_letter) {
+            if !write.is_request() {
+                let topic = shadow_topic(&write.topic, self.job.id)?;
+                self.pending.push(RecordWrite { topic, deliver_at: None, ..write }, partition_seed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits that all events so far are replayed, and frees the memory that only a running lane needs.
     pub(super) fn complete(&mut self) -> Result<()> {
         let state = self.runner.state().flush()?;
         self.runner.restart_with(state);
@@ -370,25 +401,70 @@ impl<'a> LaneReplay<'a> {
         self.commit()
     }
 
+    /// Commits the progress with the pending writes and examples, unless it is unchanged.
     fn commit(&mut self) -> Result<()> {
-        let (job, source) = (self.job, self.id.source);
-        let has_changed = self
-            .runners()
-            .map(Runner::state)
-            .any(|state| state.has_changed || state.store.claims.has_new);
-        self.progress.has_state |= has_changed;
+        let job = self.job;
+        let source = self.id.source;
+        let mut states = self.runners().map(Runner::state);
+        let has_state = states.any(|state| state.has_changed || state.store.claims.has_new);
+        drop(states);
+        self.progress.has_state |= has_state;
+
         let durable = job.progress(source);
         if durable.as_deref() != Some(&self.progress) {
             self.progress.revision += 1;
-            self.pending.records.push(ReplaysRecord::Progress(
+            let mut pending = std::mem::take(&mut self.pending);
+            pending.records.push(ReplaysRecord::Progress(
                 job.id,
                 source,
                 Some(self.progress.clone()),
             ));
             let precondition = revision_precondition(job.id, source, durable.as_deref());
-            std::mem::take(&mut self.pending).commit(job, Some(precondition), OnFailure::Reject)?;
+            pending.commit(job, Some(precondition), OnFailure::Reject)?;
         }
-        self.committed = Instant::now();
+        self.last_commit_at = Instant::now();
         Ok(())
+    }
+}
+
+/// The key of a new timer that fires in an event; `None` unless that event is part of a recorded commit.
+fn new_timer_key(event: &Event, timer: &Timer) -> Option<AmendmentKey> {
+    const AFTER_ALL_ATTEMPTS: usize = usize::MAX;
+    match event {
+        Event::Attempt(Attempt { recorded: Some(original), .. }) => {
+            Some(AmendmentKey::for_new_timer(&original.commit, original.index, timer))
+        }
+        Event::Advance { commit: Some(commit), .. } => {
+            Some(AmendmentKey::for_new_timer(commit, AFTER_ALL_ATTEMPTS, timer))
+        }
+        _ => None,
+    }
+}
+
+/// An estimate of the memory that a list of steps holds.
+#[derive(Default)]
+struct StepsMemory {
+    bytes: usize,
+    /// The checksums of the batches that are counted.
+    batches: BTreeSet<u32>,
+}
+
+impl StepsMemory {
+    fn add(&mut self, event: &Event) {
+        match event {
+            Event::Attempt(Attempt { stored: Some(StoredRecord { envelope, record }), .. }) => {
+                // The first record of a batch keeps all of it in memory. The others count too, as it may be compressed.
+                let is_new_batch = self.batches.insert(envelope.crc);
+                let value_bytes = record.value().map_or(0, <[u8]>::len);
+                self.bytes += if is_new_batch { envelope.bytes as usize } else { value_bytes };
+            }
+            Event::Rows(rows) => {
+                for (key, value) in rows {
+                    self.bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+                }
+            }
+            Event::Advance { held, .. } => self.bytes += held.len() * size_of::<u64>(),
+            Event::Attempt(_) | Event::Reset => {}
+        }
     }
 }

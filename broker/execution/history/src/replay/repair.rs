@@ -32,11 +32,13 @@ use logmill_state::store::scratch_state;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState};
 
-use super::amendments::{Findings, Pages, RepairEntry};
+use super::amendments::RepairEntry;
 use super::analysis::{Analysis, LaneAnalysis};
 use super::events::Selection;
+use super::findings::Findings;
 use super::job::{Job, POLL_INTERVAL};
 use super::lane::LaneReplay;
+use super::pages::Pages;
 use super::pending_commit::PendingCommit;
 use super::plan::has_state;
 use super::version::Version;

@@ -1,208 +1,280 @@
-//! Compares the replayed outcome of a record or timer with its current one, and keeps the first differences.
+//! Compares the replayed outcome of a record or timer with its earlier one. A difference is counted, may be kept as an
+//! example, and in a repair becomes an amendment.
 
 use bytes::Bytes;
-use itertools::Itertools as _;
-use logmill_model::{
-    CorrectionCause, Header, HttpOutput, Offset, PartitionId, Record, RecordSource, Timestamp,
-    TopicName,
-};
+use logmill_model::{CorrectionCause, Offset, PartitionId, RecordSource, TopicName};
 use logmill_state::internal::ReplaysRecord;
-use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayOutput, ReplayTimer, ReplayVerdict};
+use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayTimer};
 
-use super::LaneReplay;
-use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
+use super::{LaneReplay, Outcomes, examples};
 use crate::replay::Result;
-use crate::replay::amendments::{Amendment, AmendmentKey, difference};
+use crate::replay::amendments::{Amendment, AmendmentKey, OutputsDiff};
 use crate::replay::compare::{
-    EffectiveOutcome, Outcome, ReplayedOutcome, compare, count, count_difference,
+    EffectiveOutcome, OriginalAttempt, Outcome, ReplayedOutcome, compare, count, count_difference,
 };
 use crate::replay::events::{Attempt, input_of};
 use crate::replay::outputs::RecordedOutput;
 
-/// A record or timer that is compared.
-pub(super) struct Subject<'a> {
-    /// One of these is set.
-    pub(super) attempt: Option<&'a Attempt>,
-    pub(super) new_timer: Option<ReplayTimer>,
-    /// Set if it is within a commit of the lane.
-    pub(super) known: Option<(AmendmentKey, &'a EffectiveOutcome)>,
+/// The record or timer whose outcomes are compared.
+pub(super) enum Subject<'a> {
+    /// The last attempt at a record, or at a timer that the lane has fired.
+    Attempt(&'a Attempt),
+    /// A timer that the lane has not fired, and that therefore has no offset.
+    NewTimer(ReplayTimer),
+}
+
+/// The outcome that a subject has today, and the key under which a repair would amend it.
+#[derive(Clone, Copy)]
+pub(super) struct Current<'a> {
+    pub(super) key: AmendmentKey,
+    pub(super) effective: &'a EffectiveOutcome,
+}
+
+/// What a replayed outcome is compared with.
+#[derive(Clone, Copy)]
+enum Before<'a> {
+    Current(Current<'a>),
+    /// The outcome in the baseline version; `None` if that has not fired the timer.
+    Baseline(Option<&'a ReplayedOutcome>),
+}
+
+impl Subject<'_> {
+    fn attempt(&self) -> Option<&Attempt> {
+        match self {
+            Self::Attempt(attempt) => Some(attempt),
+            Self::NewTimer(_) => None,
+        }
+    }
+
+    fn original(&self) -> Option<&OriginalAttempt> {
+        self.attempt()?.recorded.as_ref()
+    }
+
+    pub(super) fn offset(&self) -> Option<Offset> {
+        Some(self.attempt()?.position.offset)
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Attempt(attempt) => attempt.key(),
+            Self::NewTimer(timer) => Some(&timer.key),
+        }
+    }
+
+    fn is_timer(&self) -> bool {
+        self.attempt().is_none_or(|attempt| attempt.timer.is_some())
+    }
+
+    fn to_timer(&self) -> Option<ReplayTimer> {
+        match self {
+            Self::Attempt(attempt) => attempt.timer.as_deref().map(ReplayTimer::from),
+            Self::NewTimer(timer) => Some(timer.clone()),
+        }
+    }
+}
+
+impl Before<'_> {
+    fn outcome(self) -> Outcome {
+        match self {
+            Self::Current(current) => current.effective.outcome,
+            Self::Baseline(baseline) => baseline.map_or(Outcome::NOT_FIRED, Outcome::from),
+        }
+    }
 }
 
 impl LaneReplay<'_> {
-    /// Counts an outcome, and compares it with that of the baseline if there is one, and else with the current one. An
-    /// outcome is `None` for a timer that has not fired.
+    /// Counts a replayed outcome, and compares it with the baseline's if there is a baseline, and else with the
+    /// `current` one.
     pub(super) fn compare(
         &mut self,
-        subject: Subject<'_>,
-        handled: Option<&ReplayedOutcome>,
-        baseline: Option<&ReplayedOutcome>,
+        subject: &Subject<'_>,
+        current: Option<Current<'_>>,
+        outcomes: &Outcomes,
     ) -> Result<()> {
-        let Subject { attempt, new_timer, known } = subject;
-        let counts = &mut self.progress.counts;
-        if let Some(handled) = handled {
-            let retries = handled.failures.len() - usize::from(handled.dead_letter.is_some());
-            count(counts, handled.decision, retries as u64);
+        let replayed = outcomes.replayed.as_ref();
+        if let Some(replayed) = replayed {
+            let retries = replayed.failures.len() - usize::from(replayed.dead_letter.is_some());
+            count(&mut self.progress.counts, replayed.decision, retries as u64);
         }
-        let record_key =
-            || attempt.and_then(Attempt::key).or_else(|| Some(&new_timer.as_ref()?.key));
-        let known = known.filter(|_| self.baseline.is_none());
-        let [new, of_baseline] =
-            [handled, baseline].map(|one| one.map_or(Outcome::NOT_FIRED, Outcome::from));
-        let is_timer = attempt.is_none_or(|attempt| attempt.timer.is_some());
-        if known.is_none() && baseline.is_none() && !(is_timer && self.baseline.is_some()) {
-            counts.not_compared += 1;
+
+        let before = match (&self.baseline, &outcomes.baseline) {
+            (None, _) => current.map(Before::Current),
+            // The baseline does not read this record's topic.
+            (Some(_), None) if !subject.is_timer() => None,
+            (Some(_), baseline) => Some(Before::Baseline(baseline.as_ref())),
+        };
+        let Some(before) = before else {
+            self.progress.counts.not_compared += 1;
+            return Ok(());
+        };
+
+        // An earlier repair has retracted all outputs of this record. That still blocks first effects of its key.
+        if let (Some(findings), Before::Current(Current { effective, .. })) =
+            (&self.findings, before)
+            && effective.had_outputs
+            && effective.outcome.outputs == 0
+        {
+            findings.first_effects.add_retraction(subject.key())?;
+        }
+        self.report_if_different(subject, before, replayed)
+    }
+
+    fn report_if_different(
+        &mut self,
+        subject: &Subject<'_>,
+        before: Before<'_>,
+        replayed: Option<&ReplayedOutcome>,
+    ) -> Result<()> {
+        let old = before.outcome();
+        let new = replayed.map_or(Outcome::NOT_FIRED, Outcome::from);
+        let Some(outputs_change) = compare(&old, &new) else { return Ok(()) };
+
+        let (topic, partition) = self.source_of(subject);
+        let counts = &mut self.progress.counts;
+        let example_number =
+            subject.offset().unwrap_or(Offset(ReplaysRecord::NEW_TIMERS.0 + counts.differences));
+        let record = subject.offset().map(|offset| RecordSource {
+            topic: topic.to_string(),
+            partition: partition.index,
+            offset,
+        });
+        count_difference(counts, old.decision, new.decision, outputs_change, record);
+
+        let is_example = self.job.examples.admit();
+        if !is_example && !self.job.is_repair() {
             return Ok(());
         }
-        let old = known.map_or(of_baseline, |(_, effective)| effective.outcome);
-        if let Some((findings, (_, effective))) = self.findings.as_ref().zip(known)
-            && effective.had_outputs
-            && old.outputs == 0
-        {
-            findings.add_retraction(record_key())?;
+        let old_outputs = match before {
+            Before::Current(current) => self.read_current_outputs(subject, current.effective)?,
+            Before::Baseline(_) => Vec::new(),
+        };
+
+        if is_example {
+            let shown_before = match before {
+                Before::Current(_) => examples::from_recorded(old, &old_outputs),
+                Before::Baseline(baseline) => examples::from_replayed(baseline),
+            };
+            let example = self.to_example(subject, shown_before, examples::from_replayed(replayed));
+            self.keep_example(partition, example_number, example);
         }
-        let Some(outputs) = compare(&old, &new) else { return Ok(()) };
-        let source = attempt.map_or(self.id.source, |attempt| attempt.position.partition);
-        let (partition, offset) = (source.index, attempt.map(|attempt| attempt.position.offset));
+        if let Before::Current(current) = before
+            && self.job.is_repair()
+        {
+            self.amend(subject, current, old_outputs, replayed)?;
+        }
+        Ok(())
+    }
+
+    /// The topic and partition of a record, or the lane's timers partition for a timer.
+    fn source_of(&self, subject: &Subject<'_>) -> (TopicName, PartitionId) {
+        let partition =
+            subject.attempt().map_or(self.id.source, |attempt| attempt.position.partition);
         let consumer = &self.runner.consumer;
-        let topic = consumer.inputs[input_of(consumer, source).unwrap_or_default()].topic.clone();
-        let timer = new_timer.clone().or_else(|| attempt?.timer.as_deref().map(ReplayTimer::from));
+        let input = input_of(consumer, partition).unwrap_or_default();
+        (consumer.inputs[input].topic.clone(), partition)
+    }
+
+    /// The outputs that a subject has today: those of the last repair that has changed it, or else the lane's.
+    fn read_current_outputs(
+        &mut self,
+        subject: &Subject<'_>,
+        effective: &EffectiveOutcome,
+    ) -> Result<Vec<RecordedOutput>> {
+        if effective.outcome.outputs == 0 {
+            return Ok(Vec::new());
+        }
+        match (&effective.corrected, subject.original()) {
+            (Some(corrected), _) => Ok(corrected.clone()),
+            (None, Some(original)) => self.outputs.outputs(&original.commit, original.index),
+            (None, None) => Ok(Vec::new()),
+        }
+    }
+
+    fn to_example(
+        &self,
+        subject: &Subject<'_>,
+        mut before: ReplayOutcome,
+        mut after: ReplayOutcome,
+    ) -> ReplayDifference {
+        examples::hide_equal_times(&mut before.outputs, &mut after.outputs);
+        let (topic, partition) = self.source_of(subject);
+        ReplayDifference {
+            topic,
+            partition: partition.index,
+            offset: subject.offset(),
+            timer: subject.to_timer(),
+            on_current_state: false,
+            before,
+            after,
+        }
+    }
+
+    /// Adds an [admitted](crate::replay::job::ExampleBudget::admit) example to the next commit. The partition and the
+    /// number identify it within the replay.
+    pub(super) fn keep_example(
+        &mut self,
+        partition: PartitionId,
+        number: Offset,
+        example: ReplayDifference,
+    ) {
+        self.job.examples.charge(&example);
+        let example = Some(Box::new(example));
+        self.pending.records.push(ReplaysRecord::Difference(
+            self.job.id,
+            partition,
+            number,
+            example,
+        ));
+    }
+
+    /// Adds the amendment that replaces a subject's `current` outcome, which has `old_outputs`, to the findings.
+    fn amend(
+        &mut self,
+        subject: &Subject<'_>,
+        current: Current<'_>,
+        old_outputs: Vec<RecordedOutput>,
+        replayed: Option<&ReplayedOutcome>,
+    ) -> Result<()> {
+        let Current { key, effective } = current;
+        let (topic, partition) = self.source_of(subject);
         let cause = CorrectionCause {
             topic: topic.to_string(),
-            partition,
-            offset,
-            key: record_key().map(Bytes::copy_from_slice),
-            timer: timer.as_ref().map(|timer| (timer.name.clone(), timer.at)),
+            partition: partition.index,
+            offset: subject.offset(),
+            key: subject.key().map(Bytes::copy_from_slice),
+            timer: subject.to_timer().map(|timer| (timer.name, timer.at)),
         };
-        let number = offset.unwrap_or(Offset(ReplaysRecord::NEW_TIMERS.0 + counts.differences));
-        let record =
-            offset.map(|offset| RecordSource { topic: topic.to_string(), partition, offset });
-        count_difference(counts, old.decision, new.decision, outputs, record);
-        let is_kept = self.job.examples.admit();
-        let recorded = attempt.and_then(|attempt| attempt.recorded.as_ref());
-        let old_outputs = match (known.map(|(_, effective)| &effective.corrected), recorded) {
-            _ if old.outputs == 0 || !(is_kept || self.findings.is_some()) => Vec::new(),
-            (Some(None), Some(recorded)) => {
-                self.outputs.outputs(&recorded.commit, recorded.index)?
-            }
-            (corrected, _) => corrected.cloned().flatten().unwrap_or_default(),
-        };
-        if is_kept {
-            let mut before =
-                known.map_or_else(|| shown(baseline), |_| shown_old(old, &old_outputs));
-            let mut after = shown(handled);
-            keep_changed_times(&mut before.outputs, &mut after.outputs);
-            let difference = ReplayDifference {
-                topic,
-                partition,
-                offset,
-                timer,
-                on_current_state: false,
-                before,
-                after,
-            };
-            self.keep_difference(source, number, difference);
-        }
-        let Some((findings, (key, effective))) = self.findings.as_mut().zip(known) else {
-            return Ok(());
-        };
-        let ([kept, retracted], added) =
-            difference(old_outputs, handled.map_or(&[], |handled| &handled.outputs));
-        let were_sent = handled.is_some_and(|handled| handled.were_requests_sent);
-        let cursor = self.job.db.views.cursor(self.job.lane(source));
-        let is_repeated =
-            cursor.is_some_and(|cursor| cursor.record.is_reset_since(Timestamp(key[0]), offset));
+        let new_outputs = replayed.map_or(&[][..], |replayed| &replayed.outputs);
+        let OutputsDiff { kept, retracted, added } = OutputsDiff::new(old_outputs, new_outputs);
+
+        let were_requests_sent = replayed.is_some_and(|replayed| replayed.were_requests_sent);
+        // A later pass of the lane over the same record may have had the effects that this one lacked.
+        let cursor = self.job.db.views.cursor(self.job.lane(partition));
+        let was_processed_again = cursor.is_some_and(|cursor| {
+            cursor.record.is_reset_since(key.commit_time(), subject.offset())
+        });
+
         let amendment = Amendment {
             key,
             cause,
-            partition: source,
-            new_timer,
-            replaced: old.decision,
-            outcome: new,
-            is_first_effect: !effective.had_outputs && !were_sent && !is_repeated,
-            had_requests: effective.had_requests || were_sent,
-            is_edited: attempt.is_some_and(|attempt| attempt.is_edited),
+            partition,
+            new_timer: match subject {
+                Subject::NewTimer(timer) => Some(timer.clone()),
+                Subject::Attempt(_) => None,
+            },
+            replaced: effective.outcome.decision,
+            outcome: replayed.map_or(Outcome::NOT_FIRED, Outcome::from),
+            is_first_effect: !effective.had_outputs && !were_requests_sent && !was_processed_again,
+            had_requests: effective.had_requests || were_requests_sent,
+            is_edited: subject.attempt().is_some_and(|attempt| attempt.is_edited),
             retracted,
             kept,
             added,
-            dead_letter: handled.and_then(|handled| handled.dead_letter.clone()),
+            dead_letter: replayed.and_then(|replayed| replayed.dead_letter.clone()),
         };
-        let failure = handled.and_then(|handled| Some(&handled.failures.last()?.0));
-        findings.add(amendment, recorded.and_then(|recorded| recorded.open_letter), failure)
+        let open_letter = subject.original().and_then(|original| original.open_letter);
+        let last_failure = replayed.and_then(|replayed| replayed.failures.last());
+        let findings = self.findings.as_mut().expect("the replay of a repair has findings");
+        findings.add(amendment, open_letter, last_failure.map(|(failure, _)| failure))
     }
-
-    /// Adds an admitted difference to the next commit, with a partition and a number as its key.
-    pub(super) fn keep_difference(
-        &mut self,
-        source: PartitionId,
-        number: Offset,
-        difference: ReplayDifference,
-    ) {
-        self.job.examples.charge(&difference);
-        let difference = Some(Box::new(difference));
-        self.pending.records.push(ReplaysRecord::Difference(
-            self.job.id,
-            source,
-            number,
-            difference,
-        ));
-    }
-}
-
-fn shown_old(outcome: Outcome, outputs: &[RecordedOutput]) -> ReplayOutcome {
-    let shown = Vec::from_iter(outputs.iter().filter_map(|output| {
-        let topic = if output.destination == HttpOutput::TOPIC {
-            TopicName::requests()
-        } else {
-            output.destination.parse().ok()?
-        };
-        Some(with_time(topic, output.record.as_ref()?))
-    }));
-    let lost = outputs.len() - shown.len();
-    let missing =
-        (lost > 0).then(|| format!("{lost} of its outputs were removed, or were duplicates"));
-    let verdict = outcome.decision.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
-    limited(ReplayOutcome { verdict, detail: None, outputs: shown, missing })
-}
-
-/// An output whose last header is its create time, as a module would set it.
-fn with_time(topic: TopicName, record: &Record) -> ReplayOutput {
-    let mut output = ReplayOutput::new(topic, record);
-    output.headers.push(Header::new(Header::CREATE_TIME, record.create_ts.0.to_string()));
-    output
-}
-
-/// Removes the header of [`with_time`], except from the pairs of records that differ in it.
-fn keep_changed_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
-    for pair in before.iter_mut().zip_longest(after) {
-        let is_changed = pair.as_ref().both().is_some_and(|(old, new)| {
-            new.topic != TopicName::requests() && old.headers.last() != new.headers.last()
-        });
-        if !is_changed {
-            pair.map_any(|old| old.headers.pop(), |new| new.headers.pop());
-        }
-    }
-}
-
-pub(super) fn shown(handled: Option<&ReplayedOutcome>) -> ReplayOutcome {
-    let Some(handled) = handled else { return shown_old(Outcome::NOT_FIRED, &[]) };
-    let outputs = handled.outputs.iter().map(|write| with_time(write.topic.clone(), &write.record));
-    let detail = handled.failures.last().map(|(failure, _)| failure.detail.clone());
-    let verdict = handled.decision.into();
-    let outputs = outputs.collect();
-    limited(ReplayOutcome { verdict, detail, outputs, missing: None })
-}
-
-/// Drops the outputs that exceed the size limit.
-fn limited(outcome: ReplayOutcome) -> ReplayOutcome {
-    let mut bytes = 0;
-    let all = outcome.outputs.len();
-    let fits = |output: &ReplayOutput| {
-        bytes += output.bytes();
-        bytes <= REPLAY_OUTPUTS_BYTES_MAX
-    };
-    let outputs: Vec<_> = outcome.outputs.into_iter().take_while(fits).collect();
-    let omitted = all - outputs.len();
-    let too_large =
-        (omitted > 0).then(|| format!("{omitted} of its outputs are too large to keep"));
-    ReplayOutcome { outputs, missing: outcome.missing.or(too_large), ..outcome }
 }

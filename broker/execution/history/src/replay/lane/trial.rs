@@ -20,8 +20,7 @@ use logmill_state::seed::key_hash;
 use logmill_state::store::{LaneState, state_before};
 use logmill_wire::{ReplayDifference, ReplayTimer};
 
-use super::LaneReplay;
-use super::differences::shown;
+use super::{LaneReplay, examples};
 use crate::backward::{BackwardReader, batch_bytes};
 use crate::replay::Result;
 use crate::replay::claims::ClaimOwners;
@@ -251,10 +250,10 @@ impl LaneReplay<'_> {
                 timer: call.timer().map(ReplayTimer::from),
                 on_current_state: true,
                 // The outputs for a record that is already in the state would mislead.
-                before: shown(Some(&ReplayedOutcome::new(before.decision))),
-                after: shown(Some(after)),
+                before: examples::from_replayed(Some(&ReplayedOutcome::new(before.decision))),
+                after: examples::from_replayed(Some(after)),
             };
-            self.keep_difference(self.id.source, number, difference);
+            self.keep_example(self.id.source, number, difference);
         }
     }
 }

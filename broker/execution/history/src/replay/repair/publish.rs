@@ -9,10 +9,12 @@ use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord};
 
-use crate::replay::amendments::{Amendment, RepairEntry, read_entries, veto_key};
+use crate::replay::amendments::{Amendment, RepairEntry};
+use crate::replay::first_effects::RetractionId;
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
 use crate::replay::outputs::RecordedOutput;
+use crate::replay::pages::read_page;
 use crate::replay::pending_commit::PendingCommit;
 use crate::replay::spill::SpillMap;
 use crate::replay::{Result, rejected};
@@ -79,7 +81,7 @@ impl Publisher<'_> {
     fn load_blocking_retractions(&self) -> Result<()> {
         let mut next = self.repair.amendments.end;
         while next < self.repair.swap.start {
-            for key in read_entries::<[u64; 3]>(self.job, &mut next)? {
+            for key in read_page::<[u64; 3]>(self.job, &mut next)? {
                 self.blocking_retractions.insert(&key, &())?;
             }
         }
@@ -90,7 +92,7 @@ impl Publisher<'_> {
         let end = self.repair.amendments.end;
         let mut next = offset;
         // A repair that changes only state has no page of amendments.
-        let entries = if offset < end { read_entries(self.job, &mut next)? } else { Vec::new() };
+        let entries = if offset < end { read_page(self.job, &mut next)? } else { Vec::new() };
         let phase_after =
             if next < end { RepairPhase::Publishing(next, 0) } else { RepairPhase::Complete };
         Ok(Page { offset, entries, first_item, phase_after })
@@ -162,8 +164,8 @@ impl Publisher<'_> {
         if !amendment.is_first_effect {
             return Ok(false);
         }
-        match amendment.veto(write) {
-            Some(id) => Ok(self.blocking_retractions.get(&veto_key(lane, id))?.is_none()),
+        match RetractionId::blocking(amendment, write) {
+            Some(id) => Ok(self.blocking_retractions.get(&id.in_lane(lane))?.is_none()),
             None => Ok(true),
         }
     }

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 
 use crate::limits::{REPAIR_EXAMPLE_BYTES, REPAIR_PAGE_BYTES};
 use crate::replay::Result;
-use crate::replay::amendments::Pages;
 use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
+use crate::replay::pages::Pages;
 use crate::replay::runner::{Runner, add_keys};
 use crate::replay::spill::entries;
 use crate::state_value::{decode_value, lane_label};
