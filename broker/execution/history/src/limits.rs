@@ -41,7 +41,7 @@ pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
-/// Bytes of outputs that are kept of a record whose outcome differs, before and after each.
+/// Bytes of outputs that an example of a difference keeps, for each of its two outcomes.
 pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
 /// Finished replays that are retained.
 pub(crate) const REPLAYS_KEPT: usize = 20;
@@ -50,11 +50,11 @@ pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
 
 /// Events that a replay passes to a module at once, and outcomes that it collects.
 pub(crate) const REPLAY_STEPS_MAX: usize = 1024;
-/// Milliseconds after which it ends a batch call to report the outcomes.
+/// Milliseconds after which a replay ends a batch call to report the outcomes.
 pub(crate) const REPLAY_CALL_MS: u32 = 100;
-/// How often it repeats an interrupted read, and how often a repair starts over before it stops the lanes to succeed.
+/// How often a replay repeats an interrupted read, and how often a repair starts over before it stops the lanes to succeed.
 pub(crate) const REPLAY_TRIES_MAX: u32 = 3;
-/// Milliseconds by which the earliest start that an error names is later than an old horizon.
+/// Milliseconds that an error adds to the earliest possible start, because retention continues while the user reads it.
 pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
 /// The size at which a page of a repair ends.
 pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
@@ -62,9 +62,9 @@ pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
 pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
 /// How often a confirmed repair catches up with the running lanes before it stops them, at most.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
-/// It stops them earlier after a round with at most this many records.
+/// A repair stops the lanes for its final round as soon as a round has had at most this many records.
 pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
-/// Bytes that are kept of each value in the examples of its preview.
+/// Bytes that are kept of each state value in the examples of a repair's preview.
 pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;
 
 const _: () = assert!(TIMELINE_EVENTS_HELD_MAX > logmill_wire::TimelineQuery::EVENTS_MAX as usize);

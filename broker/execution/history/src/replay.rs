@@ -1,10 +1,20 @@
 //! Replays run a deployment's records through a module again, independently of its lanes.
 //!
 //! ```text
-//! history ──▶ analysis ──▶ events ──▶ runner, one per version ──▶ lane: compare ──▶ differences, shadow topics, repair
+//! request ──▶ plan ──▶ analysis ──▶ events ──▶ runner, one per version ──▶ lane ──▶ differences, shadow topics, repair
 //! ```
 //!
+//! | Step | Module | Result |
+//! |---|---|---|
+//! | Resolve | `request`, `plan` | The versions, and the offsets in each lane |
+//! | Analyze | `analysis` | What became of each failed record, and what earlier repairs have changed |
+//! | Order | `events` | The attempts, table rows and clocks of a lane, as they were recorded |
+//! | Run | `runner` | The outcomes of one version, on a private copy of the state |
+//! | Compare | `lane` | Counts and examples, and for a repair its `amendments` |
+//! | Apply | `repair` | The new state, closed dead letters and corrections |
+//!
 //! `_replays` stores the definition, progress and results of a replay, so it resumes after a broker restart.
+//! `broker/docs/internals/replay.md` follows an example through all steps.
 
 mod amendments;
 mod analysis;
@@ -29,6 +39,7 @@ mod plan;
 mod records;
 mod remaining;
 mod repair;
+mod request;
 mod runner;
 mod spill;
 mod version;
@@ -71,10 +82,17 @@ struct Running {
 }
 
 impl Replays {
+    /// Creates the replays of one shard. None runs until [`resume_all`](Self::resume_all) is called.
     pub fn new(supervisor: Arc<Supervisor>, create_topics: bool) -> Self {
-        let (running, control) = Default::default();
         let db = Arc::clone(&supervisor.db);
-        Self { records: ReplayRecords::new(&db), db, supervisor, create_topics, running, control }
+        Self {
+            records: ReplayRecords::new(&db),
+            db,
+            supervisor,
+            create_topics,
+            running: Mutex::default(),
+            control: Arc::default(),
+        }
     }
 
     /// Resumes the replays that were running when the broker stopped.
@@ -86,9 +104,13 @@ impl Replays {
     fn start(&self, id: ReplayId) {
         let record = self.db.views.replays().record(id);
         let Some(record) = record.filter(|record| is_active(record.state)) else { return };
-        let (db, name) = (Arc::clone(&self.db), record.name.clone());
+        let db = Arc::clone(&self.db);
+        let records = self.records.clone();
+        let name = record.name.clone();
         let job = Job::new(self, id, record);
-        let (stop, status, records) = (job.stop.clone(), job.status.clone(), self.records.clone());
+        let stop = job.stop.clone();
+        let status = job.status.clone();
+
         let task = tokio::spawn(async move {
             let result = db.catch_panic("replay", Some(&name), driver::spawn(job)).await;
             let failure = match result.unwrap_or_else(|_| Err(rejected(PANICKED))) {
@@ -104,6 +126,7 @@ impl Replays {
                 tracing::warn!(replay = %id, %error, "failed to record the end of a replay");
             }
         });
+
         let mut running = self.running.lock();
         running.retain(|_, replay| !replay.task.is_finished());
         running.insert(id, Running { stop, task, status });
@@ -136,6 +159,7 @@ impl Replays {
         let _ = task.await;
     }
 
+    /// Stops the threads of all replays, for a shutdown.
     pub async fn stop_all(&self) {
         let running = std::mem::take(&mut *self.running.lock());
         running.values().for_each(|replay| replay.stop.cancel());

@@ -3,198 +3,105 @@
 use std::collections::HashMap;
 use std::future::Future;
 
-use logmill_catalog::settings::placement::shards_for;
-use logmill_catalog::settings::{ResolvedSettings, routers, unknown_version};
-use logmill_catalog::{Catalog, Principal};
+use logmill_catalog::Principal;
+use logmill_catalog::settings::routers;
 use logmill_model::{
-    DeploymentId, DeploymentSpec, PartitionId, PlacementRequest, ResourceKind, Right, ShardId,
-    StartPosition, Timestamp, TopicName, TopicPolicy, World,
+    DeploymentId, PlacementRequest, ResourceKind, Right, ShardId, TopicName, TopicPolicy,
 };
-use logmill_state::internal::{ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord};
+use logmill_state::internal::{ReplayRange, ReplayRecord};
 use logmill_state::views::replays::Replay;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    RepairChoices, RepairSummary, ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId,
-    ReplayMode, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState,
+    RepairChoices, RepairSummary, ReplayCounts, ReplayDescription, ReplayId, ReplayMode,
+    ReplayPartition, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
-use super::plan::has_state;
-use super::repair::end_with_state_error;
-use super::{Replays, Result, is_active, placement, plan, rejected, shadow_topic};
+use super::request::Resolver;
+use super::{Replays, Result, is_active, placement, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
-use crate::{CatalogError, Error, StateError};
+use crate::{CatalogError, Error};
 
 impl Replays {
     /// Starts a replay, and returns its description immediately.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`]; [`Error::ReplayRejected`] with the reason;
-    /// [`StateError::ShardUnavailable`]. Nothing has changed then.
+    /// [`StateError::ShardUnavailable`](crate::StateError::ShardUnavailable). Nothing has changed then.
     pub async fn create<F: Future<Output = Result<()>>>(
         &self,
         principal: &Principal,
         request: ReplayRequest,
         create_topics: impl FnOnce(Vec<TopicCreate>) -> F,
     ) -> Result<ReplayDescription> {
-        let (db, name, mode) = (&self.db, &request.name, request.mode);
-        let deployment = db.views.catalog().existing(name)?.id;
-        let last_repair =
-            || db.views.replays().repairs_of(deployment).next_back().map(|(id, _)| id);
-        let planned_after = last_repair();
-        let (record, _hold) = self.plan(principal, &request).await?;
+        let db = &*self.db;
+        let deployment = db.views.catalog().existing(&request.name)?.id;
+        let repair_before = self.last_repair(deployment);
+
+        // Resolving may compile a module, so it runs without the lock.
+        let catalog = db.views.catalog();
+        let supervisor = &*self.supervisor;
+        let resolver = Resolver { supervisor, db, catalog: &catalog, principal, request: &request };
+        let (record, _hold) = resolver.resolve().await?;
         let evicted = placement::evict_parts(db, &record.shards).await?;
+
         let _guard = self.control.lock().await;
-        let replays = db.views.replays();
-        let unfinished = replays.all().find(|(_, other, _)| {
-            mode == ReplayMode::Repair
-                && (other.deployment, other.mode) == (deployment, mode)
-                && !other.state.has_ended()
-        });
-        if let Some((other, ..)) = unfinished.filter(|(_, other, _)| other.choices.is_some()) {
-            return Err(rejected(format!(
-                "repair {other} of {name} is being applied; wait for it with `logmill replay confirm {other}`"
-            )));
-        }
-        if last_repair() > planned_after {
+        let superseded = self.superseded_repair(&record)?;
+        if self.last_repair(deployment) > repair_before {
             return Err(rejected("a repair was applied while the replay was started; try again"));
         }
-        let running = replays.all().filter(|(_, record, _)| is_active(record.state)).count();
-        if running >= REPLAYS_RUNNING_MAX {
-            return Err(rejected(format!(
-                "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
-            )));
-        }
-        let id = placement::id_of(db, &request)?;
+        self.check_running_limit()?;
+        let id = placement::new_id(db, &request)?;
         authorize(principal, id, &record)?;
-        let outputs = destinations(id, &record);
-        routers::check_replay(&db.views.catalog(), &outputs)?;
-        if mode == ReplayMode::Shadow && db.is_controller() {
+        routers::check_replay(&db.views.catalog(), &destinations(id, &record))?;
+
+        if record.mode == ReplayMode::Shadow && db.is_controller() {
             create_topics(self.missing_shadow_topics(id, &record)?).await?;
         }
-        if let Some((other, ..)) = unfinished {
-            self.set_state(other, ReplayState::Canceled).await?;
+        if let Some(preview) = superseded {
+            self.set_state(preview, ReplayState::Canceled).await?;
         }
         self.records.commit(id, record, evicted).await?;
         self.start(id);
         self.describe(id, false)
     }
 
-    /// Checks a request, and resolves its versions and ranges. Also returns a hold on the records.
-    async fn plan(
-        &self,
-        principal: &Principal,
-        request: &ReplayRequest,
-    ) -> Result<(ReplayRecord, impl Send + use<>)> {
-        let name = &request.name;
-        let db = &self.db;
-        let catalog = db.views.catalog();
-        let deployment = catalog.existing(name)?;
-        if deployment.world != World::Consumer {
-            return Err(rejected(format!(
-                "{name} is a {}; only consumers can be replayed",
-                deployment.world
-            )));
-        }
-        if request.rate == Some(0) {
-            return Err(rejected("rate must be at least 1/s"));
-        }
-        let is_repair = request.mode == ReplayMode::Repair;
-        if let Some(active) = catalog.settings(name).filter(|_| is_repair) {
-            check_repair(request, has_state(db, deployment.id, active))?;
-        }
-        let (mut version, mut baseline) = self.versions(principal, request, &catalog).await?;
-        let shards = placement::parts(&deployment.shards);
-        let rate_shares = placement::rate_shares(request, &deployment.shards);
-        let former = plan::former_sources(principal, name, &version.version.settings, &catalog);
-        for used in std::iter::once(&mut version).chain(&mut baseline) {
-            let on = &mut used.version.settings.on;
-            on.retain(|topic| !former.contains(topic));
-            on.extend_from_slice(&former);
-        }
-        let settings = &version.version.settings;
-        let hold = db.hold_starts(settings.on.clone()).await;
-        let (selected, removed) = self.ranges(request, settings, &catalog).await?;
-        if let Some(last) = removed
-            .iter()
-            .max_by_key(|removed| removed.last_ts)
-            .filter(|_| is_repair && request.from != StartPosition::Earliest)
-        {
-            let why = format!("retention has removed records of {}/{}", last.topic, last.partition);
-            return Err(plan::suggest_start(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
-        }
-        let mut order =
-            plan::plan(db, request, deployment.id, settings, &former, &selected).await?;
-        let moved_by =
-            plan::move_starts(db, deployment.id, settings, &mut order, version.is_candidate)?;
-        order.lanes.iter_mut().for_each(|lane| lane.inputs.retain(|input| input.from < input.to));
-        // A candidate is also tried on the state of the lanes that have no record in the period.
-        order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
-        let inputs = HashMap::<_, _>::from_iter(
-            order
-                .lanes
-                .iter()
-                .flat_map(|lane| &lane.inputs)
-                .map(|input| (input.source, input.range())),
-        );
-        let ranges =
-            selected.iter().filter_map(|range| inputs.get(&range.source).copied()).collect();
-        let mode = request.mode;
-        let deployment = deployment.id;
-        let record = ReplayRecord {
-            deployment,
-            name: name.clone(),
-            mode,
-            compare: request.compare,
-            rate: request.rate,
-            rate_shares,
-            shards,
-            moved_by,
-            earliest_start: None,
-            repair: None,
-            choices: None,
-            version,
-            baseline,
-            ranges,
-            removed,
-            order,
-            created_ts: db.clock.now(),
-            state: ReplayState::Running,
-            reason: None,
-            ended_ts: None,
-        };
-        Ok((record, hold))
+    /// The ID of a deployment's latest committed repair.
+    fn last_repair(&self, deployment: DeploymentId) -> Option<ReplayId> {
+        self.db.views.replays().repairs_of(deployment).next_back().map(|(id, _)| id)
     }
 
-    /// The version to replay and the one to compare it with, once they are authorized and compiled.
-    async fn versions(
-        &self,
-        principal: &Principal,
-        request: &ReplayRequest,
-        catalog: &Catalog,
-    ) -> Result<(ReplayedVersion, Option<ReplayedVersion>)> {
-        let name = &request.name;
-        let version = self.replayed_version(principal, request, catalog).await?;
-        let baseline = match request.compare {
-            ReplayBaseline::Recorded => None,
-            ReplayBaseline::Version(number) => Some(version_of(request, catalog, Some(number))?),
-        };
-        for used in std::iter::once(&version).chain(&baseline) {
-            principal.require(Right::Deploy, used.version.settings.managed_topics())?;
-            principal.authorize_reads(catalog, &used.version.settings)?;
-            plan::check_stream(request, &used.version.settings, catalog)?;
-            let (digest, _) = super::consumer_of(&used.version)?;
-            self.supervisor.modules.get(digest).await.map_err(|error| {
-                let error = Error::from(error).log_and_redact();
-                rejected(format!("the module of version {} cannot be used: {error}", used.number))
-            })?;
+    /// A deployment has one unfinished repair at a time. Returns the unconfirmed one that a new repair cancels, and fails
+    /// if there is a confirmed one.
+    fn superseded_repair(&self, new: &ReplayRecord) -> Result<Option<ReplayId>> {
+        if new.mode != ReplayMode::Repair {
+            return Ok(None);
         }
-        principal.authorize_state_history(catalog, name)?;
-        if version.is_candidate {
-            shards_for(catalog, name, &version.version.settings)
-                .map_err(logmill_catalog::settings::rejected)?;
+        let replays = self.db.views.replays();
+        let unfinished = replays.all().find(|(_, other, _)| {
+            other.deployment == new.deployment
+                && other.mode == ReplayMode::Repair
+                && !other.state.has_ended()
+        });
+        match unfinished {
+            Some((id, other, _)) if other.choices.is_some() => Err(rejected(format!(
+                "repair {id} of {} is being applied; wait for it with `logmill replay confirm {id}`",
+                new.name
+            ))),
+            Some((id, ..)) => Ok(Some(id)),
+            None => Ok(None),
         }
-        Ok((version, baseline))
+    }
+
+    fn check_running_limit(&self) -> Result<()> {
+        let replays = self.db.views.replays();
+        let running = replays.all().filter(|(_, record, _)| is_active(record.state)).count();
+        if running >= REPLAYS_RUNNING_MAX {
+            return Err(rejected(format!(
+                "{running} replays are running; wait for one, or cancel it with `logmill replay cancel ID`"
+            )));
+        }
+        Ok(())
     }
 
     /// Keeps replays from starting while a router is checked against them and committed.
@@ -209,133 +116,7 @@ impl Replays {
         unfinished.any(|(id, record, _)| destinations(id, record).contains(topic))
     }
 
-    /// The version that handles the records: one of the deployment, or one that is yet to be deployed.
-    async fn replayed_version(
-        &self,
-        principal: &Principal,
-        request: &ReplayRequest,
-        catalog: &Catalog,
-    ) -> Result<ReplayedVersion> {
-        match &request.deploy {
-            Some(deploy) if deploy.name != request.name => Err(rejected(format!(
-                "the candidate version is named {}, but the replayed deployment is {}",
-                deploy.name, request.name
-            ))),
-            Some(_) if request.version.is_some() => {
-                Err(rejected("the request has both a version number and a candidate; choose one"))
-            }
-            Some(deploy) => {
-                let digest =
-                    deploy.digest.ok_or_else(|| rejected("the candidate has no module"))?;
-                let module = self.supervisor.modules.get(digest).await?;
-                let resolved = ResolvedSettings::resolve_trial(
-                    principal,
-                    deploy,
-                    module.description(),
-                    catalog,
-                    logmill_platform::current().memory_bytes(),
-                )?;
-                let number =
-                    catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
-                let created_ts = self.db.clock.now();
-                let version = VersionRecord {
-                    digest: Some(digest),
-                    settings: resolved.settings,
-                    created_ts,
-                    note: None,
-                    records: 0,
-                };
-                Ok(ReplayedVersion { number, is_candidate: true, limits: resolved.limits, version })
-            }
-            None => version_of(request, catalog, request.version),
-        }
-    }
-
-    /// The offsets to compare and write of each partition of the sources, and the parts of the requested
-    /// period that were removed.
-    async fn ranges(
-        &self,
-        request: &ReplayRequest,
-        settings: &DeploymentSpec,
-        catalog: &Catalog,
-    ) -> Result<(Vec<ReplayRange>, Vec<ReplayRemoval>)> {
-        let ReplayRequest { name, from, to, topic: only, partition, .. } = request;
-        if let Some(stream) = settings.stream().filter(|one| only.as_ref() == Some(&one.timers)) {
-            return match partition.is_some_and(|index| index >= stream.lanes) {
-                true => Err(rejected(format!("{name} reads no such partition"))),
-                false if plan::has_offset(request) => {
-                    Err(rejected("timers are selected by time, not by offset"))
-                }
-                false => Ok((Vec::new(), Vec::new())),
-            };
-        }
-        let on = &settings.on;
-        if let Some(only) = only.as_ref().filter(|only| !on.contains(only)) {
-            return Err(rejected(format!("{name} does not read topic {only}")));
-        }
-        let mut sources = Vec::new();
-        for topic in on.iter().filter(|topic| only.as_ref().is_none_or(|only| *topic == only)) {
-            let record = match catalog.topic(topic) {
-                Some(record) => record,
-                // Deploying the candidate would create it.
-                None if request.deploy.is_some() => continue,
-                None => return Err(CatalogError::UnknownTopic(topic.clone()).into()),
-            };
-            let indices =
-                (0..record.partitions).filter(|index| partition.is_none_or(|only| *index == only));
-            sources.extend(indices.map(|index| (topic, PartitionId::new(record.id, index))));
-        }
-        if sources.is_empty() && request.deploy.is_none() {
-            return Err(rejected(format!("{name} reads no such partition")));
-        }
-        if sources.len() > 1 && plan::has_offset(request) {
-            return Err(rejected(
-                "an offset requires a single partition: choose it with --topic and --partition, or use a time",
-            ));
-        }
-        // A removed offset is rejected, and `earliest` asks only for the records that exist. A repair says which do not.
-        let since = match *from {
-            StartPosition::Time(time) => Some(time),
-            StartPosition::Ago(ms) => Some(self.db.clock.now().minus_ms(ms)),
-            StartPosition::Earliest if request.mode == ReplayMode::Repair => Some(Timestamp::ZERO),
-            StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => None,
-        };
-        let mut ranges = Vec::new();
-        let mut removed = Vec::new();
-        sources.retain(|(_, source)| catalog.forwarded_to(*source).is_none());
-        for (topic, source) in sources {
-            let index = source.index;
-            let position = async |at: StartPosition| match self.db.position(source, at).await {
-                Err(StateError::OffsetOutOfRange { asked, start, end }) => Err(rejected(format!(
-                    "{topic}/{index} has no offset {asked}: it has {start} to {end}; use --from earliest, or an offset in this range"
-                ))),
-                position => Ok(position?),
-            };
-            let from = position(*from).await?;
-            let to = position(to.unwrap_or(StartPosition::Latest)).await?;
-            let stable = self.db.views.stable_end(source);
-            if from.max(to) > stable {
-                return Err(rejected(format!(
-                    "a transaction is open from offset {stable} of {topic}/{index}; choose an earlier range, or wait until it has ended"
-                )));
-            }
-            if to < from {
-                return Err(rejected(format!(
-                    "--to is before --from: {to} and {from} in {topic}/{index}"
-                )));
-            }
-            ranges.push(ReplayRange { source, from, to });
-            if let Some(last_ts) = self.db.views.last_removed_ts(source)
-                && since.is_some_and(|since| since <= last_ts)
-            {
-                let topic = topic.to_string();
-                let start = self.db.log.start_offset(source);
-                removed.push(ReplayRemoval { topic, partition: index, start, last_ts });
-            }
-        }
-        Ok((ranges, removed))
-    }
-
+    /// The shadow topics that a replay needs and that do not exist yet. They are placed in the deployment's shards.
     fn missing_shadow_topics(
         &self,
         id: ReplayId,
@@ -439,13 +220,11 @@ impl Replays {
             let Some(progress) = replay.progress(lane.source) else { continue };
             counts.add(&progress.counts);
             next.extend(progress.next.iter().copied());
-            next.extend(
-                lane.inputs
-                    .iter()
-                    .filter(|_| progress.is_complete)
-                    .map(|input| (input.source, input.to)),
-            );
+            if progress.is_complete {
+                next.extend(lane.inputs.iter().map(|input| (input.source, input.to)));
+            }
         }
+
         let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
             partitions.push(ReplayPartition {
@@ -460,6 +239,7 @@ impl Replays {
                 },
             });
         }
+
         let topics = match record.mode {
             ReplayMode::Shadow => destinations(id, record),
             ReplayMode::Repair => Vec::from_iter(catalog.corrections_of(&record.name).cloned()),
@@ -503,8 +283,9 @@ impl Replays {
     pub async fn end_all_of(&self, deployment: DeploymentId) {
         let _guard = self.control.lock().await;
         let replays = self.db.views.replays();
-        let ids = replays.all().filter(|(_, record, _)| record.deployment == deployment);
-        for (id, name) in ids.map(|(id, record, _)| (id, record.name.clone())).collect::<Vec<_>>() {
+        let own = replays.all().filter(|(_, record, _)| record.deployment == deployment);
+        let ended: Vec<_> = own.map(|(id, record, _)| (id, record.name.clone())).collect();
+        for (id, name) in ended {
             self.stop(id).await;
             let deleted = CatalogError::UnknownDeployment(name).into();
             if let Err(error) = self.records.end(id, Some(&deleted)).await {
@@ -523,21 +304,7 @@ impl Replays {
     pub async fn change(&self, id: ReplayId, state: ReplayState) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
         let before = self.db.views.replays().record(id).ok_or_else(|| self.unknown_replay(id))?;
-        let is_possible = match state {
-            ReplayState::Paused | ReplayState::Running => {
-                before.state != ReplayState::Ready || !before.shards.is_empty()
-            }
-            state => state == ReplayState::Canceled,
-        };
-        if !is_possible || before.choices.is_some() {
-            return Err(rejected(format!(
-                "replay {id} is {}, and cannot become {state}",
-                before.state
-            )));
-        }
-        if before.state.has_ended() && before.shards.is_empty() {
-            return Err(rejected(format!("replay {id} is already {}", before.state)));
-        }
+        check_change(id, &before, state)?;
         self.set_state(id, state).await?;
         self.describe(id, false)
     }
@@ -557,13 +324,40 @@ impl Replays {
     pub async fn confirm(&self, id: ReplayId, choices: RepairChoices) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
         let replay = self.describe(id, false)?;
-        replay.objection(choices).map_or(Ok(()), |why| Err(rejected(why)))?;
+        if let Some(why) = replay.objection(choices) {
+            return Err(rejected(why));
+        }
         if replay.state == ReplayState::Ready {
-            let confirmed = (ReplayState::Applying, Some(choices));
-            self.records.update(id, |record| (record.state, record.choices) = confirmed).await?;
+            let confirm = |record: &mut ReplayRecord| {
+                record.state = ReplayState::Applying;
+                record.choices = Some(choices);
+            };
+            self.records.update(id, confirm).await?;
         }
         self.describe(id, false)
     }
+}
+
+/// Checks that an operator may pause, resume or cancel a replay.
+///
+/// The parts of a spread replay progress independently, and all get the same request. So a part also accepts it if it is
+/// ahead of the others.
+fn check_change(id: ReplayId, replay: &ReplayRecord, wanted: ReplayState) -> Result<()> {
+    let state = replay.state;
+    let is_part = !replay.shards.is_empty();
+    let is_possible = match wanted {
+        _ if replay.choices.is_some() => false,
+        ReplayState::Paused | ReplayState::Running => state != ReplayState::Ready || is_part,
+        ReplayState::Canceled => true,
+        _ => false,
+    };
+    if !is_possible {
+        return Err(rejected(format!("replay {id} is {state}, and cannot become {wanted}")));
+    }
+    if state.has_ended() && !is_part {
+        return Err(rejected(format!("replay {id} is already {state}")));
+    }
+    Ok(())
 }
 
 /// Requires the `deploy` right on every topic that a replay reads or writes.
@@ -581,24 +375,6 @@ fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Resu
         }
     }
     Ok(())
-}
-
-fn version_of(
-    request: &ReplayRequest,
-    catalog: &Catalog,
-    number: Option<u32>,
-) -> Result<ReplayedVersion> {
-    let name = &request.name;
-    let deployment = catalog.existing(name)?;
-    let number = number.unwrap_or(deployment.active_version);
-    let version = catalog.version(name, number);
-    let version = version.ok_or_else(|| rejected(unknown_version(name, number)))?;
-    Ok(ReplayedVersion {
-        number,
-        is_candidate: false,
-        limits: deployment.limits,
-        version: (**version).clone(),
-    })
 }
 
 /// The topics that a replay writes to in its mode.
@@ -624,19 +400,31 @@ fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     topics
 }
 
-/// Rejects the options that a repair does not have.
-fn check_repair(request: &ReplayRequest, has_state: bool) -> Result<()> {
-    let options = [
-        ("--topic", request.topic.is_some()),
-        ("--partition", request.partition.is_some()),
-        ("--version", request.version.is_some() || request.deploy.is_some()),
-        ("--compare", request.compare != ReplayBaseline::Recorded),
-    ];
-    match options.into_iter().find(|(_, is_set)| *is_set) {
-        Some((option, _)) => Err(rejected(format!(
-            "--apply repairs the whole deployment with its active version, so it cannot be combined with {option}"
-        ))),
-        None if has_state && request.to.is_some() => Err(end_with_state_error()),
-        None => Ok(()),
+#[cfg(test)]
+mod tests {
+    use logmill_state::testing::replay;
+    use logmill_wire::ReplayState::{Applying, Canceled, Done, Paused, Ready, Running};
+
+    use super::*;
+
+    #[test]
+    fn a_repair_can_be_canceled_only_until_it_is_confirmed() {
+        for (state, wanted, whole_accepts, part_accepts) in [
+            (Running, Paused, true, true),
+            (Paused, Running, true, true),
+            (Ready, Paused, false, true),
+            (Ready, Canceled, true, true),
+            (Ready, Applying, false, false),
+            (Applying, Paused, false, false),
+            (Applying, Canceled, false, false),
+            (Done, Canceled, false, true),
+        ] {
+            let mut record = replay(state, ReplayMode::Repair);
+            record.choices = (state == Applying).then(RepairChoices::default);
+            let accepts = |record: &ReplayRecord| check_change(ReplayId(1), record, wanted).is_ok();
+            assert_eq!(accepts(&record), whole_accepts, "{state} to {wanted}");
+            record.shards = vec![ShardId(0), ShardId(1)];
+            assert_eq!(accepts(&record), part_accepts, "a part, {state} to {wanted}");
+        }
     }
 }

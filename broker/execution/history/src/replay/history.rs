@@ -50,6 +50,7 @@ pub(super) struct RecordedCommit {
     pub(super) offset: Offset,
     /// A hash of its decisions. Unlike its number and offset, it survives a restore and a split.
     pub(super) hash: u64,
+    /// Its commit sequence number.
     pub(super) csn: Csn,
     pub(super) append_ts: Timestamp,
     pub(super) decisions: DecisionsRecord,
@@ -78,9 +79,13 @@ struct BlockingLog {
 /// Reads a partition with two readers, so that retries do not displace the batches of new records.
 #[derive(Default)]
 struct Input {
+    /// Whether the partition is in another shard, so that its local copy is read. `None` before the first read.
     is_copy: Option<bool>,
+    /// The highest offset that was asked for.
     highest: Offset,
+    /// Reads the offsets from `highest` on.
     new: Reader,
+    /// Reads the lower offsets.
     earlier: Reader,
 }
 
@@ -90,6 +95,7 @@ struct Reader {
     open: Option<OpenBatch>,
     /// No record is between this offset and the open batch.
     from: Offset,
+    /// The batches that were read ahead.
     following: VecDeque<StoredBatch>,
 }
 
@@ -118,10 +124,13 @@ impl HistoryReader {
 
     /// Frees the batches that it has read.
     pub(super) fn shrink(&mut self) {
-        (self.decisions, self.state, self.inputs) = Default::default();
+        self.decisions = Reader::default();
+        self.state = VecDeque::new();
+        self.inputs.clear();
     }
 
-    /// The next commit of a lane, or of any, if its envelope `is_wanted`. After `None`, it may be called again.
+    /// The next commit of the lane with this source, or of any lane. Returns `None` at the end of the log, and before
+    /// the first commit for which `is_wanted` is false. A later call continues there.
     ///
     /// # Errors
     ///
@@ -132,37 +141,37 @@ impl HistoryReader {
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Result<Option<RecordedCommit>> {
         let Some(partition) = PartitionId::decisions_of(self.deployment) else { return Ok(None) };
-        let key = lane.map(DecisionsRecord::key_of);
+        let lane_key = lane.map(DecisionsRecord::key_of);
         while self.next < self.log.db.log.end_offset(partition) {
             let offset = self.next;
-            let StoredRecord { envelope, record } =
-                match self.decisions.first_from(&self.log, partition, offset)? {
-                    Some((found, stored)) if found == offset => stored,
-                    later => {
-                        let earliest = later.map_or_else(
-                            || self.log.db.clock.now(),
-                            |(_, stored)| stored.envelope.append_ts,
-                        );
-                        return Err(Error::history_gone(
-                            "retention has removed outcomes of its records",
-                            earliest,
-                        ));
-                    }
-                };
+            let StoredRecord { envelope, record } = self.read_decisions(partition, offset)?;
             if !is_wanted(&envelope) {
                 break;
             }
             self.next = offset.next();
-            if key.is_none() || record.key() == key.as_deref() {
-                let decisions = DecisionsRecord::decode(record.value())?;
-                if decisions.replay.is_none() {
-                    let Envelope { csn, append_ts, .. } = envelope;
-                    let hash = logmill_state::seed::key_hash(record.value(), Offset::ZERO);
-                    return Ok(Some(RecordedCommit { offset, hash, csn, append_ts, decisions }));
-                }
+            if lane_key.is_some() && record.key() != lane_key.as_deref() {
+                continue;
+            }
+
+            let decisions = DecisionsRecord::decode(record.value())?;
+            // A repair also writes decisions, but only for traces.
+            if decisions.replay.is_none() {
+                let Envelope { csn, append_ts, .. } = envelope;
+                let hash = logmill_state::seed::key_hash(record.value(), Offset::ZERO);
+                return Ok(Some(RecordedCommit { offset, hash, csn, append_ts, decisions }));
             }
         }
         Ok(None)
+    }
+
+    /// The record at an offset of the deployment's partition of `_decisions`.
+    fn read_decisions(&mut self, partition: PartitionId, offset: Offset) -> Result<StoredRecord> {
+        let earliest = match self.decisions.first_from(&self.log, partition, offset)? {
+            Some((found, stored)) if found == offset => return Ok(stored),
+            Some((_, later)) => later.envelope.append_ts,
+            None => self.log.db.clock.now(),
+        };
+        Err(Error::history_gone("retention has removed outcomes of its records", earliest))
     }
 
     /// The table rows that a commit set or deleted before its attempts, as keys and values of the state.
@@ -206,13 +215,18 @@ impl HistoryReader {
                 break;
             }
             if stored.envelope.csn >= *commits.start() {
-                let records = stored.batch.plain().filter(|_| !stored.envelope.rewritten);
-                let Some(records) = records else { return Ok(false) };
+                // Compaction may have removed records from a batch that it has rewritten.
+                if stored.envelope.rewritten {
+                    return Ok(false);
+                }
+                let Some(records) = stored.batch.plain() else { return Ok(false) };
                 let mut changes = Vec::new();
                 for record in &records {
                     let StateRecord { source, key, value } =
                         StateRecord::decode(record.key, record.value)?;
-                    changes.extend((source == lane).then_some((key, value)));
+                    if source == lane {
+                        changes.push((key, value));
+                    }
                 }
                 visit(changes)?;
             }
@@ -249,12 +263,12 @@ impl HistoryReader {
 impl BlockingLog {
     /// Reads batches from an offset, or from the start of the partition if that is later.
     fn read(&self, partition: PartitionId, mut from: Offset) -> Result<Vec<StoredBatch>> {
-        let mut tries = 0..REPLAY_TRIES_MAX;
+        let mut retries = 0;
         while from < self.db.log.end_offset(partition) {
             match self.runtime.block_on(self.db.read(partition, from, REPLAY_READ_BYTES)) {
                 Err(StateError::OffsetOutOfRange { start, .. }) if start > from => from = start,
-                // An error would discard all work so far.
-                Err(StateError::ReadInterrupted) if tries.next().is_some() => {}
+                // Returning this error would make the replay start over.
+                Err(StateError::ReadInterrupted) if retries < REPLAY_TRIES_MAX => retries += 1,
                 batches => return Ok(batches?),
             }
         }

@@ -1,8 +1,11 @@
 //! Reads the outputs of recorded attempts back from their destinations.
 //!
-//! The batches of a commit have its number, also in a shard that they were forwarded to. Retention, compaction and
-//! dedupe windows remove some of their records, and bindings add others. So **an output is identified by its recorded
-//! hash**, not by its position.
+//! To retract an output, or to show how it changes, a replay needs its content. Decisions have only its destination and a
+//! hash. But each batch carries the number of the commit that wrote it, also in a shard to which it was forwarded, so the
+//! commit's batches can be found in the destination.
+//!
+//! Retention, compaction and dedupe windows remove some records of those batches, and bindings add others. So **an output is
+//! identified by its recorded hash**, not by its position.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -39,11 +42,13 @@ const PENDING_POLL: Duration = Duration::from_millis(20);
 /// An output or HTTP request of a recorded attempt.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct RecordedOutput {
+    /// The name of its topic, which is `_requests` for an HTTP request.
     pub(super) destination: String,
     /// Without the headers that the broker has added; `None` if it is not retained.
     pub(super) record: Option<Record>,
+    /// The due time of a delayed output.
     pub(super) deliver_at: Option<Timestamp>,
-    /// As from [`OutputsHash::add`].
+    /// The hash that the decisions have for it, from [`OutputsHash::add`].
     pub(super) hash: u32,
     /// Whether a dedupe window has dropped it.
     pub(super) is_duplicate: bool,
@@ -54,17 +59,20 @@ pub(super) struct OutputReader {
     db: Arc<Database>,
     runtime: Handle,
     readers: HashMap<PartitionId, Reader>,
+    /// The commit whose outputs were loaded last.
     csn: Csn,
-    /// By attempt; empty after an error.
+    /// The outputs of each attempt in that commit. Empty if loading has failed.
     outputs: Vec<Vec<RecordedOutput>>,
 }
 
 /// A position in a destination, which may be in another shard.
 #[derive(Default)]
 struct Reader {
-    /// The offset after the batches that it has passed, and the time of the last.
+    /// The offset after the batches that it has passed.
     next: Offset,
+    /// The append time of the last of those batches.
     passed_ts: Timestamp,
+    /// The batches that it has read but not passed.
     ahead: VecDeque<(Envelope, RecordBatch)>,
     /// The outputs of commits up to this time may have been removed, or have lost their commit's number in a backup.
     lost_ts: Timestamp,
@@ -76,9 +84,12 @@ struct Search<'a> {
     catalog: &'a Catalog,
     commit: &'a RecordedCommit,
     partition: PartitionId,
+    /// The partition's shard and topic, if it is in another shard.
     remote: Option<(ShardId, &'a TopicName)>,
+    /// How much to read at once.
     bytes_max: usize,
     reader: &'a mut Reader,
+    /// The outputs whose content is looked for, in the order in which they were written.
     wanted: Vec<&'a mut RecordedOutput>,
     /// The index in `wanted` after the last that was found.
     next: usize,
@@ -86,11 +97,16 @@ struct Search<'a> {
 
 impl OutputReader {
     pub(super) fn new(Job { db, runtime, .. }: &Job) -> Self {
-        let (readers, outputs) = Default::default();
-        Self { db: Arc::clone(db), runtime: runtime.clone(), readers, csn: Csn::ZERO, outputs }
+        Self {
+            db: Arc::clone(db),
+            runtime: runtime.clone(),
+            readers: HashMap::new(),
+            csn: Csn::ZERO,
+            outputs: Vec::new(),
+        }
     }
 
-    /// What the attempt with this index has written, in order; nothing unless it is done.
+    /// The outputs and requests of the attempt with this index in a commit, in order. Empty unless the attempt is done.
     ///
     /// # Errors
     /// Those of reading, which are retryable if the outputs may be readable later.
@@ -100,9 +116,11 @@ impl OutputReader {
         attempt: usize,
     ) -> Result<Vec<RecordedOutput>> {
         if self.csn != commit.csn || self.outputs.is_empty() {
-            if std::mem::replace(&mut self.csn, commit.csn) >= commit.csn {
+            // The readers only move forward.
+            if self.csn >= commit.csn {
                 self.readers.clear();
             }
+            self.csn = commit.csn;
             self.outputs.clear();
             self.outputs = self.load(commit)?;
         }
@@ -110,16 +128,19 @@ impl OutputReader {
     }
 
     fn load(&mut self, commit: &RecordedCommit) -> Result<Vec<Vec<RecordedOutput>>> {
-        let (db, catalog) = (&*self.db, &**self.db.views.catalog());
-        let (mut outputs, partitions) = recorded(catalog, commit);
+        let db = &*self.db;
+        let catalog = &**db.views.catalog();
+        let (mut outputs, partitions) = outputs_without_content(catalog, commit);
+
         let mut wanted = HashMap::<_, Vec<_>>::new();
         for (output, partition) in outputs.iter_mut().flatten().zip(partitions) {
-            if !output.is_duplicate
-                && (partition.topic.is_internal() || catalog.topic_name(partition.topic).is_some())
-            {
+            let topic_exists =
+                partition.topic.is_internal() || catalog.topic_name(partition.topic).is_some();
+            if topic_exists && !output.is_duplicate {
                 wanted.entry(partition).or_default().push(output);
             }
         }
+
         let bytes_max =
             REPLAY_READ_BYTES.min(AHEAD_BYTES_MAX / (1 + self.readers.len().max(wanted.len())));
         for (partition, wanted) in wanted {
@@ -142,8 +163,9 @@ impl OutputReader {
     }
 }
 
-/// The outputs of each attempt without their content, and the partitions of all.
-fn recorded(
+/// What the decisions say about the outputs of each attempt in a commit. Also returns the partition of each output, in
+/// the same order.
+fn outputs_without_content(
     catalog: &Catalog,
     commit: &RecordedCommit,
 ) -> (Vec<Vec<RecordedOutput>>, Vec<PartitionId>) {
@@ -157,16 +179,19 @@ fn recorded(
     }));
     let duplicates: HashSet<_> =
         decisions.duplicates.iter().map(|at| (at.written as usize, at.position)).collect();
-    let (mut hashes, mut delayed) =
-        (decisions.output_hashes.iter().copied(), decisions.delayed.iter());
+    let mut hashes = decisions.output_hashes.iter().copied();
+    let mut delayed = decisions.delayed.iter();
+    // For each written partition, the number of the commit's records so far.
     let mut positions = vec![0; names.len()];
-    let (mut all, mut partitions) = (Vec::new(), Vec::new());
+
+    let mut all = Vec::new();
+    let mut partitions = Vec::new();
     for attempt in decisions.attempts() {
         let mut outputs = Vec::new();
         for at in attempt.outputs.iter().flat_map(|(at, count)| (0..*count).map(|_| *at as usize)) {
             let is_duplicate = duplicates.contains(&(at, positions[at]));
             positions[at] += 1;
-            // Otherwise this is its dead letter.
+            // An attempt without a hash has failed, and this record is its dead letter.
             let Some(hash) = attempt.hash else { continue };
             let delay =
                 (decisions.written[at] == PartitionId::SCHEDULES).then(|| delayed.next()).flatten();
@@ -176,6 +201,7 @@ fn recorded(
                     .map_or_else(|| names[at].clone(), |(topic, _)| catalog.display_topic(*topic)),
                 record: None,
                 deliver_at: delay.map(|(_, due)| *due),
+                // A single output has the hash of its attempt.
                 hash: if matches!(attempt.outputs, [(_, 1)]) {
                     hash
                 } else {
@@ -203,10 +229,13 @@ impl Search<'_> {
             self.remote.is_some_and(|(to, _)| !self.db.siblings_at(csn).contains(&to));
         while self.next < self.wanted.len() && self.fill().await? {
             let (envelope, batch) = self.reader.ahead[0].clone();
-            let origin = envelope.origin().filter(|_| is_forwarded);
-            let own =
-                origin.filter(|origin| origin.shard == self.db.shard()).map(|origin| origin.csn);
-            let found = if is_forwarded { own } else { Some(envelope.csn) };
+            let origin = if is_forwarded { envelope.origin() } else { None };
+            // The commit of this shard that wrote the batch, if any did.
+            let found = match origin {
+                Some(origin) if origin.shard == self.db.shard() => Some(origin.csn),
+                _ if is_forwarded => None,
+                _ => Some(envelope.csn),
+            };
             if found > Some(csn) {
                 break;
             } else if found == Some(csn) {
@@ -216,9 +245,12 @@ impl Search<'_> {
             } else if origin.is_some_and(|origin| origin.csn == Csn::ZERO) {
                 self.reader.lost_ts = envelope.append_ts.plus_ms(SKEW_MS);
             }
-            (self.reader.next, self.reader.passed_ts) = (envelope.end_offset(), envelope.append_ts);
+            self.reader.next = envelope.end_offset();
+            self.reader.passed_ts = envelope.append_ts;
             self.reader.ahead.pop_front();
         }
+
+        // A read returns at least one batch, however large. That must not stay in memory.
         self.reader.ahead.pop_back_if(|(envelope, _)| envelope.bytes as usize > self.bytes_max);
         // Another shard drops duplicates on their arrival, which the decisions cannot show.
         if is_forwarded
@@ -236,8 +268,11 @@ impl Search<'_> {
     fn identify(&mut self, record: Record) {
         let Some(mut write) = self.decode(record) else { return };
         write.record.headers.retain(|header| !header.is_reserved());
-        // A record does not show whether its time and its trace context are the module's.
-        let (mut hashes, mut context) = (Vec::new(), Vec::new());
+
+        // The recorded hash covers a create time and the two headers of a trace context only if the module has set them.
+        // The stored record does not show that, so each combination is tried. `hashes[n]` omits the last `n` headers.
+        let mut hashes = Vec::new();
+        let mut context = Vec::new();
         for _ in 0..3 {
             hashes.push([false, true].map(|has_custom_time| {
                 write.has_custom_time = has_custom_time;
@@ -253,7 +288,8 @@ impl Search<'_> {
         for (index, output) in self.wanted.iter_mut().enumerate().skip(self.next) {
             if let Some(added) = hashes.iter().position(|both| both.contains(&output.hash)) {
                 write.record.headers.extend(context.drain(added..).rev());
-                (output.record, self.next) = (Some(write.record), index + 1);
+                output.record = Some(write.record);
+                self.next = index + 1;
                 return;
             }
         }
@@ -302,7 +338,7 @@ impl Search<'_> {
         Ok(!self.reader.ahead.is_empty())
     }
 
-    /// Returns whether an open transaction holds batches back.
+    /// Reads ahead in a partition of this shard. Returns whether an open transaction holds batches back.
     async fn read_local(&mut self) -> Result<bool> {
         let Self { db, partition, commit, ref mut reader, .. } = *self;
         if reader.passed_ts.ms_until(commit.append_ts) > SKEW_MS {
@@ -318,7 +354,7 @@ impl Search<'_> {
         Ok(is_pending)
     }
 
-    /// Returns whether batches of the commit may become readable later.
+    /// Reads ahead in a partition of the shard `to`. Returns whether batches of the commit may become readable later.
     async fn read_remote(&mut self, to: ShardId, topic: &TopicName) -> Result<bool> {
         let Self { db, partition, commit, ref mut reader, .. } = *self;
         let since = commit.append_ts.minus_ms(SKEW_MS);
@@ -329,7 +365,7 @@ impl Search<'_> {
                 .await?;
             reader.next = found.into_iter().fold(reader.next, Offset::max);
         }
-        // Before the request: what has left the queue by then has arrived.
+        // The forwarding queue is read first: a batch that has left it by then has arrived in the other shard.
         let queued = db.read(partition, db.log.start_offset(partition), 1).await?;
         let mut is_pending = queued.first().is_some_and(|first| first.envelope.csn <= commit.csn);
         for chunk in db

@@ -1,4 +1,6 @@
-//! The records that await a retry at a point of a lane's history. Pure.
+//! The records that await a retry at one point of a stream lane's history. Does no IO.
+//!
+//! Such a record *holds* its key: the timers of that key do not fire until the record has a final outcome.
 
 use std::collections::HashMap;
 
@@ -6,7 +8,7 @@ use logmill_model::{ChunkMap, Offset, Order, PartitionId, Timestamp};
 use logmill_runtime::lanes::stream::key_hash_of;
 use logmill_state::internal::RecordPosition;
 
-/// How many of the records have each key hash. A clone takes constant time.
+/// For each [`key_hash`], the number of parked records with that key. A clone takes constant time.
 pub(super) type HeldKeys = ChunkMap<u64, u64>;
 
 /// The last attempt at a record that awaits a retry.
@@ -16,22 +18,23 @@ pub(super) struct LastAttempt {
     pub(super) key: u64,
     /// The processing time that it saw.
     pub(super) processing: Timestamp,
-    /// The offset of its decisions.
+    /// The offset of its commit in `_decisions`.
     pub(super) decisions: Offset,
 }
 
-/// There may be millions, so no commit of the history scans them unless it abandons some.
+/// The parked records of a lane. There may be millions, so they are indexed, and scanned only if some are to be removed.
 #[derive(Default)]
 pub(super) struct ParkedRecords {
     records: HashMap<RecordPosition, LastAttempt>,
     pub(super) keys: HeldKeys,
-    /// How many records have each processing time, and in each partition, each offset of decisions.
+    /// The number of records for each [`LastAttempt::processing`].
     times: ChunkMap<Timestamp, u64>,
+    /// For each partition, the number of records for each [`LastAttempt::decisions`].
     decisions: HashMap<PartitionId, ChunkMap<Offset, u64>>,
 }
 
 impl ParkedRecords {
-    /// Replaces or removes the retry of a record.
+    /// Parks a record after this attempt, or with `None`, removes it.
     pub(super) fn set(&mut self, position: RecordPosition, retry: Option<LastAttempt>) {
         if !self.records.is_empty()
             && let Some(previous) = self.records.remove(&position)

@@ -14,7 +14,7 @@ use super::Result;
 use crate::Error;
 use crate::limits::REPLAYS_KEPT;
 
-/// The shards with a part of a replay whose deployment runs in these; empty if that is only the controller.
+/// The shards that get a part of a replay, if its deployment runs in `shards`. Empty if that is only the controller.
 pub(super) fn parts(shards: &[ShardId]) -> Vec<ShardId> {
     let all = BTreeSet::from_iter(shards.iter().copied().chain([ShardId::CONTROLLER]));
     if all.len() > 1 { Vec::from_iter(all) } else { Vec::new() }
@@ -30,6 +30,7 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
     let replays = Replays::clone(&db.views.replays());
     let mut others = BTreeMap::new();
     for &shard in shards {
+        // The controller asks all other shards, and each of those asks only the controller.
         if (shard == ShardId::CONTROLLER) != (own == ShardId::CONTROLLER) {
             let parts = db.peers.replays(shard).await?;
             others.insert(shard, parts);
@@ -39,11 +40,11 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
 }
 
 /// The ID of a new replay or part. No other replay may start until it is committed.
-pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId> {
+pub(super) fn new_id(db: &Database, request: &ReplayRequest) -> Result<ReplayId> {
     let replays = db.views.replays();
-    match (request.part_of, !db.is_controller()) {
-        (None, false) => Ok(replays.next_id()),
-        (Some(id), true) if replays.get(id).is_none() => Ok(id),
+    match request.part_of {
+        None if db.is_controller() => Ok(replays.next_id()),
+        Some(id) if !db.is_controller() && replays.get(id).is_none() => Ok(id),
         _ => Err(Error::ReplayRejected(format!(
             "the shards of {} have changed while the replay was started; try again",
             request.name
@@ -51,7 +52,8 @@ pub(super) fn id_of(db: &Database, request: &ReplayRequest) -> Result<ReplayId> 
     }
 }
 
-/// The number of parts that share the rate. All partitions with one number are in one shard.
+/// The number of parts that share the requested rate; `None` if one part does all the work. It does with
+/// `--partition`, since all partitions with one number are in one shard.
 pub(super) fn rate_shares(request: &ReplayRequest, shards: &[ShardId]) -> Option<u64> {
     (request.partition.is_none() && shards.len() > 1).then_some(shards.len() as u64)
 }

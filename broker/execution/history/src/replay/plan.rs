@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
-    StartPosition, Timestamp, TopicName,
+    StartPosition, StreamSpec, Timestamp, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordedOrder, ReplayInput, ReplayLane, ReplayRange};
@@ -15,8 +15,8 @@ use super::Result;
 use crate::limits::REPLAY_START_MARGIN_MS;
 use crate::{CatalogError, Error};
 
-/// Rejects what a replay of a stream module cannot do with a version that has these settings.
-pub(super) fn check_stream(
+/// Rejects a version with a table that the deployment does not have.
+pub(super) fn check_tables(
     request: &ReplayRequest,
     settings: &DeploymentSpec,
     catalog: &Catalog,
@@ -42,8 +42,9 @@ pub(super) fn former_sources(
     settings: &DeploymentSpec,
     catalog: &Catalog,
 ) -> Vec<TopicName> {
-    let active = catalog.active_version(name).filter(|_| settings.stream().is_some());
-    let Some(active) = active else { return Vec::new() };
+    let (Some(active), Some(_)) = (catalog.active_version(name), settings.stream()) else {
+        return Vec::new();
+    };
     // The inputs of removed versions may be tables too. Those have no recorded attempts, so none is replayed.
     let removed =
         catalog.deployment(name).into_iter().flat_map(|record| &record.former_inputs.topics);
@@ -66,60 +67,94 @@ pub(super) async fn plan(
     former_sources: &[TopicName],
     ranges: &[ReplayRange],
 ) -> Result<RecordedOrder> {
-    let input = |&ReplayRange { source, from, to }: &ReplayRange| {
-        let cursor = db.views.cursor(LaneId { deployment, source }).map(|cursor| {
-            cursor.parked_records.range(..).next().map_or(cursor.record.next, |(offset, _)| offset)
-        });
-        ReplayInput { source, from, to, cursor }
-    };
     let catalog = db.views.catalog();
+    let planner = LanePlanner { db, catalog: &catalog, request, deployment, settings };
     let mut lanes = Vec::new();
     if let Some(stream) = settings.stream() {
         let timers = catalog.topic(&stream.timers);
         let timers = timers.ok_or_else(|| CatalogError::UnknownTopic(stream.timers.clone()))?;
         for index in (0..stream.lanes).filter(|index| timers.remote_shard(*index).is_none()) {
-            let selects_timers = request.topic.as_ref().is_none_or(|only| *only == stream.timers)
-                && request.partition.is_none_or(|only| only == index);
-            let is_read = |range: &&ReplayRange| stream.lane_of(range.source.index) == index;
-            let mut inputs: Vec<_> = ranges.iter().filter(is_read).map(input).collect();
-            if inputs.is_empty() && !selects_timers {
-                continue;
-            }
-            let source = PartitionId::new(timers.id, index);
-            // An offset has no meaning in another partition. Its recorded attempts are repeated anyway.
-            let others = inputs_of(&catalog, settings, source).filter(|_| !has_offset(request));
-            for (_, source) in others.unwrap_or_default() {
-                // Timers may outlive the records between them.
-                let removed =
-                    inputs.iter().filter_map(|input| db.views.last_removed_ts(input.source)).max();
-                let removed = removed.filter(|_| {
-                    source.topic == timers.id && request.from == StartPosition::Earliest
-                });
-                let from =
-                    removed.map_or(request.from, |time| StartPosition::Time(time.plus_ms(1)));
-                let from = db.position(source, from).await?;
-                let to = db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;
-                let to = to.min(db.views.stable_end(source));
-                if inputs.iter().all(|input| input.source != source) {
-                    inputs.push(input(&ReplayRange { source, from, to }));
-                }
-            }
-            lanes.push(ReplayLane { source, selects_timers, inputs });
+            let home = PartitionId::new(timers.id, index);
+            lanes.extend(planner.stream_lane(stream, home, ranges).await?);
         }
     } else {
-        lanes.extend(ranges.iter().map(|range| ReplayLane {
-            source: range.source,
-            selects_timers: false,
-            inputs: vec![input(range)],
-        }));
+        for range in ranges {
+            let inputs = vec![planner.input(*range)];
+            lanes.push(ReplayLane { source: range.source, selects_timers: false, inputs });
+        }
     }
-    // After the cursors, so that it covers the records before them.
+
+    // This is read after the cursors, so that it covers the decisions of all records before them.
     let decisions = PartitionId::decisions_of(deployment);
     let decisions_end = decisions.map_or(Offset::ZERO, |partition| db.log.end_offset(partition));
     let is_open_ended = matches!(request.to, None | Some(StartPosition::Latest));
     let former_sources =
         former_sources.iter().filter_map(|topic| Some(catalog.topic(topic)?.id)).collect();
     Ok(RecordedOrder { decisions_end, is_open_ended, lanes, former_sources })
+}
+
+/// What is needed to plan any lane of one replay.
+struct LanePlanner<'a> {
+    db: &'a Database,
+    catalog: &'a Catalog,
+    request: &'a ReplayRequest,
+    deployment: DeploymentId,
+    settings: &'a DeploymentSpec,
+}
+
+impl LanePlanner<'_> {
+    /// Adds the first offset that the lane has yet to settle to a range.
+    fn input(&self, ReplayRange { source, from, to }: ReplayRange) -> ReplayInput {
+        let cursor = self.db.views.cursor(LaneId { deployment: self.deployment, source });
+        let cursor = cursor.map(|cursor| match cursor.parked_records.range(..).next() {
+            Some((first_parked, _)) => first_parked,
+            None => cursor.record.next,
+        });
+        ReplayInput { source, from, to, cursor }
+    }
+
+    /// Plans the stream lane with the timers partition `home`. `None` if nothing in it is selected.
+    async fn stream_lane(
+        &self,
+        stream: &StreamSpec,
+        home: PartitionId,
+        selected: &[ReplayRange],
+    ) -> Result<Option<ReplayLane>> {
+        let request = self.request;
+        let selects_timers = request.topic.as_ref().is_none_or(|only| *only == stream.timers)
+            && request.partition.is_none_or(|only| only == home.index);
+        let own = selected.iter().filter(|range| stream.lane_of(range.source.index) == home.index);
+        let mut inputs: Vec<_> = own.map(|range| self.input(*range)).collect();
+        if inputs.is_empty() && !selects_timers {
+            return Ok(None);
+        }
+
+        // The lane's other inputs change the same state, so they get the same period. An offset has no meaning there, but
+        // their recorded attempts between the selected ones are repeated anyway.
+        if !has_offset(request) {
+            for (_, source) in inputs_of(self.catalog, self.settings, home).unwrap_or_default() {
+                let start = if source == home { self.timers_start(&inputs) } else { request.from };
+                let from = self.db.position(source, start).await?;
+                let to =
+                    self.db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;
+                let to = to.min(self.db.views.stable_end(source));
+                if inputs.iter().all(|input| input.source != source) {
+                    inputs.push(self.input(ReplayRange { source, from, to }));
+                }
+            }
+        }
+        Ok(Some(ReplayLane { source: home, selects_timers, inputs }))
+    }
+
+    /// Where the timers of a lane with these inputs start. Timers may be retained longer than the records between them, so
+    /// `earliest` starts after the last removed record.
+    fn timers_start(&self, inputs: &[ReplayInput]) -> StartPosition {
+        let removed = inputs.iter().filter_map(|input| self.db.views.last_removed_ts(input.source));
+        match (self.request.from, removed.max()) {
+            (StartPosition::Earliest, Some(time)) => StartPosition::Time(time.plus_ms(1)),
+            (from, _) => from,
+        }
+    }
 }
 
 /// Whether the start or the end of a replay is an offset.
@@ -144,81 +179,110 @@ pub(super) fn inputs_of<'a>(
     Some(inputs)
 }
 
-/// Moves the start of each lane that is within a repair back to that repair's start, or `forward` to its end. Returns
-/// the last repair that has moved one.
+/// The direction in which a start within an earlier repair moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MoveStart {
+    /// To the start of the repair, so that the replay covers at least the requested period.
+    Back,
+    /// To the end of the repair. That suffices for trying a candidate, and needs no older history.
+    Forward,
+}
+
+/// Moves the start of each lane out of the deployment's earlier repairs. Within a repair's range, the logged state is
+/// the faulty version's, so no replay can start from it. Returns the oldest repair that has moved a start.
 ///
 /// # Errors
 ///
-/// [`Error::HistoryGone`] if retention has removed that start, and the module has state.
+/// [`Error::HistoryGone`] if retention has removed the new start, and the module has state.
 pub(super) fn move_starts(
     db: &Database,
     deployment: DeploymentId,
     settings: &DeploymentSpec,
     order: &mut RecordedOrder,
-    forward: bool,
+    direction: MoveStart,
 ) -> Result<Option<ReplayId>> {
     let replays = db.views.replays();
     let mut moved_by = None;
     // A later repair starts before an earlier one or after it, so no move leads into another one.
     for (id, repair) in replays.repairs_of(deployment).rev() {
-        for ReplayLane { source: home, inputs, .. } in &mut order.lanes {
-            let is_read = |source: PartitionId| {
-                settings
-                    .stream()
-                    .map_or(source == *home, |stream| stream.lane_of(source.index) == home.index)
+        for lane in &mut order.lanes {
+            let is_in_lane = |range: &ReplayRange| match settings.stream() {
+                Some(stream) => stream.lane_of(range.source.index) == lane.source.index,
+                None => range.source == lane.source,
             };
-            let covered =
-                Vec::from_iter(repair.ranges.iter().filter(|range| is_read(range.source)));
-            let start = |range: &ReplayRange| {
-                inputs
-                    .iter()
-                    .find(|input| input.source == range.source)
-                    .map_or(Offset(u64::MAX), |input| input.from)
-            };
-            if covered.iter().all(|range| start(range) <= range.from)
-                || covered.iter().all(|range| start(range) >= range.to)
-            {
+            let repaired: Vec<_> = repair.ranges.iter().copied().filter(is_in_lane).collect();
+            if !starts_within(&lane.inputs, &repaired) {
                 continue;
             }
+
             moved_by = Some(id);
-            for &ReplayRange { source, from, to } in covered {
-                let retained = db.log.start_offset(source);
-                if !forward && from < retained && has_state(db, deployment, settings) {
+            for range in repaired {
+                if direction == MoveStart::Forward {
+                    move_after(&mut lane.inputs, range);
+                    continue;
+                }
+                let retained_from = db.log.start_offset(range.source);
+                if range.from < retained_from && has_state(db, deployment, settings) {
                     let why = format!(
                         "this start is within repair {id}, whose first records were removed"
                     );
                     return Err(Error::history_gone(why, repair.applied_ts.plus_ms(1)));
                 }
-                match inputs.iter_mut().find(|input| input.source == source) {
-                    Some(input) if forward => input.from = input.from.max(to),
-                    Some(input) => input.from = input.from.min(from.max(retained)),
-                    None if forward || from >= to => {}
-                    None => {
-                        inputs.push(ReplayInput { source, from, to: from.next(), cursor: Some(to) })
-                    }
-                }
+                move_before(&mut lane.inputs, range, retained_from);
             }
         }
     }
     Ok(moved_by)
 }
 
-/// The error for history that is gone before a time. It names a start that no repair moves back.
+/// Whether a lane's inputs start neither before all of a repair's ranges in that lane, nor after all of them. A
+/// partition that is no input counts as starting after its end.
+fn starts_within(inputs: &[ReplayInput], repaired: &[ReplayRange]) -> bool {
+    let start_in = |range: &ReplayRange| {
+        let input = inputs.iter().find(|input| input.source == range.source);
+        input.map_or(Offset(u64::MAX), |input| input.from)
+    };
+    let is_before = repaired.iter().all(|range| start_in(range) <= range.from);
+    let is_after = repaired.iter().all(|range| start_in(range) >= range.to);
+    !is_before && !is_after
+}
+
+fn move_after(inputs: &mut [ReplayInput], repaired: ReplayRange) {
+    if let Some(input) = inputs.iter_mut().find(|input| input.source == repaired.source) {
+        input.from = input.from.max(repaired.to);
+    }
+}
+
+fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_from: Offset) {
+    let ReplayRange { source, from, to } = repaired;
+    match inputs.iter_mut().find(|input| input.source == source) {
+        Some(input) => input.from = input.from.min(from.max(retained_from)),
+        // One record of this partition suffices to make the lane's window begin with the repair.
+        None if from < to => {
+            inputs.push(ReplayInput { source, from, to: from.next(), cursor: Some(to) })
+        }
+        None => {}
+    }
+}
+
+/// The error for history that is gone before a `time`. The start that it suggests works: no repair moves it back, and
+/// retention does not pass it while the user reads the message.
 pub(super) async fn suggest_start(
     db: &Database,
-    id: DeploymentId,
+    deployment: DeploymentId,
     why: String,
     mut time: Timestamp,
 ) -> Error {
-    // Retention goes on while the user reads this.
+    // The margin would be a large part of a short history.
     if time.ms_until(db.clock.now()) > 12 * REPLAY_START_MARGIN_MS {
         time = time.plus_ms(REPLAY_START_MARGIN_MS);
     }
     let replays = db.views.replays();
-    for (_, repair) in replays.repairs_of(id) {
+    for (_, repair) in replays.repairs_of(deployment) {
         for range in &repair.ranges {
             let start = db.position(range.source, StartPosition::Time(time)).await;
-            if !start.is_ok_and(|start| start <= range.from) {
+            let is_before_repair = start.is_ok_and(|start| start <= range.from);
+            if !is_before_repair {
                 time = time.max(repair.applied_ts.plus_ms(1));
             }
         }
@@ -235,4 +299,57 @@ pub(super) fn has_state(
     settings.stream().is_some()
         || PartitionId::state_of(deployment)
             .is_some_and(|partition| db.log.end_offset(partition) > Offset::ZERO)
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::TopicId;
+
+    use super::*;
+
+    const ORDERS: PartitionId = PartitionId::new(TopicId(32), 0);
+    const TIMERS: PartitionId = PartitionId::new(TopicId(33), 0);
+    const REPAIRED: [ReplayRange; 2] = [
+        ReplayRange { source: ORDERS, from: Offset(10), to: Offset(20) },
+        ReplayRange { source: TIMERS, from: Offset(3), to: Offset(6) },
+    ];
+
+    fn inputs(starts: &[(PartitionId, u64)]) -> Vec<ReplayInput> {
+        let to = Offset(30);
+        let input = |&(source, from)| ReplayInput { source, from: Offset(from), to, cursor: None };
+        starts.iter().map(input).collect()
+    }
+
+    #[test]
+    fn a_start_is_outside_a_repair_only_if_all_inputs_are_on_the_same_side() {
+        for (orders, timers, is_within) in
+            [(10, 3, false), (20, 6, false), (11, 3, true), (19, 6, true), (10, 6, true)]
+        {
+            let inputs = inputs(&[(ORDERS, orders), (TIMERS, timers)]);
+            assert_eq!(starts_within(&inputs, &REPAIRED), is_within, "{orders} and {timers}");
+        }
+    }
+
+    #[test]
+    fn a_moved_start_is_outside_the_repair() {
+        for starts in [&[(ORDERS, 15), (TIMERS, 4)][..], &[(ORDERS, 15)], &[(ORDERS, 5)]] {
+            let mut back = inputs(starts);
+            let mut forward = inputs(starts);
+            assert!(starts_within(&back, &REPAIRED), "{starts:?}");
+            for range in REPAIRED {
+                move_before(&mut back, range, Offset::ZERO);
+                move_after(&mut forward, range);
+            }
+            assert!(!starts_within(&back, &REPAIRED), "{back:?}");
+            assert!(!starts_within(&forward, &REPAIRED), "{forward:?}");
+            assert_eq!((back[0].from.0, forward[0].from.0), (starts[0].1.min(10), 20));
+        }
+    }
+
+    #[test]
+    fn a_start_does_not_move_back_into_removed_records() {
+        let mut inputs = inputs(&[(ORDERS, 15)]);
+        move_before(&mut inputs, REPAIRED[0], Offset(12));
+        assert_eq!(inputs[0].from, Offset(12));
+    }
 }

@@ -1,4 +1,4 @@
-//! Commits the records of replays.
+//! Commits the record of a replay in `_replays`, which has its definition and its status.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use super::Result;
 use crate::limits::REPLAYS_KEPT;
 use crate::{CatalogError, Error};
 
-/// Both a replay's thread and requests change its record. Clones share their lock.
+/// Serializes the changes of replay records, which come from both requests and the replays' own threads. Clones
+/// share their lock.
 #[derive(Clone)]
 pub(super) struct ReplayRecords {
     db: Arc<Database>,
@@ -33,11 +34,12 @@ impl ReplayRecords {
         record: ReplayRecord,
         mut records: Vec<ReplaysRecord>,
     ) -> Result<()> {
-        let others =
-            REPLAYS_KEPT - usize::from(record.state.has_ended() && record.shards.is_empty());
-        records.extend(self.db.views.replays().forget(others));
+        let takes_a_kept_slot = record.state.has_ended() && record.shards.is_empty();
+        let others_kept = REPLAYS_KEPT - usize::from(takes_a_kept_slot);
+        records.extend(self.db.views.replays().forget(others_kept));
         records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
-        let (appends, class) = (ReplaysRecord::appends(&records)?, CommitClass::Housekeeping);
+        let appends = ReplaysRecord::appends(&records)?;
+        let class = CommitClass::Housekeeping;
         self.db.commit(Commit { appends, class, ..Commit::default() }).await?;
         Ok(())
     }
@@ -53,13 +55,14 @@ impl ReplayRecords {
         let mut record = ReplayRecord::clone(&before);
         change(&mut record);
         record.ended_ts = record.state.has_ended().then(|| self.db.clock.now());
-        // A part that is done can be canceled with the others.
-        match !before.state.has_ended()
-            || (before.state, record.state) == (ReplayState::Done, ReplayState::Canceled)
-        {
-            true => self.commit(id, record, Vec::new()).await,
-            false => Ok(()),
+
+        // One part of a spread replay may be done when the others are canceled.
+        let cancels_finished_part =
+            before.state == ReplayState::Done && record.state == ReplayState::Canceled;
+        if before.state.has_ended() && !cancels_finished_part {
+            return Ok(());
         }
+        self.commit(id, record, Vec::new()).await
     }
 
     /// Ends a replay as done or as failed.

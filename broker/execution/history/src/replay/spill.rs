@@ -17,7 +17,8 @@ use super::Result;
 use crate::Error;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_STEPS_MAX};
 
-/// Its keys are sequences of numbers. It has one writer at a time, and all methods block.
+/// A map whose keys are sequences of numbers, and whose values are stored encoded. It has one writer at a time, and all
+/// methods may block on the disk.
 pub(super) struct SpillMap<V> {
     state: Arc<LaneState>,
     value: PhantomData<V>,
@@ -60,7 +61,7 @@ impl<V: Serialize + DeserializeOwned> SpillMap<V> {
 }
 
 impl<V: Serialize + DeserializeOwned> SpillMap<Vec<V>> {
-    /// Changes a list, which is empty at first and never becomes so.
+    /// Changes the list of a key, which is empty at first. `change` must not empty a list that has items.
     pub(super) fn update(&self, key: &[u64], change: impl FnOnce(&mut Vec<V>)) -> Result<()> {
         let mut all = self.get(key)?.unwrap_or_default();
         change(&mut all);
@@ -68,14 +69,15 @@ impl<V: Serialize + DeserializeOwned> SpillMap<Vec<V>> {
     }
 }
 
-/// It stays in memory.
+/// A map without a database, which stays in memory.
 impl<V> Default for SpillMap<V> {
     fn default() -> Self {
         Self { state: LaneState::in_memory(), value: PhantomData }
     }
 }
 
-/// The first byte keeps the state from interpreting the key.
+/// Encodes a key so that its bytes sort like its numbers. The leading zero keeps the state store from treating it as an
+/// entry with a due time.
 fn encode(key: &[u64]) -> Bytes {
     once(0).chain(key.iter().flat_map(|number| number.to_be_bytes())).collect()
 }

@@ -19,7 +19,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Compiles it, for a replay whose attempts were made `since` a time.
+    /// Compiles a version, for a replay whose attempts were all made `since` a time.
     pub(super) fn new(job: &Job, replayed: &ReplayedVersion, since: Timestamp) -> Result<Self> {
         let version = &replayed.version;
         let (digest, settings) = consumer_of(version)?;
@@ -32,12 +32,9 @@ impl Version {
             log: Arc::default(),
             cancel: job.stop.clone(),
         };
-        let owners = ClaimOwners::new(
-            job,
-            settings,
-            Consumer::new(Vec::new(), None, version, settings, &guest),
-            since,
-        )?;
+        // It only extracts idempotency keys from records, so it needs no inputs.
+        let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
+        let owners = ClaimOwners::new(job, settings, key_extractor, since)?;
         Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners) })
     }
 }

@@ -35,7 +35,6 @@ fn readable_output(output: &RecordedOutput) -> Option<ReplayOutput> {
     let topic = if output.destination == HttpOutput::TOPIC {
         TopicName::requests()
     } else {
-        // The destination is an ID, and no valid name, if its topic was deleted.
         output.destination.parse().ok()?
     };
     Some(with_time(topic, output.record.as_ref()?))

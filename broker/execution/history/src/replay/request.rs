@@ -1,0 +1,355 @@
+//! Checks a request for a replay, and resolves it into a [`ReplayRecord`]: the versions, the offsets and the lanes.
+//!
+//! Everything is resolved once, when the replay is created. It therefore does the same after a restart, whatever has been
+//! deployed or appended since.
+
+use std::collections::HashMap;
+use std::iter::once;
+
+use logmill_catalog::settings::placement::shards_for;
+use logmill_catalog::settings::{ResolvedSettings, unknown_version};
+use logmill_catalog::{Catalog, Principal};
+use logmill_model::{
+    DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName, World,
+};
+use logmill_runtime::supervisor::Supervisor;
+use logmill_state::database::Database;
+use logmill_state::internal::{
+    RecordedOrder, ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord,
+};
+use logmill_wire::{
+    DeployRequest, ReplayBaseline, ReplayMode, ReplayRemoval, ReplayRequest, ReplayState,
+};
+
+use super::plan::{MoveStart, has_state};
+use super::repair::end_with_state_error;
+use super::{Result, consumer_of, placement, plan, rejected};
+use crate::{CatalogError, Error, StateError};
+
+/// A request, and what is needed to resolve it.
+pub(super) struct Resolver<'a> {
+    pub(super) supervisor: &'a Supervisor,
+    pub(super) db: &'a Database,
+    /// One snapshot for all checks.
+    pub(super) catalog: &'a Catalog,
+    pub(super) principal: &'a Principal,
+    pub(super) request: &'a ReplayRequest,
+}
+
+/// The records that a request asks for.
+#[derive(Default)]
+struct Selected {
+    /// One for each selected partition of the sources in this shard.
+    ranges: Vec<ReplayRange>,
+    /// The parts of the requested period that retention has removed.
+    removed: Vec<ReplayRemoval>,
+}
+
+impl Resolver<'_> {
+    /// Returns the record of the new replay, and a hold that keeps its records until it is committed.
+    pub(super) async fn resolve(&self) -> Result<(ReplayRecord, impl Send + use<>)> {
+        let Self { db, catalog, principal, request, .. } = *self;
+        let name = &request.name;
+        let deployment = catalog.existing(name)?;
+        if deployment.world != World::Consumer {
+            let world = deployment.world;
+            return Err(rejected(format!("{name} is a {world}; only consumers can be replayed")));
+        }
+        if request.rate == Some(0) {
+            return Err(rejected("rate must be at least 1/s"));
+        }
+        let is_repair = request.mode == ReplayMode::Repair;
+        if is_repair && let Some(active) = catalog.settings(name) {
+            check_repair_options(request)?;
+            if request.to.is_some() && has_state(db, deployment.id, active) {
+                return Err(end_with_state_error());
+            }
+        }
+
+        let (mut version, mut baseline) = self.versions().await?;
+        // The former sources become the last sources of both versions.
+        let former = plan::former_sources(principal, name, &version.version.settings, catalog);
+        for used in once(&mut version).chain(&mut baseline) {
+            let sources = &mut used.version.settings.on;
+            sources.retain(|topic| !former.contains(topic));
+            sources.extend_from_slice(&former);
+        }
+
+        let settings = &version.version.settings;
+        let hold = db.hold_starts(settings.on.clone()).await;
+        let Selected { ranges, removed } = self.select(settings).await?;
+        if is_repair
+            && request.from != StartPosition::Earliest
+            && let Some(last) = removed.iter().max_by_key(|removed| removed.last_ts)
+        {
+            let why = format!("retention has removed records of {}/{}", last.topic, last.partition);
+            return Err(plan::suggest_start(db, deployment.id, why, last.last_ts.plus_ms(1)).await);
+        }
+
+        let mut order = plan::plan(db, request, deployment.id, settings, &former, &ranges).await?;
+        let direction = if version.is_candidate { MoveStart::Forward } else { MoveStart::Back };
+        let moved_by = plan::move_starts(db, deployment.id, settings, &mut order, direction)?;
+        for lane in &mut order.lanes {
+            lane.inputs.retain(|input| input.from < input.to);
+        }
+        // A candidate is also tried on the state of the lanes that have no record in the period.
+        order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
+
+        let record = ReplayRecord {
+            deployment: deployment.id,
+            name: name.clone(),
+            mode: request.mode,
+            compare: request.compare,
+            rate: request.rate,
+            rate_shares: placement::rate_shares(request, &deployment.shards),
+            shards: placement::parts(&deployment.shards),
+            moved_by,
+            earliest_start: None,
+            repair: None,
+            choices: None,
+            version,
+            baseline,
+            ranges: planned_ranges(&ranges, &order),
+            removed,
+            order,
+            created_ts: db.clock.now(),
+            state: ReplayState::Running,
+            reason: None,
+            ended_ts: None,
+        };
+        Ok((record, hold))
+    }
+
+    /// The version to replay and the one to compare it with, once they are authorized and compiled.
+    async fn versions(&self) -> Result<(ReplayedVersion, Option<ReplayedVersion>)> {
+        let Self { catalog, principal, request, .. } = *self;
+        let version = match &request.deploy {
+            Some(candidate) => self.candidate_version(candidate).await?,
+            None => self.stored_version(request.version)?,
+        };
+        let baseline = match request.compare {
+            ReplayBaseline::Recorded => None,
+            ReplayBaseline::Version(number) => Some(self.stored_version(Some(number))?),
+        };
+
+        for used in once(&version).chain(&baseline) {
+            let settings = &used.version.settings;
+            principal.require(Right::Deploy, settings.managed_topics())?;
+            principal.authorize_reads(catalog, settings)?;
+            plan::check_tables(request, settings, catalog)?;
+            let (digest, _) = consumer_of(&used.version)?;
+            self.supervisor.modules.get(digest).await.map_err(|error| {
+                let error = Error::from(error).log_and_redact();
+                rejected(format!("the module of version {} cannot be used: {error}", used.number))
+            })?;
+        }
+        principal.authorize_state_history(catalog, &request.name)?;
+        if version.is_candidate {
+            shards_for(catalog, &request.name, &version.version.settings)
+                .map_err(logmill_catalog::settings::rejected)?;
+        }
+        Ok((version, baseline))
+    }
+
+    /// The deployment's version with this number, or else its active one.
+    fn stored_version(&self, number: Option<u32>) -> Result<ReplayedVersion> {
+        let name = &self.request.name;
+        let deployment = self.catalog.existing(name)?;
+        let number = number.unwrap_or(deployment.active_version);
+        let Some(version) = self.catalog.version(name, number) else {
+            return Err(rejected(unknown_version(name, number)));
+        };
+        let version = VersionRecord::clone(version);
+        Ok(ReplayedVersion { number, is_candidate: false, limits: deployment.limits, version })
+    }
+
+    /// The version that deploying a candidate would create.
+    async fn candidate_version(&self, candidate: &DeployRequest) -> Result<ReplayedVersion> {
+        let Self { catalog, principal, request, .. } = *self;
+        if candidate.name != request.name {
+            return Err(rejected(format!(
+                "the candidate version is named {}, but the replayed deployment is {}",
+                candidate.name, request.name
+            )));
+        }
+        if request.version.is_some() {
+            return Err(rejected(
+                "the request has both a version number and a candidate; choose one",
+            ));
+        }
+
+        let digest = candidate.digest.ok_or_else(|| rejected("the candidate has no module"))?;
+        let module = self.supervisor.modules.get(digest).await?;
+        let resolved = ResolvedSettings::resolve_trial(
+            principal,
+            candidate,
+            module.description(),
+            catalog,
+            logmill_platform::current().memory_bytes(),
+        )?;
+        let number = catalog.version_numbers(&request.name).last().copied().unwrap_or(0) + 1;
+        let version = VersionRecord {
+            digest: Some(digest),
+            settings: resolved.settings,
+            created_ts: self.db.clock.now(),
+            note: None,
+            records: 0,
+        };
+        Ok(ReplayedVersion { number, is_candidate: true, limits: resolved.limits, version })
+    }
+
+    /// Resolves the requested topic, partition and period for a version with these settings.
+    async fn select(&self, settings: &DeploymentSpec) -> Result<Selected> {
+        let request = self.request;
+        let mut selected = Selected::default();
+        if let Some(stream) = settings.stream()
+            && request.topic.as_ref() == Some(&stream.timers)
+        {
+            if request.partition.is_some_and(|index| index >= stream.lanes) {
+                return Err(self.no_such_partition());
+            }
+            if plan::has_offset(request) {
+                return Err(rejected("timers are selected by time, not by offset"));
+            }
+            return Ok(selected);
+        }
+
+        let start_time = self.start_time();
+        for (topic, source) in self.select_partitions(settings)? {
+            // Another shard replays this partition.
+            if self.catalog.forwarded_to(source).is_some() {
+                continue;
+            }
+            selected.ranges.push(self.range_in(topic, source).await?);
+            if let Some(last_ts) = self.db.views.last_removed_ts(source)
+                && start_time.is_some_and(|start_time| start_time <= last_ts)
+            {
+                selected.removed.push(ReplayRemoval {
+                    topic: topic.to_string(),
+                    partition: source.index,
+                    start: self.db.log.start_offset(source),
+                    last_ts,
+                });
+            }
+        }
+        Ok(selected)
+    }
+
+    /// The requested partitions of the sources, in all shards.
+    fn select_partitions<'s>(
+        &self,
+        settings: &'s DeploymentSpec,
+    ) -> Result<Vec<(&'s TopicName, PartitionId)>> {
+        let ReplayRequest { name, topic: only_topic, partition: only_index, deploy, .. } =
+            self.request;
+        if let Some(topic) = only_topic
+            && !settings.on.contains(topic)
+        {
+            return Err(rejected(format!("{name} does not read topic {topic}")));
+        }
+
+        let mut partitions = Vec::new();
+        for topic in &settings.on {
+            if only_topic.as_ref().is_some_and(|only| only != topic) {
+                continue;
+            }
+            let record = match self.catalog.topic(topic) {
+                Some(record) => record,
+                // Deploying the candidate would create it.
+                None if deploy.is_some() => continue,
+                None => return Err(CatalogError::UnknownTopic(topic.clone()).into()),
+            };
+            for index in 0..record.partitions {
+                if only_index.is_none_or(|only| only == index) {
+                    partitions.push((topic, PartitionId::new(record.id, index)));
+                }
+            }
+        }
+
+        if partitions.is_empty() && deploy.is_none() {
+            return Err(self.no_such_partition());
+        }
+        if partitions.len() > 1 && plan::has_offset(self.request) {
+            return Err(rejected(
+                "an offset requires a single partition: choose it with --topic and --partition, or use a time",
+            ));
+        }
+        Ok(partitions)
+    }
+
+    fn no_such_partition(&self) -> Error {
+        rejected(format!("{} reads no such partition", self.request.name))
+    }
+
+    /// The time from which removed records are reported as missing. `None` if none can be missing: a removed offset is
+    /// rejected, and `earliest` asks only for the records that exist, except in a repair.
+    fn start_time(&self) -> Option<Timestamp> {
+        match self.request.from {
+            StartPosition::Time(time) => Some(time),
+            StartPosition::Ago(ms) => Some(self.db.clock.now().minus_ms(ms)),
+            StartPosition::Earliest if self.request.mode == ReplayMode::Repair => {
+                Some(Timestamp::ZERO)
+            }
+            StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => None,
+        }
+    }
+
+    /// The offsets of the requested period in one partition.
+    async fn range_in(&self, topic: &TopicName, source: PartitionId) -> Result<ReplayRange> {
+        let index = source.index;
+        let from = self.offset_of(topic, source, self.request.from).await?;
+        let to =
+            self.offset_of(topic, source, self.request.to.unwrap_or(StartPosition::Latest)).await?;
+
+        let stable_end = self.db.views.stable_end(source);
+        if from.max(to) > stable_end {
+            return Err(rejected(format!(
+                "a transaction is open from offset {stable_end} of {topic}/{index}; choose an earlier range, or wait until it has ended"
+            )));
+        }
+        if to < from {
+            return Err(rejected(format!(
+                "--to is before --from: {to} and {from} in {topic}/{index}"
+            )));
+        }
+        Ok(ReplayRange { source, from, to })
+    }
+
+    async fn offset_of(
+        &self,
+        topic: &TopicName,
+        source: PartitionId,
+        position: StartPosition,
+    ) -> Result<Offset> {
+        match self.db.position(source, position).await {
+            Err(StateError::OffsetOutOfRange { asked, start, end }) => Err(rejected(format!(
+                "{topic}/{} has no offset {asked}: it has {start} to {end}; use --from earliest, or an offset in this range",
+                source.index
+            ))),
+            offset => Ok(offset?),
+        }
+    }
+}
+
+/// The ranges that the plan has for the `selected` partitions. Earlier repairs may have moved or emptied them.
+fn planned_ranges(selected: &[ReplayRange], order: &RecordedOrder) -> Vec<ReplayRange> {
+    let inputs = order.lanes.iter().flat_map(|lane| &lane.inputs);
+    let planned: HashMap<_, _> = inputs.map(|input| (input.source, input.range())).collect();
+    selected.iter().filter_map(|range| planned.get(&range.source).copied()).collect()
+}
+
+/// Rejects the options that a repair does not have.
+fn check_repair_options(request: &ReplayRequest) -> Result<()> {
+    let options = [
+        ("--topic", request.topic.is_some()),
+        ("--partition", request.partition.is_some()),
+        ("--version", request.version.is_some() || request.deploy.is_some()),
+        ("--compare", request.compare != ReplayBaseline::Recorded),
+    ];
+    match options.into_iter().find(|(_, is_set)| *is_set) {
+        Some((option, _)) => Err(rejected(format!(
+            "--apply repairs the whole deployment with its active version, so it cannot be combined with {option}"
+        ))),
+        None => Ok(()),
+    }
+}
