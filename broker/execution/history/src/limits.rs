@@ -62,7 +62,8 @@ pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
 pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
 /// How often a confirmed repair catches up with the running lanes before it stops them, at most.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
-/// A repair stops the lanes for its final round as soon as a round has had at most this many records.
+/// A repair stops the lanes for its final round as soon as a round has had at most this many records, and has
+/// logged at most one page per lane.
 pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
 /// Bytes that are kept of each state value in the examples of a repair's preview.
 pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;

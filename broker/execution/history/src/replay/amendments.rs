@@ -78,7 +78,8 @@ pub(super) struct Amendment {
     /// The previous decision; `None` for a timer that had not fired.
     pub replaced: Option<Decision>,
     pub outcome: Outcome,
-    /// Whether the record or timer never had outputs or HTTP requests before.
+    /// Whether the record or timer has certainly never had outputs or HTTP requests before. False also if a reset has
+    /// made the lane process it again, or if it is a postponed timer that has already sent its requests.
     pub is_first_effect: bool,
     /// Whether it had HTTP requests before.
     pub had_requests: bool,

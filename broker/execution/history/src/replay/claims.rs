@@ -8,7 +8,8 @@
 //!
 //! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
 //! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
-//! call is *contested*, and is made again. An unchanged module thus fails again in the same way as it did in the lane.
+//! call is *contested*, and is made again. Because the first call gets the recorded results, an unchanged module fails in
+//! the same way as it did in the lane.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -29,7 +29,7 @@ enum Recovery {
 }
 
 impl Recovery {
-    /// A committed repair has begun to change the deployment, so no error but a shutdown ends it.
+    /// A committed repair has begun to change the deployment, so it retries any error while the shard runs.
     fn after(error: &Error, is_committed_repair: bool) -> Self {
         match error {
             Error::Outdated => Self::StartOver,
@@ -149,7 +149,7 @@ mod tests {
     use crate::replay::rejected;
 
     #[test]
-    fn only_a_shutdown_ends_a_committed_repair() {
+    fn a_committed_repair_retries_any_error_while_the_shard_runs() {
         let history_gone = Error::HistoryGone { why: String::new(), earliest: Timestamp(1) };
         for (error, before_commit, after_commit) in [
             (Error::Outdated, StartOver, StartOver),

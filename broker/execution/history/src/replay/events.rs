@@ -169,7 +169,7 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Whether the range has records, and the lane has yet to reach all of them.
+    /// Whether the range has records, and none of them is from before the lane began.
     pub(super) fn are_all_later(&self) -> bool {
         self.unrecorded.are_all_later()
     }
@@ -238,8 +238,8 @@ impl<'a> Events<'a> {
             if !is_selected && self.selection == Selection::Ranges {
                 continue;
             }
-            let attempt = self.recorded_attempt(analysis, &commit, index, &recorded)?;
-            let attempt = Attempt { is_selected, ..attempt };
+            let attempt =
+                self.recorded_attempt(analysis, &commit, index, &recorded, is_selected)?;
             self.queue.push_back((Event::Attempt(attempt), selects_timers));
         }
 
@@ -353,14 +353,14 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Combines the attempt with this index in a commit with its record and with what the analysis knows about it. The
-    /// result is not selected.
+    /// Combines the attempt with this index in a commit with its record and with what the analysis knows about it.
     fn recorded_attempt(
         &mut self,
         analysis: &LaneAnalysis,
         commit: &Arc<RecordedCommit>,
         index: usize,
         attempt: &RecordedAttempt<'_>,
+        is_selected: bool,
     ) -> Result<Attempt> {
         let RecordedAttempt { position, decision, is_redriven, clocks, .. } = *attempt;
         let key = AmendmentKey::for_attempt(commit, index);
@@ -378,7 +378,11 @@ impl<'a> Events<'a> {
             csn: commit.csn,
             decision,
             is_retained: stored.is_some(),
-            parked_since: analysis.parked.get(&position).copied(),
+            parked_since: if is_retried(decision) {
+                analysis.parked.get(&position).copied()
+            } else {
+                None
+            },
             skip_reason: failure.skip_reason(self.job.record.mode),
             edited_redrive: if is_edited { failure.successful_redrive } else { None },
             is_deferred_by_repair: is_retried(decision)
@@ -424,7 +428,7 @@ impl<'a> Events<'a> {
             is_held: false,
             action,
             continues: is_retried(decision) || is_redriven_later,
-            is_selected: false,
+            is_selected,
             recorded: Some(original),
         })
     }
@@ -497,8 +501,8 @@ impl<'a> Events<'a> {
 
     /// The failure of a record that the lane rejected because its key belongs to another partition.
     ///
-    /// Decisions do not say why a record was rejected, so the check is repeated. A lane only ever excludes
-    /// partitioners, so a key that fitted none of them then fits none of today's.
+    /// Decisions do not say why a record was rejected, so the check is repeated. It uses the partitioners that
+    /// remain today. These are among those that remained then, unless lanes have contradicted each other since.
     fn misplaced_key(
         &self,
         commit: &RecordedCommit,

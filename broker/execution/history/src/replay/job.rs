@@ -1,7 +1,7 @@
 //! The context that all threads of one running replay share.
 //!
 //! A replay is written as blocking code, because it spends its time in module calls and in state that may be on disk.
-//! Its threads have the lowest priority until a repair is confirmed, so that live lanes never wait for a preview.
+//! Its workers have the lowest priority until a repair is confirmed, so that live lanes never wait for a preview.
 
 use std::future::Future;
 use std::iter::once;

@@ -35,7 +35,7 @@ use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
 use super::runner::{Runner, timer_identity};
 use super::version::Version;
-use super::{Result, shadow_topic};
+use super::{Result, rejected, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
 use differences::{Current, Subject};
 
@@ -238,7 +238,10 @@ impl<'a> LaneReplay<'a> {
             let mut amendment = amendment?;
             let key = amendment.key;
             analysis.amendments.remove(key.parts())?;
-            let timer = amendment.new_timer.take().expect("its key is that of a new timer");
+            let timer = amendment
+                .new_timer
+                .take()
+                .ok_or_else(|| rejected("an earlier repair has logged a timer without its name"))?;
             let effective = EffectiveOutcome::from(amendment);
 
             if effective.had_requests {

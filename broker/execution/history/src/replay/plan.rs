@@ -103,7 +103,7 @@ struct LanePlanner<'a> {
 }
 
 impl LanePlanner<'_> {
-    /// Adds the first offset that the lane has yet to settle to a range.
+    /// Converts a range into an input, which also has the lane's current position in that partition.
     fn input(&self, ReplayRange { source, from, to }: ReplayRange) -> ReplayInput {
         let cursor = self.db.views.cursor(LaneId { deployment: self.deployment, source });
         let cursor = cursor.map(|cursor| match cursor.parked_records.range(..).next() {
@@ -265,16 +265,16 @@ fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_fr
     }
 }
 
-/// The error for history that is gone before a `time`. The start that it suggests works: no repair moves it back, and
-/// retention does not pass it while the user reads the message.
+/// The error for history that is gone before a `time`. It suggests a start that no repair moves back.
 pub(super) async fn suggest_start(
     db: &Database,
     deployment: DeploymentId,
     why: String,
     mut time: Timestamp,
 ) -> Error {
-    // The margin would be a large part of a short history.
-    if time.ms_until(db.clock.now()) > 12 * REPLAY_START_MARGIN_MS {
+    // Retention continues while the user reads the message. Only a long history can spare a margin for that.
+    const LONG_HISTORY_MS: u64 = 3_600_000;
+    if time.ms_until(db.clock.now()) > LONG_HISTORY_MS {
         time = time.plus_ms(REPLAY_START_MARGIN_MS);
     }
     let replays = db.views.replays();

@@ -259,8 +259,8 @@ impl<'a> Repair<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if a dead letter was redriven, edited or purged meanwhile. That changes how its earlier
-    /// attempts are replayed, and those are already part of the result.
+    /// [`Error::Outdated`] if the [`Basis`] has changed, or a dead letter was redriven, edited or purged meanwhile. The
+    /// latter changes how its earlier attempts are replayed, and those are already part of the result.
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
@@ -334,7 +334,8 @@ impl<'a> Repair<'a> {
             let first_page = self.next_page();
             self.log_amendments(choices)?;
 
-            // The next round has to replay what the lanes have committed during this one.
+            // The next round has to replay what the lanes have committed during this one, so this one must have been
+            // short, both in replaying and in logging. A lane with any amendment logs at least one page.
             let has_few_records =
                 self.replayed_records() - records_before <= REPAIR_LAST_ROUND_RECORDS;
             let has_few_pages = first_page.distance_to(self.next_page()) <= self.lanes.len() as u64;
@@ -454,8 +455,8 @@ fn discard_progress(job: &Job) -> Result<()> {
 
 /// The offsets that a repair covers in the partition `source`, whose attempts end before the offset `reached`.
 ///
-/// If no record of the partition was in the planned range, the result starts at the highest possible offset. Any later
-/// replay then counts as starting before the repair in this partition, so only the other partitions decide.
+/// If no record of the partition was in the planned range, the result starts at the highest possible offset. This
+/// partition then never keeps a later replay from counting as one that starts before the repair.
 fn covered_range(
     planned: &[ReplayInput],
     source: PartitionId,

@@ -1,7 +1,7 @@
 //! Checks a request for a replay, and resolves it into a [`ReplayRecord`]: the versions, the offsets and the lanes.
 //!
-//! Everything is resolved once, when the replay is created. It therefore does the same after a restart, whatever has been
-//! deployed or appended since.
+//! Relative times such as `-7d` and the active version are resolved once, when the replay is created. So it continues
+//! with the same start and version after a restart.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -30,7 +30,6 @@ use crate::{CatalogError, Error, StateError};
 pub(super) struct Resolver<'a> {
     pub(super) supervisor: &'a Supervisor,
     pub(super) db: &'a Database,
-    /// One snapshot for all checks.
     pub(super) catalog: &'a Catalog,
     pub(super) principal: &'a Principal,
     pub(super) request: &'a ReplayRequest,

@@ -27,7 +27,7 @@ pub(super) struct AttemptFacts {
     pub(super) decision: Decision,
     /// Whether the record, or a dead letter that replaces it, can still be read.
     pub(super) is_retained: bool,
-    /// If the record still awaits a retry, the commit of its first attempt.
+    /// If the attempt was retried and the record still awaits a retry, the commit of its first attempt.
     pub(super) parked_since: Option<Csn>,
     /// Set if the record was purged, processed again after a reset, or awaits a redrive.
     pub(super) skip_reason: Option<SkipReason>,

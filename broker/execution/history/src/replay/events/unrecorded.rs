@@ -107,7 +107,7 @@ impl<'a> UnrecordedRecords<'a> {
         Self { job, lane: consumer.spec().source, inputs }
     }
 
-    /// Whether the range has records, and the lane has yet to reach all of them.
+    /// Whether the range has records, and none of them is from before the lane began.
     pub(super) fn are_all_later(&self) -> bool {
         let mut inputs = self.inputs.iter().filter(|input| !input.is_former).peekable();
         inputs.peek().is_some() && !inputs.any(|input| input.is_in(Sources::BeforeLane))

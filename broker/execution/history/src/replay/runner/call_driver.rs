@@ -526,7 +526,8 @@ impl CallDriver {
         outcome
     }
 
-    /// Adds the hash of a call's outputs. Copies them out of the module's memory only if they will be written or shown.
+    /// Adds the hash of a call's outputs. Also copies them out of the module's memory, unless they equal the `compared`
+    /// ones and the replay has no other use for them.
     fn add_outputs(
         &self,
         outcome: &mut ReplayedOutcome,

@@ -129,8 +129,8 @@ impl PrivateState {
         }
     }
 
-    /// Notes that a timer has sent HTTP requests `at` a time when this version does not fire it. If the version has
-    /// only postponed the timer, it then does not send them again.
+    /// Accounts for a timer that fired `at` a time and sent HTTP requests, but that this version does not fire then. The
+    /// version may only have postponed it, so the key's next timer of the same kind is marked, and its requests are withheld.
     pub(in crate::replay) fn mark_requests_sent(
         &mut self,
         key: &[u8],
