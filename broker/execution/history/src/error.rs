@@ -1,6 +1,7 @@
 //! The errors of replays, repairs and traces, and their codes.
 
 use logmill_model::{StartPosition, Timestamp};
+use logmill_runtime::lanes::blocker::Blocker;
 use logmill_state::corrupt::without_location;
 use logmill_wire::{ErrorCode, Fault};
 
@@ -39,6 +40,14 @@ impl Error {
     /// Creates an [`Error::HistoryGone`].
     pub(crate) fn history_gone(why: impl Into<String>, earliest: Timestamp) -> Self {
         Self::HistoryGone { why: why.into(), earliest }
+    }
+
+    /// The error of a replay that cannot make its next call. A lane would wait or halt for this reason.
+    pub(crate) fn blocked(blocker: impl Into<Blocker>) -> Self {
+        match blocker.into() {
+            Blocker::Canceled => Self::State(StateError::ShuttingDown),
+            blocker => Self::ReplayRejected(blocker.to_string()),
+        }
     }
 
     /// The earliest possible start of a replay, if history is gone.

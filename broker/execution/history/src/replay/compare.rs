@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{RecordSource, Timer, serialize_as_array};
+use logmill_model::{RecordSource, Timer, Timestamp, serialize_as_array};
 use logmill_runtime::lanes::stream::fingerprint;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
@@ -168,6 +168,11 @@ pub(super) struct OriginalAttempt {
     pub(super) effective: EffectiveOutcome,
     /// The position of the record's dead letter, if that is neither redriven nor purged.
     pub(super) open_letter: Option<RecordPosition>,
+}
+
+/// The fields by which the timers of two versions are matched. A lane fires due timers in this order.
+pub(super) fn timer_identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
+    (timer.at, &timer.key[..], timer.entry.name.as_str())
 }
 
 /// Identifies a timer among those that fire in one event.

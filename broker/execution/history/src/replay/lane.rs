@@ -26,14 +26,14 @@ use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::AmendmentKey;
 use super::analysis::{LaneAnalysis, Window};
-use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome};
+use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome, timer_identity};
 use super::events::{Action, Attempt, Event, Events, Selection, Step};
 use super::findings::Findings;
 use super::history::{HistoryReader, RecordedCommit, StoredRecord, is_retried, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
-use super::runner::{Runner, timer_identity};
+use super::runner::Runner;
 use super::version::Version;
 use super::{Result, rejected, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};

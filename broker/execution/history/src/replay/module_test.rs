@@ -219,7 +219,7 @@ impl ModuleTest {
     /// Advances the [watermark](Self::watermark), whatever its sources have had. Returns whether it moved.
     pub fn advance_watermark(&mut self, to: Timestamp) -> bool {
         let is_later = self.watermark().is_some_and(|watermark| watermark < to);
-        if let Some(clocks) = self.clocks_mut().filter(|_| is_later) {
+        if is_later && let Some(clocks) = self.clocks_mut() {
             clocks.raise(Clocks { watermark: to, ..Clocks::default() });
         }
         is_later
@@ -258,7 +258,7 @@ impl ModuleTest {
         self.lane_mut().map_or(Ok(None), |lane| lane.requests.respond(response, now))
     }
 
-    /// Copies the record of a table, and handles that of a source until it is settled. Retries are immediate
+    /// Copies a record if its topic is a table, and handles it until it is settled if that is a source. Retries are immediate
     /// and move no clock. Returns `None` if the topic is not a source.
     ///
     /// # Errors
@@ -269,7 +269,9 @@ impl ModuleTest {
         record: Record,
         hops: u8,
     ) -> Result<Option<TestedRecord>, Error> {
-        self.lane_mut().map_or(Ok(()), |lane| lane.copy_row(topic, &record))?;
+        if let Some(lane) = self.lane_mut() {
+            lane.copy_row(topic, &record)?;
+        }
         let Some(source) = self.settings.on.iter().position(|source| source == topic) else {
             return Ok(None);
         };
@@ -336,7 +338,7 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
         Err(failure) => {
             let reason = Some(match failure.reason {
                 FailureReason::Error => error_reason(&failure),
-                // Omit the detail: that of a panic has a source position.
+                // Omit the detail: a panic's detail has a source position.
                 FailureReason::Trap => failure.reason.to_string(),
                 _ => failure.to_string(),
             });

@@ -109,7 +109,7 @@ impl OutputReader {
     /// The outputs and requests of the attempt with this index in a commit, in order. Empty unless the attempt is done.
     ///
     /// # Errors
-    /// Those of reading, which are retryable if the outputs may be readable later.
+    /// If a read fails. The error is retryable if the outputs may be readable later.
     pub(super) fn outputs(
         &mut self,
         commit: &RecordedCommit,

@@ -7,7 +7,7 @@ use logmill_model::Offset;
 
 use crate::Error;
 
-/// The number of intervals from which those without records are looked for.
+/// [`Remaining::prune`] does nothing while there are fewer intervals than this.
 const PRUNED_FROM: usize = 1024;
 
 /// A set of offsets. Its size is bounded by the records that the lane has parked, and by its resets.

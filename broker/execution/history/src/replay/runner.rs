@@ -12,7 +12,6 @@ use std::any::Any;
 use std::sync::Arc;
 
 use logmill_model::{PartitionId, Timer, Timestamp, TopicName};
-use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, Consumer, borrow};
 use logmill_runtime::lanes::spec::LaneSpec;
 use logmill_runtime::lanes::stream::StreamContext;
@@ -21,12 +20,12 @@ use logmill_state::internal::ReplayedVersion;
 use logmill_state::store::LaneState;
 
 use super::claims::ReplayClaims;
-use super::compare::ReplayedOutcome;
+use super::compare::{ReplayedOutcome, timer_identity};
 use super::events::Step;
 use super::job::Job;
 use super::version::Version;
 use super::{Result, consumer_of, plan, rejected};
-use crate::{Error, StateError};
+use crate::Error;
 use call_driver::CallDriver;
 
 pub(super) use call_driver::Purpose;
@@ -169,7 +168,7 @@ impl Runner {
         }
 
         let instance =
-            self.consumer.instance(&mut self.instance, driver.call()).map_err(blocked_error)?;
+            self.consumer.instance(&mut self.instance, driver.call()).map_err(Error::blocked)?;
         let lent = self.driver.take().expect("it was just used");
         let (returned, unsettled) = instance.handle_batch(lent);
         let returned = (returned as Box<dyn Any>).downcast().expect("it is the same driver");
@@ -179,22 +178,9 @@ impl Runner {
         // An attempt that has trapped or was canceled ends the batch call without passing through the driver.
         if let Some(called) = unsettled {
             let result = Consumer::returned(&mut self.instance, &mut driver.state.store, called)
-                .map_err(blocked_error)?;
+                .map_err(Error::blocked)?;
             driver.conclude(borrow(&result))?;
         }
         driver.take_error()
-    }
-}
-
-/// The fields by which the timers of two versions are matched. A lane fires due timers in this order.
-pub(super) fn timer_identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
-    (timer.at, &timer.key[..], timer.entry.name.as_str())
-}
-
-/// The error of a replay that cannot make its next call. A lane would wait or halt for this reason.
-pub(super) fn blocked_error(blocker: impl Into<Blocker>) -> Error {
-    match blocker.into() {
-        Blocker::Canceled => Error::State(StateError::ShuttingDown),
-        blocker => Error::ReplayRejected(blocker.to_string()),
     }
 }

@@ -26,12 +26,13 @@ use logmill_wire::{Decision, ReplayMode};
 use serde::{Deserialize, Serialize};
 
 use super::state::PrivateState;
-use super::{blocked_error, timer_identity};
 use crate::Error;
 use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::replay::Result;
 use crate::replay::claims::{ClaimLookup, ReplayClaims};
-use crate::replay::compare::{OriginalAttempt, Outcome, ReplayedOutcome, timer_hash};
+use crate::replay::compare::{
+    OriginalAttempt, Outcome, ReplayedOutcome, timer_hash, timer_identity,
+};
 use crate::replay::events::{Action, Attempt, Event, Step};
 use crate::replay::history::{is_dead_letter, is_retried};
 use crate::replay::job::Job;
@@ -244,7 +245,7 @@ impl CallDriver {
             };
             let prepared =
                 self.consumer.prepare(&mut self.state.store, &current.call, forced_failure);
-            match prepared.map_err(blocked_error)? {
+            match prepared.map_err(Error::blocked)? {
                 Some(outcome) => self.finish_attempt(outcome)?,
                 None => return Ok(true),
             }
@@ -435,7 +436,7 @@ impl CallDriver {
             Err(Blocker::StateFull { .. }) if *purpose == Purpose::Trial => {
                 CallOutcome::Dropped(String::new())
             }
-            outcome => outcome.map_err(blocked_error)?,
+            outcome => outcome.map_err(Error::blocked)?,
         };
         self.finish_attempt(outcome)
     }

@@ -9,7 +9,7 @@ use logmill_state::internal::StateKey;
 use logmill_state::store::LaneState;
 use logmill_wire::Decision;
 
-use super::blocked_error;
+use crate::Error;
 use crate::limits::REPLAY_CHANGES_BYTES;
 use crate::replay::Result;
 use crate::replay::claims::ReplayClaims;
@@ -52,7 +52,7 @@ impl PrivateState {
 
     /// Applies the buffered changes to the state, and returns that. May write to the disk.
     pub(in crate::replay) fn flush(&mut self) -> Result<Arc<LaneState>> {
-        let changes = self.store.state.apply().map_err(blocked_error)?;
+        let changes = self.store.state.apply().map_err(Error::blocked)?;
         if let Some(keys) = &self.changed_keys {
             add_keys(keys, changes.logged().map(|change| change.key))?;
         }
@@ -62,7 +62,7 @@ impl PrivateState {
 
     /// Sets or deletes a key between calls.
     pub(in crate::replay) fn change(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let bytes = self.store.state.change_now(key, value).map_err(blocked_error)?;
+        let bytes = self.store.state.change_now(key, value).map_err(Error::blocked)?;
         self.count_changes(bytes)
     }
 
@@ -112,7 +112,7 @@ impl PrivateState {
         next_due: impl Fn(&mut StateBuffer) -> Result<Option<DueEntry>, ReadError>,
     ) -> Result<Option<Timer>> {
         loop {
-            match next_due(&mut self.store.state).map_err(blocked_error)? {
+            match next_due(&mut self.store.state).map_err(Error::blocked)? {
                 Some(DueEntry::Expired(key)) => self.change(&key, None)?,
                 Some(DueEntry::Timer(timer)) => return Ok(Some(timer)),
                 None => return Ok(None),
@@ -123,7 +123,7 @@ impl PrivateState {
     /// Removes the version's counterpart of a recorded timer, without a call.
     pub(in crate::replay) fn remove_timer(&mut self, recorded: &Timer) -> Result<()> {
         let Timer { key, entry, at, .. } = recorded;
-        match self.store.state.timer(key, &entry.name).map_err(blocked_error)? {
+        match self.store.state.timer(key, &entry.name).map_err(Error::blocked)? {
             Some(own) if own.at == *at => self.change(&StateKey::entry(key, &entry.name), None),
             _ => Ok(()),
         }
@@ -137,7 +137,7 @@ impl PrivateState {
         name: &str,
         at: Timestamp,
     ) -> Result<()> {
-        self.store.state.rearm(key, name, at).map_err(blocked_error)
+        self.store.state.rearm(key, name, at).map_err(Error::blocked)
     }
 }
 
