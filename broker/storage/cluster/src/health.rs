@@ -64,6 +64,8 @@ struct History {
     probation: Duration,
     /// The full length of the current probation.
     probation_length: Duration,
+    /// For how long during the current probation no broker has served the shard.
+    unserved: Duration,
     /// The number of recent impairments.
     impairments: usize,
     /// When the latest impairment began.
@@ -95,6 +97,7 @@ impl History {
         let step = self.impairments.min(PROBATION_SECONDS.len() - 1);
         self.probation_length = Duration::from_secs(PROBATION_SECONDS[step]);
         self.probation = self.probation_length;
+        self.unserved = Duration::ZERO;
         self.impairments += 1;
         self.impaired_at = now;
     }
@@ -138,9 +141,13 @@ impl Health {
                     left.min(OBSERVED_PROBATION_MAX).saturating_sub(elapsed)
                 }
                 ShardStatus::ServedElsewhere => left.saturating_sub(elapsed),
+                ShardStatus::NotServed if left.is_zero() => left,
+                // Each new owner takes a while to notice a shared fault. That time is no evidence that the shard
+                // works elsewhere, so the probation starts over.
                 ShardStatus::NotServed => {
-                    let part_passed = elapsed.div_duration_f64(SHARED_FAULT_PROBATION);
-                    left.saturating_sub(history.probation_length.mul_f64(part_passed))
+                    history.unserved += elapsed;
+                    let has_waited = history.unserved >= SHARED_FAULT_PROBATION;
+                    if has_waited { Duration::ZERO } else { history.probation_length }
                 }
             };
         }
@@ -178,6 +185,27 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_probation_ends_only_once_another_broker_has_served_the_shard_without_a_break() {
+        use ShardStatus::{NotServed, ServedElsewhere};
+        let shard = ShardId(0);
+        let mut health = Health::default();
+        let mut now = Duration::ZERO;
+        health.record(Scope::Shard(shard), Impairment::OpenFailed, now);
+        for (seconds, status, is_on_probation) in [
+            (5, NotServed, true),
+            (10, ServedElsewhere, true),
+            (5, NotServed, true),
+            (10, ServedElsewhere, true),
+            (5, ServedElsewhere, false),
+            (5, NotServed, false),
+        ] {
+            now += Duration::from_secs(seconds);
+            health.advance(now, |_| status);
+            assert_eq!(health.is_on_probation(shard), is_on_probation, "at {now:?}");
+        }
+    }
 
     #[test]
     fn a_shard_that_works_nowhere_is_tried_again_after_ten_minutes_however_often_it_has_failed() {
