@@ -13,6 +13,7 @@ pub(crate) mod instances;
 pub(crate) mod log;
 pub mod outputs;
 pub mod pool;
+pub mod router;
 pub mod seed;
 pub(crate) mod unused;
 pub mod workers;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{DeploymentName, Message, Offset};
+use logmill_model::{DeploymentName, Message, Offset, Timestamp};
 use logmill_state::clock::Clock;
 use logmill_state::seed::seed;
 use logmill_wasm::{CallContext, Instance};
@@ -55,7 +55,16 @@ impl Filter {
     }
 
     pub fn matches(&mut self, message: &Message, offset: Offset) -> Result<bool, Error> {
-        let now = self.clock.now();
+        self.matches_at(message, offset, self.clock.now())
+    }
+
+    /// Like [`matches`](Self::matches), but the module's clock shows `now`.
+    pub fn matches_at(
+        &mut self,
+        message: &Message,
+        offset: Offset,
+        now: Timestamp,
+    ) -> Result<bool, Error> {
         let guest = &self.active.guest;
         let mut instance = match self.instance.take() {
             Some(instance) => Ok(instance),

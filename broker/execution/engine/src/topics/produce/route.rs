@@ -5,18 +5,20 @@ use std::sync::atomic::Ordering;
 use logmill_catalog::Catalog;
 use logmill_model::limits::CALL_OUTPUT_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, LogLevel, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
-    Unrouted,
+    DeploymentName, Message, PlainBatch, RecordIndex, RecordRef, Timestamp, TopicName,
 };
 use logmill_runtime::Error;
 use logmill_runtime::modules::active_version::Router;
 use logmill_runtime::modules::outputs::{BatchAccumulator, TopicMissing};
+use logmill_runtime::modules::router::{
+    Routing, check_deduplicated_output, route_record, router_message,
+};
 use logmill_runtime::rules::deadline::RouteDeadline;
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Database;
 use logmill_state::delivery::RecordWrite;
 use logmill_state::seed::seed;
-use logmill_wasm::{CallContext, Failure, Instance};
+use logmill_wasm::{Failure, Instance};
 
 use super::Produce;
 
@@ -111,11 +113,10 @@ impl Route<'_> {
         index: u32,
         outputs: &mut BatchAccumulator,
     ) -> Result<(), Error> {
-        if write.deliver_at.is_some() && self.has_keys {
-            // A duplicate would be delayed too, since duplicates are detected only by the
-            // sequencer.
-            let detail = "its topic has a dedupe window, so its outputs cannot be delayed; delay them in a consumer";
-            return Err(rejected(router, index, "invalid-output", detail.to_owned()));
+        if self.has_keys
+            && let Err(failure) = check_deduplicated_output(write)
+        {
+            return Err(rejected(router, index, failure.reason.as_str(), failure.detail));
         }
         let added = outputs.add(self.catalog, write, u64::from(self.crc));
         added.map(drop).map_err(|TopicMissing(topic)| {
@@ -135,56 +136,28 @@ impl Route<'_> {
         let name = &router.deployment;
         let now = self.now;
         let index = record.offset_delta;
-        let message = self.message(record.to_record(self.records.bytes()));
-        let mut log = |level, text: &str| active.guest.log.write(now, level, Some(&message), text);
-        // The record has no offset yet, and routers are never replayed.
+        let record = record.to_record(self.records.bytes());
+        let message = router_message(self.topic.clone(), self.partition, record);
+        // The record has no offset yet, so a counter makes its random numbers unique.
         let number = active.calls.fetch_add(1, Ordering::Relaxed);
         let seed = active.guest.seed_key.for_call(seed, number, now, 1);
-        let call = CallContext { now, seed, log: &mut log, state: None };
-        let routed = instance.route(&message, call);
-        let routed = routed.and_then(|returned| match returned.is_empty() {
-            true => Ok(Vec::new()),
-            false => active.grants.writes(&returned, &message.record, 1, now),
-        });
+
         let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
-        let mut writes = match (routed, &active.unrouted) {
-            (Err(failure), Unrouted::Alternate(_)) => {
-                let text = format!("{failure}; the record goes to the alternate topic");
-                active.guest.log.write(now, LogLevel::Error, Some(&message), &text);
-                Vec::new()
+        let writes = match route_record(active, instance, &message, now, seed) {
+            Routing::Accepted(writes) => writes,
+            Routing::Unrouted => {
+                return Err(rejected(name, index, "unrouted", Routing::UNROUTED_DETAIL.to_owned()));
             }
-            (routed, _) => routed.map_err(reject)?,
+            Routing::Failed(failure) => return Err(reject(failure)),
         };
         if instance.needs_replacement() {
             *instance = active.guest.logged_instance(now).map_err(reject)?;
         }
-        match &active.unrouted {
-            Unrouted::Refuse if writes.is_empty() => {
-                let detail = "the router returned no output".to_owned();
-                return Err(rejected(name, index, "unrouted", detail));
-            }
-            Unrouted::Alternate(topic) if writes.is_empty() => {
-                let record = message.record.clone();
-                writes.push(RecordWrite::new(topic.clone(), record, 1));
-            }
-            _ => {}
-        }
+
         outputs.sources.clear();
         outputs.sources.push(self.produced(index));
         writes.iter().try_for_each(|write| self.add(write, name, index, outputs))?;
         check_output_size(name, index, outputs)
-    }
-
-    fn message(&self, record: logmill_model::Record) -> Message {
-        Message {
-            topic: self.topic.clone(),
-            partition: self.partition,
-            offset: None,
-            record,
-            append_ts: None,
-            attempt: 1,
-            first_failed_ts: None,
-        }
     }
 }
 
