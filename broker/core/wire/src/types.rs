@@ -49,10 +49,11 @@ pub use queue::{
 };
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
-    OutputsChange, RepairChoices, RepairCounts, RepairSummary, ReplayBaseline, ReplayChange,
-    ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
-    ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState, ReplayTimer,
-    ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StateDifference,
+    DifferenceKind, KeptExamples, OutputPair, OutputsChange, RepairChoices, RepairCounts,
+    RepairSummary, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
+    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval,
+    ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts, SkipReason,
+    SkippedRecords, StateDifference,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -1,7 +1,9 @@
 //! Replay requests, progress and results. Field names are those of the CLI's JSON.
 
 mod output;
+mod pairing;
 mod repair;
+mod samples;
 mod text;
 
 use std::fmt;
@@ -19,9 +21,11 @@ use serde_with::{DeserializeFromStr, SerializeDisplay, skip_serializing_none};
 use crate::{Decision, DeployRequest, TracedVerdict};
 
 pub use output::ReplayOutput;
+pub use pairing::OutputPair;
 pub use repair::{
     RepairChoices, RepairCounts, RepairSummary, SkipReason, SkippedRecords, StateDifference,
 };
+pub use samples::{DifferenceKind, KeptExamples};
 
 /// The id of a replay. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -208,15 +212,15 @@ pub struct ReplayDescription {
     /// Counts of all partitions.
     #[serde(flatten)]
     pub counts: ReplayCounts,
-    /// The first records whose outcome differs, if they were requested; at most 1000.
+    /// Records whose outcome differs, if they were requested: the first 1000, and a few of each further kind.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<ReplayDifference>,
 }
 
 impl ReplayDescription {
-    /// The most examples that are kept.
+    /// The number of examples after which only samples of rare kinds are added. See [`KeptExamples`].
     pub const EXAMPLES_MAX: usize = 1000;
-    /// The bytes of their outputs after which none is added.
+    /// The bytes of their outputs after which only such samples are added.
     pub const EXAMPLES_BYTES_MAX: usize = 4 << 20;
 
     /// Adds another shard's part of a spread replay. It ends with its last part, and is done only if all are.
@@ -252,13 +256,7 @@ impl ReplayDescription {
         self.removed.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.examples.extend(part.examples);
         self.examples.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-        self.examples.truncate(Self::EXAMPLES_MAX);
-        let mut bytes = 0;
-        self.examples.retain(|example| {
-            let fits = bytes < Self::EXAMPLES_BYTES_MAX;
-            bytes += example.bytes();
-            fits
-        });
+        KeptExamples::trim(&mut self.examples);
     }
 
     /// Concludes the merge of the parts that all shards have reported. Returns `None` for the remains of a

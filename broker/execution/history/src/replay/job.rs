@@ -22,7 +22,7 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, ReplayProgressRecord, ReplayRecord};
 use logmill_wasm::CancelFlag;
-use logmill_wire::{ReplayDescription, ReplayDifference, ReplayId, ReplayMode};
+use logmill_wire::{DifferenceKind, KeptExamples, ReplayDifference, ReplayId, ReplayMode};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -65,21 +65,22 @@ pub(super) struct Job {
 
 /// Limits the differences that all lanes of a replay store as examples. Further ones are only counted.
 #[derive(Default)]
-pub(super) struct ExampleBudget {
-    count: AtomicUsize,
-    bytes: AtomicUsize,
-}
+pub(super) struct ExampleBudget(Mutex<KeptExamples>);
 
 impl ExampleBudget {
-    /// Counts a difference, and returns whether it may be stored.
-    pub(super) fn admit(&self) -> bool {
-        self.count.fetch_add(1, Relaxed) < ReplayDescription::EXAMPLES_MAX
-            && self.bytes.load(Relaxed) < ReplayDescription::EXAMPLES_BYTES_MAX
+    /// Returns whether a difference of this kind may be stored, and counts it if so.
+    pub(super) fn admit(&self, kind: DifferenceKind) -> bool {
+        let mut kept = self.0.lock();
+        let has_room = kept.has_room_for(kind);
+        if has_room {
+            kept.add_kind(kind);
+        }
+        has_room
     }
 
     /// Charges the size of an admitted difference, which is known only once its outputs have been read.
     pub(super) fn charge(&self, difference: &ReplayDifference) {
-        self.bytes.fetch_add(difference.bytes(), Relaxed);
+        self.0.lock().add_bytes(difference.bytes());
     }
 }
 
@@ -187,9 +188,11 @@ impl Job {
     /// Sets the budget for examples to what the durable ones have used. Call this when the replay starts over.
     pub(super) fn load_example_counts(&self) {
         if let Some((_, replay)) = self.db.views.replays().get(self.id) {
-            let bytes = replay.differences().map(|difference| difference.bytes()).sum();
-            self.examples.count.store(replay.differences().len(), Relaxed);
-            self.examples.bytes.store(bytes, Relaxed);
+            let mut kept = KeptExamples::default();
+            for difference in replay.differences() {
+                kept.add(difference);
+            }
+            *self.examples.0.lock() = kept;
         }
     }
 

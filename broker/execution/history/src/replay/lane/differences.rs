@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use logmill_model::{CorrectionCause, Offset, PartitionId, RecordSource, TopicName};
 use logmill_state::internal::ReplaysRecord;
-use logmill_wire::{ReplayDifference, ReplayOutcome, ReplayTimer};
+use logmill_wire::{DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer};
 
 use super::{LaneReplay, Outcomes, examples};
 use crate::replay::Result;
@@ -140,7 +140,8 @@ impl LaneReplay<'_> {
         });
         count_difference(counts, old.decision, new.decision, outputs_change, record);
 
-        let is_example = self.job.examples.admit();
+        let kind = DifferenceKind::new(old.decision, new.decision, outputs_change);
+        let is_example = self.job.examples.admit(kind);
         if !is_example && !self.job.is_repair() {
             return Ok(());
         }

@@ -1,8 +1,7 @@
 //! Converts outcomes into the form in which a replay stores and shows its examples. Does no IO.
 
-use itertools::{EitherOrBoth, Itertools as _};
 use logmill_model::{Header, HttpOutput, Record, TopicName};
-use logmill_wire::{ReplayOutcome, ReplayOutput, ReplayVerdict};
+use logmill_wire::{OutputPair, ReplayOutcome, ReplayOutput, ReplayVerdict};
 
 use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
 use crate::replay::compare::{Outcome, ReplayedOutcome};
@@ -19,7 +18,7 @@ pub(super) fn from_recorded(outcome: Outcome, recorded: &[RecordedOutput]) -> Re
 }
 
 /// Describes the outcome of a version; `None` stands for a timer that it has not fired.
-pub(super) fn from_replayed(replayed: Option<&ReplayedOutcome>) -> ReplayOutcome {
+pub(in crate::replay) fn from_replayed(replayed: Option<&ReplayedOutcome>) -> ReplayOutcome {
     let Some(replayed) = replayed else { return from_recorded(Outcome::NOT_FIRED, &[]) };
     let outputs =
         replayed.outputs.iter().map(|write| with_time(write.topic.clone(), &write.record));
@@ -48,17 +47,22 @@ fn with_time(topic: TopicName, record: &Record) -> ReplayOutput {
 }
 
 /// Removes the header of [`with_time`], except from the pairs of records whose create times differ.
-pub(super) fn hide_equal_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
-    for pair in before.iter_mut().zip_longest(after) {
-        if let EitherOrBoth::Both(old, new) = &pair
-            && new.topic != TopicName::requests()
-            && old.headers.last() != new.headers.last()
-        {
-            continue;
-        }
-        let (old, new) = pair.left_and_right();
-        for output in old.into_iter().chain(new) {
-            output.headers.pop();
+pub(in crate::replay) fn hide_equal_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
+    for pair in OutputPair::find_all(before, after) {
+        match pair {
+            OutputPair::Both(old, new) => {
+                let is_request = after[new].topic == TopicName::requests();
+                if is_request || before[old].headers.last() == after[new].headers.last() {
+                    before[old].headers.pop();
+                    after[new].headers.pop();
+                }
+            }
+            OutputPair::Removed(old) => {
+                before[old].headers.pop();
+            }
+            OutputPair::Added(new) => {
+                after[new].headers.pop();
+            }
         }
     }
 }

@@ -241,18 +241,19 @@ impl LaneReplay<'_> {
         let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.progress.counts.state_failures);
         self.progress.counts.state_failures += 1;
         self.progress.counts.differences += 1;
-        if self.job.examples.admit() {
-            let input = &self.runner.consumer.inputs[call.at.input];
-            let difference = ReplayDifference {
-                topic: input.topic.clone(),
-                partition: input.source.index,
-                offset: call.timer().is_none().then_some(call.at.offset),
-                timer: call.timer().map(ReplayTimer::from),
-                on_current_state: true,
-                // The outputs for a record that is already in the state would mislead.
-                before: examples::from_replayed(Some(&ReplayedOutcome::new(before.decision))),
-                after: examples::from_replayed(Some(after)),
-            };
+
+        let input = &self.runner.consumer.inputs[call.at.input];
+        let difference = ReplayDifference {
+            topic: input.topic.clone(),
+            partition: input.source.index,
+            offset: call.timer().is_none().then_some(call.at.offset),
+            timer: call.timer().map(ReplayTimer::from),
+            on_current_state: true,
+            // The outputs for a record that is already in the state would mislead.
+            before: examples::from_replayed(Some(&ReplayedOutcome::new(before.decision))),
+            after: examples::from_replayed(Some(after)),
+        };
+        if self.job.examples.admit((&difference).into()) {
             self.keep_example(self.id.source, number, difference);
         }
     }
