@@ -2,6 +2,7 @@
 
 mod difference;
 mod repair;
+mod samples;
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::quantity::{counted, format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal};
 
-/// Number of differences shown in text output when a replay finishes.
+/// Number of differences shown in text output when a replay finishes. More are shown if a kind would lack its samples.
 pub(crate) const EXAMPLES_SHOWN: usize = 10;
 /// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -291,21 +292,22 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
 /// Shows the differences, then the counts.
 pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
     let ReplayDescription { replay: id, name, mode, state, counts, .. } = replay;
-    for (at, difference) in replay.examples.iter().enumerate() {
+    for difference in &replay.examples {
         output.json(&DifferenceJson::from(difference))?;
-        if at < examples {
-            difference::lines(difference).into_iter().try_for_each(|line| output.text(line))?;
-        }
+    }
+    let shown = samples::choose(&replay.examples, examples);
+    for difference in &shown {
+        difference::lines(difference).into_iter().try_for_each(|line| output.text(line))?;
     }
     let kept = replay.examples.len();
-    if kept > examples {
+    if kept > shown.len() {
         output.text(format_args!("`logmill replay describe {id}` shows {kept} differences"))?;
     } else if counts.differences > kept as u64 {
         let more = counted(counts.differences - kept as u64, "difference");
         output.text(format_args!("and {more} that were not kept"))?;
     }
     for example in replay.repair.iter().flat_map(|repair| &repair.state_examples) {
-        output.text(repair::state_line(example))?;
+        difference::state_lines(example).into_iter().try_for_each(|line| output.text(line))?;
     }
     output.json(&summary(replay))?;
     let kinds = counts.changes.iter().map(|change| {

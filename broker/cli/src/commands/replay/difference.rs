@@ -1,10 +1,17 @@
-//! Human-readable diffs of a record's outcome.
+//! Human-readable diffs of a record's outcome, and of a module's state.
 
 use logmill_model::{Header, HttpOutput};
-use logmill_wire::{BytesJson, ReplayDifference, ReplayOutput};
+use logmill_wire::{
+    BytesJson, OutputPair, ReplayDifference, ReplayOutput, StateDifference, StateValue,
+};
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::commands::module::state::due_text;
+use crate::record_text;
+
+/// The headers of a W3C trace context, which the broker passes from a record to its outputs.
+const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 /// Maximum changed fields listed per value.
 const PARTS_MAX: usize = 20;
 
@@ -18,21 +25,64 @@ pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     for (when, text) in &texts {
         lines.extend(text.lines().skip(1).map(|frame| format!("    {when}: {frame}")));
     }
-    let all = before.outputs.len().max(after.outputs.len());
-    for at in 0..all {
-        match (before.outputs.get(at), after.outputs.get(at)) {
-            (Some(before), Some(after)) if before == after => {}
-            (Some(before), Some(after)) => changed(before, after, &mut lines),
-            (before, after) => {
-                lines.extend(before.map(|output| format!("    - {}", shown(output))));
-                lines.extend(after.map(|output| format!("    + {}", shown(output))));
+
+    let old_outputs: Vec<_> = before.outputs.iter().map(without_broker_headers).collect();
+    let new_outputs: Vec<_> = after.outputs.iter().map(without_broker_headers).collect();
+    for pair in OutputPair::find_all(&old_outputs, &new_outputs) {
+        match pair {
+            OutputPair::Both(old, new) => {
+                lines.extend(output_changes(&old_outputs[old], &new_outputs[new]));
             }
+            OutputPair::Removed(old) => lines.push(format!("    - {}", shown(&old_outputs[old]))),
+            OutputPair::Added(new) => lines.push(format!("    + {}", shown(&new_outputs[new]))),
         }
     }
+
     for (outcome, when) in [(before, "before"), (after, "after")] {
         lines.extend(outcome.missing.as_ref().map(|why| format!("    {when}: {why}")));
     }
     lines
+}
+
+/// The lines for a key or entry of the state: its changed fields, or else its old and new value on one line.
+pub(super) fn state_lines(StateDifference { before, after, .. }: &StateDifference) -> Vec<String> {
+    let Some(StateValue { lane, key, name, .. }) = before.as_ref().or(after.as_ref()) else {
+        return Vec::new();
+    };
+    let name = name.as_ref().map(|name| format!(", entry {name}")).unwrap_or_default();
+    let subject = format!("state of {lane}, key {}{name}", record_text::text(key));
+
+    if let (Some(old), Some(new)) = (before, after)
+        && let Some(fields) = changed_fields(&old.value, &new.value)
+    {
+        let mut lines = vec![format!("{subject}:")];
+        lines.extend(fields.iter().map(|field| format!("    {field}")));
+        if old.due != new.due {
+            let [old_due, new_due] = [old.due, new.due]
+                .map(|due| due.map_or_else(|| "(no due time)".to_owned(), due_text));
+            lines.push(format!("    {old_due} → {new_due}"));
+        }
+        return lines;
+    }
+
+    let [before, after] = [before, after].map(|side| match side {
+        None => "(none)".to_owned(),
+        Some(StateValue { value, due: None, .. }) => record_text::excerpt_of(value),
+        Some(StateValue { value, due: Some(due), .. }) => {
+            format!("{} {}", record_text::excerpt_of(value), due_text(*due))
+        }
+    });
+    vec![format!("{subject}: {before} → {after}")]
+}
+
+/// A copy of an output without the headers that the broker adds. They differ between runs of the same module.
+fn without_broker_headers(output: &ReplayOutput) -> ReplayOutput {
+    let mut output = output.clone();
+    output.headers.retain(|header| {
+        let is_trace = TRACE_HEADERS.iter().any(|name| header.name.eq_ignore_ascii_case(name));
+        !is_trace && !header.is_reserved()
+    });
+    output
 }
 
 /// An added or removed output. An HTTP request has its method and URL in place of a topic.
@@ -69,25 +119,54 @@ fn json_line(value: &[u8]) -> Option<&str> {
     (is_line && serde_json::from_str::<Value>(text).is_ok()).then_some(text)
 }
 
-/// Lists the changed fields if both values are JSON, and otherwise both outputs in full.
-fn changed(before: &ReplayOutput, after: &ReplayOutput, lines: &mut Vec<String>) {
-    let value =
-        |output: &ReplayOutput| serde_json::from_slice::<Value>(output.value.as_ref()?).ok();
-    let same_metadata =
-        (&before.topic, &before.key, &before.headers) == (&after.topic, &after.key, &after.headers);
+/// The lines for two outputs with the same destination and key: the changed fields and headers if the values are JSON,
+/// and otherwise both outputs in full.
+fn output_changes(before: &ReplayOutput, after: &ReplayOutput) -> Vec<String> {
+    if before == after {
+        return Vec::new();
+    }
+    let old_value = before.value.as_deref().unwrap_or_default();
+    let new_value = after.value.as_deref().unwrap_or_default();
+    let Some(fields) = changed_fields(old_value, new_value) else {
+        return vec![format!("    - {}", shown(before)), format!("    + {}", shown(after))];
+    };
+
+    let destination = after.destination();
+    // The key of a request is the broker's own.
+    let is_request = after.topic.as_str() == HttpOutput::TOPIC;
+    let mut lines = vec![match &after.key {
+        Some(key) if !is_request => format!("    {destination}, key {}:", record_text::text(key)),
+        _ => format!("    {destination}:"),
+    }];
+    lines.extend(fields.iter().map(|field| format!("      {field}")));
+
+    for (sign, output, other) in [('-', before, after), ('+', after, before)] {
+        for header in output.headers.iter().filter(|header| !other.headers.contains(header)) {
+            let value = record_text::excerpt_of(&header.value);
+            lines.push(format!("      {sign} header {}: {value}", header.name));
+        }
+    }
+    lines
+}
+
+/// One line for each field that differs between two JSON objects or two JSON arrays. `None` for other values, and if no
+/// field differs.
+fn changed_fields(old: &[u8], new: &[u8]) -> Option<Vec<String>> {
+    let old: Value = serde_json::from_slice(old).ok()?;
+    let new: Value = serde_json::from_slice(new).ok()?;
+    let have_fields = (old.is_object() && new.is_object()) || (old.is_array() && new.is_array());
+    if !have_fields || old == new {
+        return None;
+    }
+
     let mut parts = Vec::new();
-    if let Some((old, new)) = value(before).zip(value(after)).filter(|_| same_metadata) {
-        compare("", &old, &new, &mut parts);
+    compare("", &old, &new, &mut parts);
+    if parts.len() > PARTS_MAX {
+        let more = parts.len() - PARTS_MAX;
+        parts.truncate(PARTS_MAX);
+        parts.push(format!("and {more} more"));
     }
-    if parts.is_empty() {
-        lines.extend([format!("    - {}", shown(before)), format!("    + {}", shown(after))]);
-        return;
-    }
-    let more = parts.len().saturating_sub(PARTS_MAX);
-    parts.truncate(PARTS_MAX);
-    lines.push(format!("    {}:", after.destination()));
-    lines.extend(parts.into_iter().map(|part| format!("      {part}")));
-    lines.extend((more > 0).then(|| format!("      and {more} more")));
+    Some(parts)
 }
 
 fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
@@ -103,9 +182,15 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
             let added = new.iter().filter(|(name, _)| !old.contains_key(*name));
             parts.extend(added.map(|(name, value)| format!("+ {path}/{name}: {value}")));
         }
-        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+        (Value::Array(old), Value::Array(new)) => {
             for (at, (old, new)) in old.iter().zip(new).enumerate() {
                 compare(&format!("{path}/{at}"), old, new, parts);
+            }
+            for (at, value) in old.iter().enumerate().skip(new.len()) {
+                parts.push(format!("- {path}/{at}: {value}"));
+            }
+            for (at, value) in new.iter().enumerate().skip(old.len()) {
+                parts.push(format!("+ {path}/{at}: {value}"));
             }
         }
         (old, new) if old == new => {}
@@ -116,7 +201,7 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use logmill_model::{FailureReason, Offset, TimeDomain, Timestamp, TopicName};
-    use logmill_wire::{Decision, ReplayOutcome, ReplayTimer, ReplayVerdict};
+    use logmill_wire::{Decision, ReplayOutcome, ReplayTimer, ReplayVerdict, StateLane};
 
     use super::*;
 
@@ -193,6 +278,84 @@ mod tests {
                 r#"    + POST http://a/ {"body":[1],"headers":[]}"#,
             ]
         );
+    }
+
+    #[test]
+    fn a_request_shows_its_changed_fields_and_no_header_of_the_broker() {
+        let request = |body: &str| {
+            let mut done = outcome(Decision::Done, &[body]);
+            let method = "POST".to_owned();
+            let url = "http://a/charges".to_owned();
+            done.outputs[0].topic = TopicName::requests();
+            done.outputs[0].key = Some("a".into());
+            done.outputs[0].headers =
+                HttpOutput { method, url, ..HttpOutput::default() }.into_output().headers;
+            done
+        };
+        let mut before = request(r#"{"cents":1494}"#);
+        for name in ["traceparent", "Tracestate", "logmill-mark"] {
+            before.outputs[0].headers.push(Header::new(name, "x"));
+        }
+
+        assert_eq!(
+            shown(before.clone(), request(r#"{"cents":1254}"#))[1..],
+            ["    POST http://a/charges:", "      /cents: 1494 → 1254"]
+        );
+        assert_eq!(shown(before.clone(), request(r#"{"cents":1494}"#)).len(), 1);
+        assert_eq!(
+            shown(before, outcome(Decision::Done, &[]))[1..],
+            [r#"    - POST http://a/charges {"body":{"cents":1494},"headers":[]}"#]
+        );
+    }
+
+    #[test]
+    fn outputs_are_paired_by_destination_and_key() {
+        let keyed = |outputs: &[(&'static str, &str)]| {
+            let values: Vec<_> = outputs.iter().map(|(_, value)| *value).collect();
+            let mut done = outcome(Decision::Done, &values);
+            for (output, (key, _)) in done.outputs.iter_mut().zip(outputs) {
+                output.key = Some((*key).into());
+            }
+            done
+        };
+        let before = keyed(&[("a", "[1]"), ("b", "[2]"), ("b", "[3]")]);
+        let mut after = keyed(&[("a", "[0]"), ("b", "[3]"), ("a", "[1,4]")]);
+        after.outputs[0].topic = "other".parse().unwrap();
+        after.outputs[2].headers.push(Header::new("unit", "cents"));
+
+        assert_eq!(
+            shown(before, after)[1..],
+            [
+                "    out, key a:",
+                "      + /1: 4",
+                "      + header unit: cents",
+                r#"    - {"topic":"out","key":"b","value":[2],"headers":[]}"#,
+                r#"    + {"topic":"other","key":"a","value":[0],"headers":[]}"#,
+            ]
+        );
+    }
+
+    #[test]
+    fn state_shows_changed_fields_only_for_objects_and_arrays() {
+        let lines = |before: Option<&'static str>, after: &'static str| {
+            let state = |value: &'static str| StateValue {
+                lane: StateLane::Partition { topic: "in".parse().unwrap(), partition: 0 },
+                key: "a".into(),
+                name: None,
+                value: value.into(),
+                due: None,
+            };
+            let before = before.map(state);
+            state_lines(&StateDifference { before, after: Some(state(after)), truncated: false })
+        };
+
+        assert_eq!(
+            lines(Some(r#"{"cents":1494,"n":1}"#), r#"{"cents":1254,"n":1}"#),
+            ["state of in/0, key a:", "    /cents: 1494 → 1254"]
+        );
+        assert_eq!(lines(Some("20"), "2"), ["state of in/0, key a: 20 → 2"]);
+        assert_eq!(lines(Some("[1,"), "[2]"), ["state of in/0, key a: [1, → [2]"]);
+        assert_eq!(lines(None, "[2]"), ["state of in/0, key a: (none) → [2]"]);
     }
 
     #[test]

@@ -6,15 +6,14 @@ use anyhow::{bail, ensure};
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_wire::{
     RepairChoices, RepairSummary, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, StateDifference, StateJson, StateValue,
+    ReplayState, StateDifference, StateJson,
 };
 use serde_json::{Value, json};
 
 use super::{EXAMPLES_SHOWN, check, follow, show};
-use crate::commands::module::state::due_text;
 use crate::confirm::ConfirmFlag;
 use crate::record_json::DifferenceJson;
-use crate::{Failure, Output, Result, Session, record_text, terminal, usage};
+use crate::{Failure, Output, Result, Session, terminal, usage};
 
 /// Delay before a request is repeated while a shard is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -211,20 +210,4 @@ pub(super) fn summary_json(summary: &RepairSummary) -> Value {
     let mut object = json!(summary);
     object["state_examples"] = summary.state_examples.iter().map(example).collect();
     object
-}
-
-/// A key or entry with its old and new value.
-pub(super) fn state_line(StateDifference { before, after, .. }: &StateDifference) -> String {
-    let Some(StateValue { lane, key, name, .. }) = before.as_ref().or(after.as_ref()) else {
-        return String::new();
-    };
-    let [before, after] = [before, after].map(|side| match side {
-        None => "(none)".to_owned(),
-        Some(StateValue { value, due: None, .. }) => record_text::excerpt_of(value),
-        Some(StateValue { value, due: Some(due), .. }) => {
-            format!("{} {}", record_text::excerpt_of(value), due_text(*due))
-        }
-    });
-    let name = name.as_ref().map(|name| format!(", entry {name}")).unwrap_or_default();
-    format!("state of {lane}, key {}{name}: {before} → {after}", record_text::text(key))
 }
