@@ -222,7 +222,7 @@ async fn a_wrong_name_fails_before_the_prompt() {
         ("cron delete typo", "cron entry typo does not exist"),
         ("dlq purge typo", "deployment typo does not exist"),
         ("replay typo --from earliest --apply", "deployment typo does not exist"),
-        ("replay q --from earliest --apply", "only consumers can be replayed"),
+        ("replay q --from earliest --apply", "only consumers, routers and filters can be replayed"),
         ("topic delete t", "in use by deployment q"),
     ] {
         broker.run(command).await.rejected(1, message);

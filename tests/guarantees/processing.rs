@@ -14,6 +14,7 @@ mod processing {
     mod reconnect;
     mod repair;
     mod replay;
+    mod replay_routers;
     mod routers;
     mod state;
     mod versions;

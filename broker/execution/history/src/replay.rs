@@ -13,6 +13,8 @@
 //! | Compare | `lane` | Counts and examples, and for a repair its `amendments` |
 //! | Apply | `repair` | The new state, closed dead letters and corrections |
 //!
+//! Routers and filters have no recorded history. After the first step, `stateless` replays them.
+//!
 //! `_replays` stores the definition, progress and results of a replay, so it resumes after a broker restart.
 //! `broker/docs/internals/replay.md` follows an example through all steps.
 
@@ -42,6 +44,7 @@ mod repair;
 mod request;
 mod runner;
 mod spill;
+mod stateless;
 mod version;
 
 use std::collections::BTreeMap;
@@ -182,10 +185,15 @@ fn rejected(why: impl Into<String>) -> Error {
     Error::ReplayRejected(why.into())
 }
 
+/// The module of a replayed version.
+fn module_of(version: &VersionRecord) -> Result<ModuleDigest> {
+    version.digest.ok_or_else(|| rejected("the version has no module"))
+}
+
 /// The module and settings of a replayed version.
 fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec)> {
     let consumer = version.digest.zip(version.settings.consumer());
-    consumer.ok_or_else(|| Error::ReplayRejected("only consumers can be replayed".to_owned()))
+    consumer.ok_or_else(|| rejected("the version is not a consumer"))
 }
 
 /// The topic that a shadow replay writes to instead of another one.

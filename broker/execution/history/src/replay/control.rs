@@ -6,7 +6,7 @@ use std::future::Future;
 use logmill_catalog::Principal;
 use logmill_catalog::settings::routers;
 use logmill_model::{
-    DeploymentId, PlacementRequest, ResourceKind, Right, ShardId, TopicName, TopicPolicy,
+    DeploymentId, PlacementRequest, ResourceKind, Right, ShardId, TopicName, TopicPolicy, World,
 };
 use logmill_state::internal::{ReplayRange, ReplayRecord};
 use logmill_state::views::replays::Replay;
@@ -18,6 +18,7 @@ use logmill_wire::{
 use tokio::sync::MutexGuard;
 
 use super::request::Resolver;
+use super::stateless::is_stateless;
 use super::{Replays, Result, is_active, placement, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error};
@@ -163,6 +164,11 @@ impl Replays {
         let replays = self.db.views.replays();
         let Some((record, _)) = replays.get(id) else { return Ok(()) };
         authorize(principal, id, record)?;
+        // The examples of a router or filter may be unchanged records of its sources.
+        let settings = &record.version.version.settings;
+        if is_stateless(settings.world()) {
+            principal.authorize_reads(&self.db.views.catalog(), settings)?;
+        }
         let name = record.name.clone();
         drop(replays);
         Ok(principal.authorize_state_history(&self.db.views.catalog(), &name)?)
@@ -390,10 +396,13 @@ fn destinations(id: ReplayId, record: &ReplayRecord) -> Vec<TopicName> {
     }
 }
 
-/// The topics that the module and its dead letters go to.
+/// The topics that the module and its dead letters go to. The matches of a filter count as outputs to its sources.
 fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     let settings = &record.version.version.settings;
-    let mut topics: Vec<_> = settings.out.iter().map(|grant| grant.topic.clone()).collect();
+    let mut topics: Vec<_> = settings.outputs().cloned().collect();
+    if settings.world() == World::Filter {
+        topics.extend_from_slice(&settings.on);
+    }
     topics.extend(settings.dlq().cloned());
     topics.sort_unstable();
     topics.dedup();

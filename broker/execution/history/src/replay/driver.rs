@@ -13,7 +13,7 @@ use super::job::{Job, replay_thread, spawn_error};
 use super::lane::LaneReplay;
 use super::pending_commit::is_transient;
 use super::repair::StopLanes;
-use super::{Result, plan, repair};
+use super::{Result, plan, repair, stateless};
 use crate::limits::REPLAY_TRIES_MAX;
 use crate::{Error, StateError};
 
@@ -92,6 +92,10 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
 /// Continues a replay from its durable progress.
 fn run_once(job: &mut Job, stop_lanes: StopLanes) -> Result<()> {
     let ReplayRecord { name, deployment, order, version, .. } = &*job.record;
+    if stateless::is_stateless(version.version.settings.world()) {
+        return stateless::run(job);
+    }
+
     let has_lanes = !order.lanes.is_empty();
     if !has_lanes && !job.is_repair() {
         return Ok(());

@@ -5,7 +5,7 @@
 //! events again, and their outcomes are discarded.
 
 mod differences;
-mod examples;
+pub(super) mod examples;
 mod trial;
 
 use std::collections::BTreeSet;

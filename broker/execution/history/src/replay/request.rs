@@ -10,7 +10,7 @@ use logmill_catalog::settings::placement::shards_for;
 use logmill_catalog::settings::{ResolvedSettings, unknown_version};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
-    DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName, World,
+    DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName,
 };
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
@@ -23,7 +23,8 @@ use logmill_wire::{
 
 use super::plan::{MoveStart, has_state};
 use super::repair::end_with_state_error;
-use super::{Result, consumer_of, placement, plan, rejected};
+use super::stateless::{checks, is_stateless};
+use super::{Result, module_of, placement, plan, rejected};
 use crate::{CatalogError, Error, StateError};
 
 /// A request, and what is needed to resolve it.
@@ -50,10 +51,7 @@ impl Resolver<'_> {
         let Self { db, catalog, principal, request, .. } = *self;
         let name = &request.name;
         let deployment = catalog.existing(name)?;
-        if deployment.world != World::Consumer {
-            let world = deployment.world;
-            return Err(rejected(format!("{name} is a {world}; only consumers can be replayed")));
-        }
+        checks::check_mode(request, deployment.world)?;
         if request.rate == Some(0) {
             return Err(rejected("rate must be at least 1/s"));
         }
@@ -75,6 +73,9 @@ impl Resolver<'_> {
         }
 
         let settings = &version.version.settings;
+        if is_stateless(deployment.world) {
+            checks::check_sources(request, settings, &deployment.shards, catalog)?;
+        }
         let hold = db.hold_starts(settings.on.clone()).await;
         let Selected { ranges, removed } = self.select(settings).await?;
         if is_repair
@@ -136,7 +137,7 @@ impl Resolver<'_> {
             principal.require(Right::Deploy, settings.managed_topics())?;
             principal.authorize_reads(catalog, settings)?;
             plan::check_tables(request, settings, catalog)?;
-            let (digest, _) = consumer_of(&used.version)?;
+            let digest = module_of(&used.version)?;
             self.supervisor.modules.get(digest).await.map_err(|error| {
                 let error = Error::from(error).log_and_redact();
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))

@@ -14,7 +14,10 @@ impl ReplayDescription {
             false => format!("the start was moved back to that of repair {repair}"),
         });
         let counts = [
-            (self.counts.skipped, "skipped: purged, superseded, expired, removed or not settled"),
+            (
+                self.counts.skipped,
+                "skipped: purged, superseded, expired, removed, not settled, or hidden from a router",
+            ),
             (self.counts.not_compared, "not compared: no outcome is recorded"),
             (
                 self.counts.omitted,
