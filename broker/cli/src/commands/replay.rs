@@ -34,6 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// preview and a confirmation, it replaces the state and timers, closes the dead letters of records
 /// that now succeed, and writes each added or retracted output to the topic NAME.corrections.
 ///
+/// A router or filter records no outcomes, so its replay needs --shadow, or a version for --compare.
+///
 /// Waits until the replay finishes. Ctrl-C stops only this command; the replay continues.
 #[derive(Debug, clap::Args)]
 #[command(
