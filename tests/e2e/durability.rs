@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use logmill_client::ProducerOptions;
 use logmill_tests::amqp::{BasicProperties, Connection, binding, durable, persistent, route};
 use logmill_tests::{Broker, Setup, get, read_all, record, require, text};
@@ -106,15 +107,19 @@ const SYNCS: &str = "logmill_journal_syncs_total";
 #[ignore = "needs strace"]
 async fn two_hundred_producers_get_at_least_ten_acks_per_sync() {
     const PRODUCERS: u64 = 200;
-    const EACH: u64 = 25;
-    // Slow syncs make the number of acks per sync independent of the machine.
-    let slow = faulty_disk("delay_enter=20000", Path::new("/dev/null"));
+    const EACH: u64 = 5;
+    // A sync serves the records that arrive during the previous one. It takes half a second, so that even a machine
+    // that other tests keep busy can send ten records meanwhile.
+    let slow = faulty_disk("delay_enter=500000", Path::new("/dev/null"));
     let broker = Broker::start_with(PROGRAM, slow).await;
     broker.create_topic("t", 4).await;
-    let mut producers = Vec::new();
+    let mut clients = Vec::new();
     for _ in 0..PRODUCERS {
-        producers.push(broker.client().await.producer("t".parse().unwrap()).await.unwrap());
+        clients.push(broker.client().await);
     }
+    // Opening a producer waits for a sync too.
+    let opening = clients.iter().map(|client| client.producer("t".parse().unwrap()));
+    let producers = try_join_all(opening).await.unwrap();
     let before = counter(&broker, SYNCS).await;
     let started = Instant::now();
     let mut tasks = Vec::new();
