@@ -34,7 +34,7 @@ LEAD_S = setting("LEAD", (TIMERS + RATE * SECONDS) // 40_000 + 5)
 RECORDS = setting("RECORDS", 500_000)
 DIFFERING = setting("DIFFERING", 1_000_000)
 TRICKLE_S = 0.01
-REPAIR = ("replay", "s", "--from", "earliest", "--apply", "--emit", "--yes")
+REPAIR = ("replay", "s", "--from", "earliest", "--apply", "--yes")
 
 
 def now_ms():
@@ -166,7 +166,7 @@ def measure_repair(program, module, step, one_in):
         deploy("s", "--config", "fixed=1")
         repaired = measure(lambda: broker.run(*REPAIR)[0]["repair"])
         counts = repaired.results
-        outputs = broker.end("s") - counts["unsent"] + counts["outputs_added"] - counts["outputs_retracted"]
+        outputs = broker.end("s") + counts["outputs_added"] - counts["outputs_retracted"]
         verify("number of corrected outputs", outputs, broker.end("correct"))
         verify("number of closed dead letters", counts["dead_letters_closed"], len(range(0, RECORDS, one_in)))
         verify("state", *(broker.run("module", "state", name, "ls") for name in ("s", "correct")))

@@ -244,9 +244,12 @@ async fn a_repair_is_previewed_and_confirmed_with_its_choices() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.deploy("m", World::Consumer, &component, "--on in --out out").await;
-    broker.produce("in", &["0 done", "1 reject"]).await;
+    broker.run("topic alter out --compact --yes").await.ok();
+    broker.run("queue create q --on out").await.ok();
+    broker.logmill(&["produce", "in", "0 reject", "--key", "k"]).await.ok();
+    broker.produce("in", &["1 done"]).await;
     broker.settled("m").await;
-    broker.deploy("m", World::Consumer, &component, "--config fixed=yes").await;
+    broker.deploy("m", World::Consumer, &component, "--config fixed=yes --config tag=x").await;
     let shows = async |text: &str| {
         let page = async || open(&broker, "/replays/1").await.body.contains(text).then_some(());
         until(text, page).await;
@@ -255,18 +258,18 @@ async fn a_repair_is_previewed_and_confirmed_with_its_choices() {
     assert_eq!(submit(&broker, "/replays", "name=m&from=earliest&mode=repair").await.status, 303);
     shows("Apply repair").await;
     shows("dead letters: 1 closed, 0 new, 0 still failing").await;
-    submit(&broker, "/replays/1/confirm", "").await.rejected(400, "never had an effect");
+    submit(&broker, "/replays/1/confirm", "").await.rejected(400, "new records for queue q");
     // The command line leaves a repair ready that it has not started.
-    broker.run("replay confirm 1 --emit").await.rejected(2, "add --yes");
+    broker.run("replay confirm 1 --accept new-last-values").await.rejected(2, "add --yes");
     assert_eq!(broker.describe("m").await.open_dead_letters, 1);
 
-    assert_eq!(submit(&broker, "/replays/1/confirm", "emit=false").await.status, 303);
+    assert_eq!(submit(&broker, "/replays/1/confirm", "accept=new-last-values").await.status, 303);
     shows("The repair is applied").await;
     shows("/topics/m.corrections").await;
     assert_eq!(broker.describe("m").await.open_dead_letters, 0);
-    broker.run("replay confirm 1 --emit --yes").await.rejected(2, "other choices");
+    broker.run("replay confirm 1 --accept new-failures --yes").await.rejected(2, "other choices");
     let audit = broker.run("audit").await.ok().stdout;
     let is_recorded =
-        |line: &str| line.contains("dead_letters_closed=1") && line.contains("emit=false");
+        |line: &str| line.contains("dead_letters_closed=1") && line.contains("new-last-values");
     assert!(audit.lines().any(is_recorded), "{audit}");
 }

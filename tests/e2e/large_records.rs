@@ -233,7 +233,7 @@ async fn the_largest_record_is_dead_lettered_replayed_and_redriven() {
 }
 
 #[tokio::test]
-async fn a_repair_corrects_and_emits_the_largest_output() {
+async fn a_repair_corrects_the_largest_output() {
     let component = guest("scripted").await;
     let broker = start(Setup::default()).await;
     let value = largest("0 reject");
@@ -243,9 +243,8 @@ async fn a_repair_corrects_and_emits_the_largest_output() {
     broker.settled("m").await;
     broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
     broker.settled("m").await;
-    assert_eq!(broker.repair("m --from earliest --emit").await.counts.outputs_added, 1);
+    assert_eq!(broker.repair("m --from earliest").await.counts.outputs_added, 1);
     assert_values(&broker, "m.corrections", &[&value]).await;
-    assert_values(&broker, "out", &[&value]).await;
 }
 
 #[tokio::test]

@@ -285,13 +285,13 @@ async fn traces_and_replays_show_the_requests_of_a_module() {
 
     let flags = "--config query=?v2 --check-last 1h --yes";
     broker.deploy("m", World::Consumer, &guest("stateful").await, flags).await;
-    for flags in ["", "--shadow", "--apply --emit --yes"] {
+    for flags in ["", "--shadow", "--apply --yes"] {
         let shown = broker.run(&format!("replay m --from earliest {flags}")).await;
         for line in [format!("- POST {url} "), format!("+ POST {url}?v2 ")] {
             assert!(shown.stdout.contains(&line), "{shown}");
         }
     }
-    // A changed request is only a correction.
+    // A changed request is not sent.
     assert_eq!(
         broker.corrections("m").await,
         ["retract", "add"].map(|kind| format!("{kind} 1 http {url}"))

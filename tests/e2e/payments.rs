@@ -38,6 +38,7 @@ async fn long_running_the_typescript_service_bills_its_customers() {
     Box::pin(assert_orders_are_charged_once(&mut shop)).await;
     Box::pin(assert_only_signed_payments_count(&shop)).await;
     Box::pin(assert_history_is_reproducible(&shop.broker)).await;
+    Box::pin(assert_a_failed_order_is_charged_only_by_a_redrive(&mut shop)).await;
 }
 
 #[test]
@@ -120,6 +121,33 @@ async fn assert_history_is_reproducible(broker: &Connector) {
     assert_eq!(counts.dead_lettered, 0);
     assert_eq!(broker.values("results").await.len(), 4);
     assert_eq!(broker.json::<Value>("replay billing --from earliest").await["differences"], 0);
+}
+
+/// A repair that succeeded on the order would start its deadline in the past, and cancel it without ever charging it.
+async fn assert_a_failed_order_is_charged_only_by_a_redrive(shop: &mut Shop) {
+    let broker = &shop.broker;
+    let order = |cents: u32| json!({"id": "o-5", "cents": cents}).to_string();
+    broker.logmill(&["produce", "orders", &order(0), "--key", "cy"]).await.ok();
+    broker.described("billing", |found| found.open_dead_letters == 1).await;
+    let edited = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&edited, order(2000)).unwrap();
+    broker.run(&format!("dlq edit billing 0 --value-file {}", edited.path().display())).await.ok();
+    // A later order of the same customer shows that the deadline has passed.
+    shop.balance("cy", Some("o-6")).await;
+    shop.wait_for_result("o-6", "canceled").await;
+
+    let summary = broker.incomplete_repair("billing --from earliest").await;
+    assert_eq!((summary.remaining.withheld_for_requests, summary.counts), (1, Default::default()));
+    broker.run("dlq redrive billing").await.ok();
+    let mut charged = Vec::new();
+    for _line in 0..8 {
+        let line = shop.provider.next_line().await;
+        charged.extend(line.strip_prefix("charged ").map(|rest| rest[..3].to_owned()));
+        if line.starts_with("repeated o-5") {
+            break;
+        }
+    }
+    assert_eq!(charged, ["o-6", "o-5"]);
 }
 
 /// The example, with a directory for the broker's data.

@@ -60,7 +60,8 @@ async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
     broker.run("replay m --from earliest --shadow").await.ok();
     assert_eq!(broker.values("copies").await.len(), 1, "a shadow replay reaches no real topic");
     fail_and_fix(&broker).await;
-    broker.repair("m --from earliest --emit").await;
+    broker.run("binding create c --on m.corrections --out copies").await.ok();
+    broker.incomplete_repair("m --from earliest --accept missed-outputs").await;
     assert_eq!(broker.values("copies").await, ["1 done", "0 reject"]);
     broker.produce("in", &["2 later 50"]).await;
     assert_eq!(wait_for(&broker, "copies", 3).await[2], "2 later 50");
@@ -70,13 +71,16 @@ async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
 async fn a_repair_splits_a_commit_whose_copies_do_not_fit() {
     let broker = with_module().await;
     for number in 1..=5 {
-        broker.run(&format!("binding create b{number} --on out --out c{number}")).await.ok();
+        broker
+            .run(&format!("binding create b{number} --on m.corrections --out c{number}"))
+            .await
+            .ok();
     }
-    // The first output leaves room in its commit, and the copies of the second need their own.
+    // The first correction leaves room in its commit, and the copies of the second need their own.
     broker.produce("in", &["1 giant 1000", "2 giant 900000"]).await;
     assert_eq!(broker.settled("m").await.counts.dead_lettered, 2);
     broker.deploy("m", World::Consumer, &guest("hostile").await, "").await;
-    broker.repair("m --from earliest --emit").await;
+    broker.repair("m --from earliest").await;
     assert_eq!(broker.values("c5").await.len(), 2);
 }
 
@@ -237,8 +241,8 @@ async fn wait_for_reason(broker: &Broker, replay: ReplayId, text: &str) {
 #[tokio::test]
 async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let broker = with_module().await;
-    broker.run("binding create b --on out --out copies").await.ok();
-    broker.produce("in", &["1 done"]).await;
+    broker.run("binding create b --on m.corrections --out copies").await.ok();
+    broker.produce("copies", &["earlier"]).await;
     fail_and_fix(&broker).await;
     let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
     run_all(&broker, &[full, "module pause b"]).await;
@@ -264,38 +268,18 @@ async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     assert_eq!(broker.replay_reaches(replay, ReplayState::Done).await.reason, None);
     let status = broker.run("status").await.ok().stdout;
     assert!(!status.contains("waiting: replay"), "{status}");
-    for topic in ["out", "copies"] {
-        assert_eq!(broker.values(topic).await, ["1 done", "0 reject"], "{topic}");
-    }
-}
-
-#[tokio::test]
-async fn a_repair_waits_for_a_deleted_output_topic() {
-    let broker = with_module().await;
-    broker.produce("in", &["1 done"]).await;
-    fail_and_fix(&broker).await;
-    broker.run("topic alter out --retention-bytes 1 --on-full reject --yes").await.ok();
-    let replay = broker.prepare_repair("m").await;
-    broker.confirm_repair(replay).await;
-    wait_for_reason(&broker, replay, "topic full").await;
-    broker.deploy("m", World::Consumer, &guest("scripted").await, "--on in --out other").await;
-    broker.run("topic delete out --yes").await.ok();
-
-    wait_for_reason(&broker, replay, "topic out does not exist").await;
-    broker.run("topic create out").await.ok();
-    broker.replay_reaches(replay, ReplayState::Done).await;
-    assert_eq!(broker.values("out").await, ["0 reject"]);
+    assert_eq!(broker.values("copies").await, ["earlier", "0 reject"]);
 }
 
 #[tokio::test]
 async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let broker = with_module().await;
-    broker.run("binding create b --on out --out copies").await.ok();
+    broker.run("binding create b --on m.corrections --out copies").await.ok();
     fail_and_fix(&broker).await;
     broker.run("module pause b").await.ok();
     let mut command = PROGRAM.command();
     command.env("LOGMILL_CONNECT", &broker.connection().path);
-    command.args("replay m --from earliest --apply --emit --yes".split(' '));
+    command.args("replay m --from earliest --apply --yes".split(' '));
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
     let deadline = Duration::from_secs(60);
@@ -442,7 +426,7 @@ async fn replays_skip_expired_records_and_say_so() {
     broker.logmill(&["produce", "in", "1 done", "--header", "ttl=0s"]).await.ok();
     broker.produce("in", &["2 done"]).await;
     broker.settled("m").await;
-    for flags in ["", "--apply --emit --yes"] {
+    for flags in ["", "--apply --yes"] {
         let shown = broker.run(&format!("replay m --from earliest {flags}")).await.ok().stdout;
         assert!(shown.contains("1 record skipped") && shown.contains("expired"), "{shown}");
     }

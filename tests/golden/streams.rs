@@ -58,23 +58,15 @@ pub(crate) async fn add_repaired_module(broker: &Broker) {
     let flags = "--on moved --out moved.out --event-time header:old";
     broker.deploy("repaired", World::Consumer, &module, flags).await;
     for script in [
-        "old say wrong; new say right; timer t event +20000 delete t",
+        "old say wrong; new say right; old timer t event +20000 delete t; new timer t event +24000 delete t",
         "old reject; claim once; say missing",
     ] {
-        let line =
-            ["produce", "moved", script, "--key=k", "--header=old=1000", "--header=new=5000"];
+        let line = ["produce", "moved", script, "--key=k", "--header=old=1000"];
         broker.logmill(&line).await.ok();
     }
     broker.settled("repaired").await;
-    broker
-        .deploy(
-            "repaired",
-            World::Consumer,
-            &module,
-            "--event-time header:new --config fixed=1 --yes",
-        )
-        .await;
-    let counts = broker.repair("repaired --from earliest --emit").await.counts;
+    broker.deploy("repaired", World::Consumer, &module, "--config fixed=1").await;
+    let counts = broker.repair("repaired --from earliest").await.counts;
     assert_eq!((counts.keys_changed, counts.outputs_added, counts.claims), (1, 2, 1));
     // The deployment remembers the inputs of versions that are no longer stored.
     for tag in 0..20 {

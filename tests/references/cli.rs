@@ -25,6 +25,7 @@ const CONVENTIONS: &str = "
 | 1 | The command failed. One line on stderr has the reason, and the name of the [error code](errors.md) if the broker returned one. |
 | 2 | The command line is invalid, or a destructive action was not confirmed. Outside a terminal, confirm it with `--yes`. |
 | 3 | The command ran, and its result is negative: for example, a test or a replay found differences, or `logmill plan` found changes. |
+| 4 | A repair has done what it can, but is incomplete. The command has listed what remains. |
 
 ## Environment variables
 

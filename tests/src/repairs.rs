@@ -18,14 +18,24 @@ impl Connector {
         self.run_repair(format!("{arguments} --yes"), 0).await
     }
 
+    /// Like [`repair`](Self::repair), for a repair that must end as incomplete.
+    pub async fn incomplete_repair(&self, arguments: &str) -> RepairSummary {
+        self.run_repair(format!("{arguments} --yes"), 4).await
+    }
+
     /// Runs `logmill replay ARGUMENTS --apply --dry-run`, which must find differences.
     pub async fn preview_repair(&self, arguments: &str) -> RepairSummary {
         self.run_repair(format!("{arguments} --dry-run"), 3).await
     }
 
-    /// Checks that a repair of a deployment's whole history finds no difference.
+    /// Checks that a repair of a deployment's whole history finds no difference, and is complete.
     pub async fn assert_needs_no_repair(&self, name: &str) {
         self.run(&format!("replay {name} --from earliest --apply --dry-run")).await.ok();
+    }
+
+    /// Checks that a repair of a deployment's whole history finds no difference, but is incomplete. Returns its summary.
+    pub async fn assert_stays_incomplete(&self, name: &str) -> RepairSummary {
+        self.run_repair(format!("{name} --from earliest --dry-run"), 4).await
     }
 
     fn run_repair(&self, arguments: String, code: i32) -> BoxFuture<'_, RepairSummary> {
@@ -51,10 +61,9 @@ impl Connector {
         self.replay_reaches(replay, ReplayState::Ready).await.replay
     }
 
-    /// Confirms a repair as with `--emit`, without waiting for its end.
+    /// Confirms a repair that has no impacts, without waiting for its end.
     pub async fn confirm_repair(&self, replay: ReplayId) {
-        let choices = RepairChoices { emit: Some(true), accept_failures: false };
-        self.admin().await.confirm_repair(replay, choices).await.unwrap();
+        self.admin().await.confirm_repair(replay, RepairChoices::default()).await.unwrap();
     }
 
     /// Waits until a replay has this state. Panics if it ends in another.
@@ -68,7 +77,7 @@ impl Connector {
         .await
     }
 
-    /// The corrections of a deployment, each as `retract`, `add` or `emit`, a space and the value or body.
+    /// The corrections of a deployment, each as `retract` or `add`, a space and the value or body.
     /// Content that is no longer retained is `?`.
     pub async fn corrections(&self, name: &str) -> Vec<String> {
         let topic = format!("{name}.corrections");
@@ -99,7 +108,6 @@ impl Connector {
 }
 
 fn describe(record: &Record) -> String {
-    let Correction { kind, is_emitted, content, .. } = Correction::from_record(record).unwrap();
-    let kind = if is_emitted { "emit" } else { kind.as_str() };
+    let Correction { kind, content, .. } = Correction::from_record(record).unwrap();
     format!("{kind} {}", content.as_ref().map_or("?", text))
 }

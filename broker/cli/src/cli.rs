@@ -290,9 +290,9 @@ mod tests {
         let is_valid = |flags: &str| read(&format!("logmill replay m --from 0 {flags}")).is_ok();
         for flag in ["--topic t", "--partition 0", "--version 1", "--compare 1", "--shadow"] {
             assert!(is_valid(flag) && !is_valid(&format!("--apply {flag}")), "{flag}");
-            assert!(!is_valid(&format!("--emit {flag}")), "{flag}");
+            assert!(!is_valid(&format!("--accept new-failures {flag}")), "{flag}");
         }
-        for flag in ["--emit", "--no-emit", "--accept-failures", "--yes"] {
+        for flag in ["--accept new-failures", "--accept missed-outputs,unread-state", "--yes"] {
             assert!(!is_valid(flag) && is_valid(&format!("--apply {flag}")), "{flag}");
         }
         assert!(is_valid("--dry-run") && is_valid("--apply --dry-run"));

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use logmill_client::{Admin, Error, ErrorCode};
-use logmill_wire::{Change, ChangeReport, Deployed, Impact, Mode};
+use logmill_wire::{Change, ChangeReport, Deployed, Impact, Mode, RepairImpact};
 
 use crate::{Failure, Result, terminal, usage};
 
@@ -104,6 +105,14 @@ impl ConfirmFlag {
         }
         Err(Failure::Declined.into())
     }
+}
+
+/// Parses a value of `--accept`, which must be one of these impacts.
+pub(crate) fn impact_parser(
+    impacts: &[RepairImpact],
+) -> impl TypedValueParser<Value = RepairImpact> + use<> {
+    let names = Vec::from_iter(impacts.iter().map(|impact| impact.as_str()));
+    PossibleValuesParser::new(names).try_map(|name| name.parse::<RepairImpact>())
 }
 
 /// Converts the error of a request whose impacts were confirmed.

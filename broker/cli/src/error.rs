@@ -21,6 +21,9 @@ pub(crate) enum Failure {
     /// The result is negative, and the output has already said so.
     #[error("the result is negative")]
     NegativeShown,
+    /// A repair has done what it can, and the output has listed what remains.
+    #[error("the repair is incomplete")]
+    Incomplete,
     /// Help or the version was printed, and this is clap's exit code.
     #[error("help was printed")]
     HelpShown(u8),
@@ -34,8 +37,8 @@ pub(crate) fn usage(what: impl Display) -> anyhow::Error {
     Failure::Usage(what.to_string()).into()
 }
 
-/// Returns the exit code: 1 failure, 2 usage error or missing confirmation, 3 negative result. A
-/// closed stdout is a success.
+/// Returns the exit code: 1 failure, 2 usage error or missing confirmation, 3 negative result, 4 incomplete
+/// repair. A closed stdout is a success.
 pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
     let code = error.downcast_ref::<logmill_client::Error>().and_then(logmill_client::Error::code);
     match error.downcast_ref() {
@@ -43,6 +46,7 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> u8 {
         None => 1,
         Some(Failure::Usage(_) | Failure::Declined) => 2,
         Some(Failure::Negative(_) | Failure::NegativeShown) => 3,
+        Some(Failure::Incomplete) => 4,
         Some(Failure::HelpShown(code)) => *code,
         Some(Failure::StdoutClosed) => 0,
     }

@@ -47,6 +47,7 @@ impl Context {
                 redact_messages(deployment);
             }
         }
+        status.history_holds.retain(|hold| self.allows(Permission::Replay(hold.replay)));
         for waiting in &mut status.waiting_replays {
             if !self.allows(Permission::Replay(waiting.replay)) {
                 HIDDEN.clone_into(&mut waiting.reason);

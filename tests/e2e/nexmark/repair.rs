@@ -86,11 +86,11 @@ async fn long_running_one_command_repairs_a_query_whose_windows_have_closed() {
     redeploy(&run, &broker, FIX).await;
     let mut total = RepairSummary::default();
     for query in QUERIES {
-        let counts = broker.repair(&format!("{query} --from earliest --emit")).await.counts;
+        let counts = broker.repair(&format!("{query} --from earliest")).await.counts;
         assert!(counts.dead_letters_closed > 0, "{query}: {counts:?}");
         total.add(RepairSummary { counts, ..RepairSummary::default() });
     }
-    assert!(total.counts.outputs_retracted > 0 && total.counts.unsent > 0, "{total:?}");
+    assert!(total.counts.outputs_retracted > 0 && total.counts.outputs_added > 0, "{total:?}");
     assert_correct_results(&run, &broker, StartPosition::Earliest).await;
 }
 

@@ -90,12 +90,15 @@ async fn check_dead_letters(broker: &Broker, component: &Path) {
         .await;
 
     broker.deploy("r", World::Consumer, component, "--config step=1 --config max=99").await;
-    let counts = broker.repair("r --from earliest --emit").await.counts;
-    assert_eq!((counts.dead_letters_closed, counts.unsent, counts.outputs_retracted), (2, 2, 0));
+    let counts = broker.repair("r --from earliest").await.counts;
+    assert_eq!(
+        (counts.dead_letters_closed, counts.outputs_added, counts.outputs_retracted),
+        (2, 2, 0)
+    );
     assert_eq!(open_dead_letters().await, 0);
     broker.assert_needs_no_repair("r").await;
-    until("the outputs of both shards exist", async || {
-        (read_all(&client, "out").await.len() == 6).then_some(())
+    until("the corrections of both shards exist", async || {
+        (read_all(&client, "r.corrections").await.len() == 10).then_some(())
     })
     .await;
 }

@@ -4,8 +4,11 @@ mod claims;
 mod corrections;
 mod dead_letters;
 mod effects;
+mod last_values;
 mod once;
 mod range;
+mod requests;
+mod standing;
 
 use logmill_client::{
     ReplayId, ReplayState, TimelineCause, TimelineKind, TimelineQuery, Timestamp, World,
@@ -17,7 +20,6 @@ use crate::PROGRAM;
 
 /// The arguments for the whole history.
 const ALL: &str = "r --from earliest";
-const ALL_EMITTING: &str = "r --from earliest --emit";
 const FIRST: &str = "--on in --out out --from earliest --max-attempts 2 --backoff fixed:5ms";
 
 async fn deploy(broker: &Broker, flags: &str) {
@@ -48,13 +50,25 @@ fn small_files() -> Setup {
     Setup { config: Some("journal_file_bytes = \"1MiB\"".to_owned()), ..Setup::default() }
 }
 
+const HOUR_MS: u64 = 3_600_000;
+
 /// Restarts the broker with its clock half an hour after the last record of `in`.
 async fn half_an_hour_later(broker: Broker) -> Broker {
+    later(broker, HOUR_MS / 2).await
+}
+
+/// Restarts the broker with its clock this many milliseconds after the last record of `in`.
+async fn later(broker: Broker, after_ms: u64) -> Broker {
     let records = read_all(&broker.client().await, "in").await;
     let Timestamp(last_ms) = records.iter().map(|record| record.append_ts).max().unwrap();
-    let variables = vec![(START_TIME_VARIABLE.to_owned(), (last_ms + 30 * 60_000).to_string())];
-    Broker::start_with(PROGRAM, Setup { variables, data: broker.kill().await, ..small_files() })
-        .await
+    let variables = vec![(START_TIME_VARIABLE.to_owned(), (last_ms + after_ms).to_string())];
+    let setup = Setup { variables, data: broker.kill().await, ..small_files() };
+    let broker = Broker::start_with(PROGRAM, setup).await;
+    if after_ms > HOUR_MS {
+        // Until then, the broker suspends retention and compaction.
+        broker.run("clock accept --yes").await.ok();
+    }
+    broker
 }
 
 /// Checks that a confirmed repair exits with this code and reason, and changes nothing. Returns its stderr.
@@ -83,7 +97,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     let outputs = broker.values("out").await.len();
     let unconfirmed = broker.run("replay r --from earliest --apply").await.rejected(2, "--yes");
     assert!(unconfirmed.stdout.contains("state of in/0, key a: 20 → 2"), "{unconfirmed}");
-    broker.replay_reaches(ReplayId(2), ReplayState::Canceled).await;
+    broker.replay_reaches(ReplayId(2), ReplayState::Previewed).await;
     // The dropped record has no outputs in either version.
     let counts = RepairCounts {
         keys_changed: 2,
@@ -177,7 +191,7 @@ async fn a_canceled_replaced_or_outdated_repair_is_not_applied() {
     let admin = broker.admin().await;
     for (change, end) in [
         ("replay cancel 1", ReplayState::Canceled),
-        ("replay r --from earliest --apply --dry-run", ReplayState::Canceled),
+        ("replay r --from earliest --apply --dry-run", ReplayState::Previewed),
         ("module rollback r", ReplayState::Failed),
     ] {
         let replay = broker.prepare_repair("r").await;

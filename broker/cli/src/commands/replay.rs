@@ -4,6 +4,7 @@ mod difference;
 mod repair;
 mod samples;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use itertools::Itertools as _;
@@ -32,7 +33,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// With --apply, it repairs the deployment, as if the active version had run since --from. After a
 /// preview and a confirmation, it replaces the state and timers, closes the dead letters of records
-/// that now succeed, and writes each added or retracted output to the topic NAME.corrections.
+/// that now succeed, gives compacted outputs their right last values, and writes each other added or
+/// retracted output to the topic NAME.corrections. It sends no HTTP request. It exits with 4 if the
+/// repair is incomplete, and lists what remains.
 ///
 /// A router or filter records no outcomes, so its replay needs --shadow, or a version for --compare.
 ///
@@ -42,7 +45,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     group = clap::ArgGroup::new("repair")
-        .args(["apply", "emit", "no_emit", "accept_failures", "yes"])
+        .args(["apply", "accept", "yes"])
         .multiple(true)
         .requires("apply")
         .conflicts_with_all(["topic", "partition", "version", "shadow", "compare"]),
@@ -78,7 +81,7 @@ pub(crate) struct Args {
     #[arg(long)]
     apply: bool,
     /// Write nothing, as by default; with --apply, only preview the repair
-    #[arg(long, conflicts_with_all = ["shadow", "emit", "no_emit", "accept_failures", "yes"])]
+    #[arg(long, conflicts_with_all = ["shadow", "yes"])]
     dry_run: bool,
     #[command(flatten)]
     choices: repair::ChoiceFlags,
@@ -96,7 +99,7 @@ enum Commands {
         replay: ReplayId,
     },
     /// Preview and confirm a repair that was started earlier, and wait until it is applied
-    #[command(after_help = "Example:\n  logmill replay confirm 3 --no-emit")]
+    #[command(after_help = "Example:\n  logmill replay confirm 3 --accept new-failures")]
     Confirm {
         /// The repair
         replay: ReplayId,
@@ -145,6 +148,8 @@ impl Args {
             },
             compare: self.compare,
             rate: self.rate,
+            accept: self.choices.accepted_at_start(),
+            downstream: BTreeSet::new(),
             part_of: None,
         };
         if self.apply {
@@ -230,7 +235,7 @@ pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
         let reason = replay.reason.as_deref().unwrap_or("see the broker's log");
         anyhow::bail!("replay {id} failed: {reason}");
     }
-    if replay.state != ReplayState::Done {
+    if !replay.state.has_finished() {
         let reason = replay.reason.as_deref().unwrap_or("it has not handled all records");
         anyhow::bail!("replay {id} is {}; {reason}", replay.state);
     }

@@ -1,13 +1,13 @@
 //! `logmill status`: shows the state of the broker.
 
 use logmill_model::DiskUsage;
-use logmill_wire::{BrokerStatus, DeploymentDescription, Problem};
+use logmill_wire::{BrokerStatus, DeploymentDescription, HistoryHold, Problem};
 use serde::Serialize;
 
 use crate::commands::deployment::describe;
 use crate::commands::topic;
 use crate::output::row;
-use crate::quantity::{format_bytes, format_duration};
+use crate::quantity::{format_bytes, format_duration, format_time};
 use crate::{Output, Result, Session};
 
 /// The broker's status, and the total lag.
@@ -40,6 +40,10 @@ fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
             Some(name) => output.block(format_args!("{kind}: {name}: {text}"))?,
             None => output.lines(format_args!("{kind}: {text}"))?,
         }
+    }
+    for HistoryHold { replay, name, since } in &status.history_holds {
+        let since = format_time(*since);
+        output.text(format_args!("repair {replay} holds the history of {name} since {since}"))?;
     }
     // The JSON report already includes the topics and deployments.
     if output.is_json() {

@@ -16,7 +16,6 @@ const PREFIX: &str = "correction-";
 const ORIGINAL: &str = "correction-original-";
 const KIND: &str = "correction-kind";
 const DESTINATION: &str = "correction-destination";
-const EMITTED: &str = "correction-emitted";
 const REPAIR: &str = "correction-repair";
 const DELIVER_AT: &str = "correction-deliver-at";
 const TOPIC: &str = "correction-source-topic";
@@ -48,10 +47,8 @@ pub struct Correction {
     pub destination: String,
     /// The record or timer that it belongs to.
     pub cause: CorrectionCause,
-    /// The ID of the repair; None for a request that a lane has withheld.
-    pub repair: Option<u64>,
-    /// Whether the repair has also sent it to its destination.
-    pub is_emitted: bool,
+    /// The ID of the repair.
+    pub repair: u64,
     /// The due time of a delayed output.
     pub deliver_at: Option<Timestamp>,
     /// None if it is no longer retained.
@@ -96,8 +93,7 @@ impl Correction {
         let own = [
             (KIND, Some(text(&self.kind))),
             (DESTINATION, Some(text(&self.destination))),
-            (EMITTED, Some(text(&self.is_emitted))),
-            (REPAIR, self.repair.map(|id| text(&id))),
+            (REPAIR, Some(text(&self.repair))),
             (DELIVER_AT, self.deliver_at.map(|due| text(&due))),
             (TOPIC, Some(text(topic))),
             (PARTITION, Some(text(partition))),
@@ -151,8 +147,7 @@ impl Correction {
                 key: record.header(KEY).cloned(),
                 timer: text(TIMER).map(str::to_owned).zip(number(TIMER_DUE).map(Timestamp)),
             },
-            repair: number(REPAIR),
-            is_emitted: text(EMITTED)?.parse().ok()?,
+            repair: number(REPAIR)?,
             deliver_at: number(DELIVER_AT).map(Timestamp),
             content: (text(CONTENT)? != MISSING)
                 .then(|| Record { headers: headers.collect(), ..record.clone() }),
@@ -178,8 +173,7 @@ mod tests {
             kind: CorrectionKind::Retract,
             destination: "totals".to_owned(),
             cause,
-            repair: Some(3),
-            is_emitted: false,
+            repair: 3,
             deliver_at: None,
             content,
         }

@@ -227,6 +227,12 @@ impl DeadLetter {
         (!force).then(|| last.map_or(first, |last| first.max(last.failed_ts)))
     }
 
+    /// Whether a repair has found that a redrive may repeat the record's effects.
+    pub fn is_probable_duplicate(&self) -> bool {
+        let mut later = self.history.iter().filter_map(|entry| LaterFailure::parse(entry));
+        later.any(|failure| failure.reason == FailureReason::ProbableDuplicate.as_str())
+    }
+
     /// Restores the original record.
     pub fn original(dead_letter: &Record) -> Record {
         let mut record = dead_letter.clone();

@@ -215,13 +215,25 @@ named_enum! {
         Expired = "expired",
         /// The record's queue had more than its maximum length.
         Overflow = "overflow",
+        /// A repair has found that this HTTP request was missing, and has not sent it.
+        Unsent = "unsent",
+        /// Like [`Unsent`](Self::Unsent), but an earlier request that it replaces may have succeeded.
+        Conflicting = "conflicting",
+        /// A repair has found that this HTTP request was wrong, and it may have arrived.
+        Retracted = "retracted",
+        /// A repair has found that another record took effect with this record's idempotency key, outside the window.
+        /// Or the record itself took effect, before a repair made it fail.
+        ProbableDuplicate = "probable-duplicate",
     }
 }
 
 impl FailureReason {
-    /// Whether the broker has given the record up without passing it to a module or worker.
+    /// Whether the broker has given the record up without passing it to a module, worker or receiver.
     pub fn is_undelivered(self) -> bool {
-        matches!(self, Self::Expired | Self::Overflow)
+        matches!(
+            self,
+            Self::Expired | Self::Overflow | Self::Unsent | Self::Conflicting | Self::Retracted
+        )
     }
 }
 

@@ -493,6 +493,13 @@ operations! {
         /// Whether to redrive them even if their records were processed again after a reset.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         pub force: bool,
+        /// The reason by which the user has selected them. A request that a repair has withheld is skipped unless this
+        /// is its reason.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub reason: Option<logmill_model::FailureReason>,
+        /// The impacts that the user has accepted. A dead letter that has another one is skipped.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub accept: std::collections::BTreeSet<crate::RepairImpact>,
     } -> DeadLettersMarked, Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Purges dead letters.
     "dlq.purge" DlqPurge {
@@ -775,6 +782,9 @@ impl Sharded for Status {
         all.waiting_replays.extend(more.waiting_replays);
         all.waiting_replays.sort_by_key(|waiting| waiting.replay);
         all.waiting_replays.dedup_by_key(|waiting| waiting.replay);
+        all.history_holds.extend(more.history_holds);
+        all.history_holds.sort_by_key(|hold| (hold.replay, hold.since));
+        all.history_holds.dedup_by_key(|hold| hold.replay);
         all.panics.extend(more.panics);
         all.forwarding.extend(more.forwarding);
         all.open_transactions.extend(more.open_transactions);

@@ -30,9 +30,9 @@ pub use dead_letter_status::{
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
     BackupProgress, BrokerStatus, BudgetUsage, ClockJump, DeploymentDescription, DeploymentStatus,
-    ExpressionFailures, ForwardingQueue, LaneDescription, LaneState, LostOffsets, ModuleLogLine,
-    OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane, StreamLaneDescription,
-    TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
+    ExpressionFailures, ForwardingQueue, HistoryHold, LaneDescription, LaneState, LostOffsets,
+    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
+    StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
@@ -49,11 +49,11 @@ pub use queue::{
 };
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
-    DifferenceKind, KeptExamples, OutputPair, OutputsChange, RepairChoices, RepairCounts,
-    RepairSummary, ReplayBaseline, ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference,
-    ReplayId, ReplayMode, ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval,
-    ReplayRequest, ReplayState, ReplayTimer, ReplayVerdict, ReplayVerdicts, SkipReason,
-    SkippedRecords, StateDifference,
+    DifferenceKind, Downstream, KeptExamples, OutputPair, OutputsChange, ReaderKind, RepairChoices,
+    RepairCounts, RepairImpact, RepairRemainder, RepairSummary, ReplayBaseline, ReplayChange,
+    ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
+    ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState, ReplayTimer,
+    ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StateDifference, StillFailing,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -9,12 +9,15 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use parking_lot::Mutex;
 
+mod consent;
 mod edit;
 mod find;
 mod purge;
 mod redrive;
 mod scan;
 mod shared;
+
+pub use redrive::RedriveOptions;
 
 /// Lists, redrives, edits and purges dead letters.
 #[derive(Clone)]

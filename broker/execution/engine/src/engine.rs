@@ -28,7 +28,7 @@ use logmill_state::store::StateTask;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
     BrokerStatus, BudgetUsage, Impact, ImpactKind, Mode, RepairChoices, ReplayDescription,
-    ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ReplayId, ReplayMode, ReplayRequest,
 };
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -377,7 +377,7 @@ impl Engine {
         let repair = replay.filter(|replay| {
             replay.mode == ReplayMode::Repair
                 && (!replay.state.has_ended()
-                    || (replay.state == ReplayState::Done && !replay.shards.is_empty()))
+                    || (replay.state.has_finished() && !replay.shards.is_empty()))
         });
         let mut changes = db.views.watch(PartitionId::CATALOG);
         while let Some(repair) = &repair {
@@ -621,6 +621,7 @@ impl Engine {
             unreadable_access_keys: self.tokens().unreadable_access_keys(),
             stalled_shards: Vec::from_iter(self.shards().stall()),
             waiting_replays: self.replays().waiting(format),
+            history_holds: self.replays().holds(),
             panics: self.0.db.recent_panics(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),

@@ -78,7 +78,7 @@ pub use logmill_state::{Error as StateError, TransactionError, clock, split};
 pub use crate::audit::AuditLog;
 pub use crate::backup::Backups;
 pub use crate::components::Components;
-pub use crate::dead_letters::DeadLetters;
+pub use crate::dead_letters::{DeadLetters, RedriveOptions};
 pub use crate::deployments::queues::session::{Credit, Session};
 pub use crate::deployments::queues::unlimited::{HeldLease, LeaseTable};
 pub use crate::deployments::queues::{Polled, Queues};

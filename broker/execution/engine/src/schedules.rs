@@ -17,10 +17,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId};
+use logmill_model::{PartitionId, ScheduleId, Timestamp, TopicId, TopicName};
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::database::Database;
-use logmill_state::internal::ScheduleLocation;
+use logmill_state::internal::{RepairPhase, ScheduleLocation};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::{
@@ -112,6 +112,7 @@ impl Deliverer {
 
     /// The next records of each topic that are due, locked.
     fn due_groups(&mut self, db: &Database, now: Timestamp) -> Vec<(TopicId, Vec<Group>)> {
+        let held = topics_held_by_repairs(db);
         let view = db.views.schedules();
         // Read after the view, so a topic that is missing here was deleted.
         let catalog = db.views.catalog();
@@ -130,6 +131,9 @@ impl Deliverer {
             }
             let max = backoff.map_or(SCHEDULE_GROUP_MAX, |backoff| backoff.records_max);
             let name = catalog.topic_name(topic).cloned();
+            if name.as_ref().is_some_and(|name| held.contains(name)) {
+                continue;
+            }
             let is_due = |place: &ScheduleLocation| name.is_none() || place.due <= now;
             let due = view.pending(topic).take_while(is_due);
             let due = due.filter(|place| !self.is_skipped(place.id, now));
@@ -217,6 +221,13 @@ impl Deliverer {
             Duration::from_millis(now.ms_until(next)).min(SCHEDULE_CHECK)
         })
     }
+}
+
+/// The topics whose delayed records must wait, because a committed repair has yet to cancel some of them.
+fn topics_held_by_repairs(db: &Database) -> HashSet<TopicName> {
+    let replays = db.views.replays();
+    let unfinished = replays.repairs().filter(|(_, repair)| repair.phase != RepairPhase::Complete);
+    unfinished.flat_map(|(_, repair)| repair.topics_with_delays.iter().cloned()).collect()
 }
 
 /// Delivers the groups of one topic, in order.

@@ -169,8 +169,12 @@ async fn a_released_record_costs_no_attempt_and_a_failed_one_becomes_a_dead_lett
     }
     assert_eq!((bench.receive(1).await, bench.dead_letters()), (Vec::new(), 1));
     // It can be redriven like that of a module.
-    let marked =
-        bench.engine.dead_letters().redrive(&queue(), 0, &[Offset(0)], false, false).await.unwrap();
+    let marked = bench
+        .engine
+        .dead_letters()
+        .redrive(&queue(), 0, &[Offset(0)], &Default::default())
+        .await
+        .unwrap();
     assert_eq!(marked.marked, 1);
     let [(id, offset, attempt)] = bench.receive(1).await[..] else { unreachable!() };
     assert_eq!((offset, attempt), (0, 1));

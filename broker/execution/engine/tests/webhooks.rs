@@ -255,8 +255,12 @@ async fn a_record_that_is_rejected_or_fails_too_often_is_a_dead_letter_and_can_b
     assert_eq!(bench.outcomes(3).await, (1, 2));
     let first = bench.sent(5).await;
     let offsets = [0, 1].map(logmill_model::Offset);
-    let marked =
-        bench.engine.dead_letters().redrive(&hook(), 0, &offsets, false, false).await.unwrap();
+    let marked = bench
+        .engine
+        .dead_letters()
+        .redrive(&hook(), 0, &offsets, &Default::default())
+        .await
+        .unwrap();
     assert_eq!(marked.marked, 2, "{marked:?}");
     assert_eq!(bench.outcomes(5).await, (3, 2));
     let again = bench.sent(7).await;

@@ -27,6 +27,9 @@ pub enum Error {
     /// Retention or compaction has removed history that a replay needs.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     HistoryGone { why: String, earliest: Timestamp },
+    /// A repair's range begins before a setting that its version depends on.
+    #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
+    SettingTooNew { why: String, earliest: Timestamp },
     /// The deployment has changed in a way that invalidates a replay's work, so the replay starts over. This error
     /// never reaches a client.
     #[error("the deployment has changed during the replay")]
@@ -50,9 +53,14 @@ impl Error {
         }
     }
 
-    /// The earliest possible start of a replay, if history is gone.
+    /// The earliest possible start of a replay, if its start is the cause.
     pub(crate) fn earliest_start(&self) -> Option<Timestamp> {
-        if let Self::HistoryGone { earliest, .. } = self { Some(*earliest) } else { None }
+        match self {
+            Self::HistoryGone { earliest, .. } | Self::SettingTooNew { earliest, .. } => {
+                Some(*earliest)
+            }
+            _ => None,
+        }
     }
 
     /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
@@ -105,6 +113,7 @@ impl From<Error> for Fault {
             Error::Runtime(error) => return error.into(),
             Error::ReplayRejected(_)
             | Error::HistoryGone { .. }
+            | Error::SettingTooNew { .. }
             | Error::Outdated
             | Error::InvalidParameter(_) => ErrorCode::BadRequest,
         };

@@ -53,6 +53,7 @@ pub(crate) const REPLAY_STEPS_MAX: usize = 1024;
 /// Milliseconds after which a replay ends a batch call to report the outcomes.
 pub(crate) const REPLAY_CALL_MS: u32 = 100;
 /// How often a replay repeats an interrupted read, and how often a repair starts over before it stops the lanes to succeed.
+/// It then has as many tries again.
 pub(crate) const REPLAY_TRIES_MAX: u32 = 3;
 /// Milliseconds that an error adds to the earliest possible start, because retention continues while the user reads it.
 pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
@@ -60,6 +61,8 @@ pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
 pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
 /// How long the result of a repair awaits confirmation.
 pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
+/// How long an uncommitted repair may make no progress before it fails, which ends its hold on the history.
+pub(crate) const REPAIR_STALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often a confirmed repair catches up with the running lanes before it stops them, at most.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
 /// A repair stops the lanes for its final round as soon as a round has had at most this many records, and has

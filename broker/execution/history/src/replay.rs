@@ -11,7 +11,7 @@
 //! | Order | `events` | The attempts, table rows and clocks of a lane, as they were recorded |
 //! | Run | `runner` | The outcomes of one version, on a private copy of the state |
 //! | Compare | `lane` | Counts and examples, and for a repair its `amendments` |
-//! | Apply | `repair` | The new state, closed dead letters and corrections |
+//! | Apply | `repair` | The new state and `last_values`, closed dead letters, withheld requests and corrections |
 //!
 //! Routers and filters have no recorded history. After the first step, `stateless` replays them.
 //!
@@ -24,13 +24,14 @@ mod claims;
 mod clocks;
 mod compare;
 mod control;
+mod downstream;
 mod driver;
 mod events;
 mod findings;
-mod first_effects;
 mod history;
 mod job;
 mod lane;
+mod last_values;
 pub mod module_test;
 mod outputs;
 mod pages;
@@ -42,6 +43,7 @@ mod records;
 mod remaining;
 mod repair;
 mod request;
+mod restart;
 mod runner;
 mod spill;
 mod stateless;
@@ -57,7 +59,7 @@ use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::internal::VersionRecord;
 use logmill_wasm::CancelFlag;
-use logmill_wire::{ReplayId, ReplayState, WaitingReplay};
+use logmill_wire::{HistoryHold, ReplayId, ReplayState, WaitingReplay};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
@@ -103,10 +105,15 @@ impl Replays {
         self.db.views.replays().all().for_each(|(id, ..)| self.start(id));
     }
 
-    /// Starts the thread of a replay, unless it is paused or has ended.
+    /// Starts the thread of a replay, unless it is paused or has ended. A paused repair gets one too, which limits how long
+    /// it holds the history.
     fn start(&self, id: ReplayId) {
         let record = self.db.views.replays().record(id);
-        let Some(record) = record.filter(|record| is_active(record.state)) else { return };
+        let Some(record) = record else { return };
+        let is_paused_repair = record.state == ReplayState::Paused && record.hold.is_some();
+        if !is_active(record.state) && !is_paused_repair {
+            return;
+        }
         let db = Arc::clone(&self.db);
         let records = self.records.clone();
         let name = record.name.clone();
@@ -154,6 +161,14 @@ impl Replays {
             .collect()
     }
 
+    /// The history that unfinished repairs keep from retention and compaction.
+    pub fn holds(&self) -> Vec<HistoryHold> {
+        let holds = self.db.history_holds().into_iter();
+        holds
+            .map(|hold| HistoryHold { replay: hold.replay, name: hold.name, since: hold.since })
+            .collect()
+    }
+
     /// Stops the threads of a replay. Its progress is durable.
     pub async fn stop(&self, id: ReplayId) {
         let Some(Running { stop, task, .. }) = self.running.lock().remove(&id) else { return };
@@ -176,7 +191,7 @@ type Result<T, E = Error> = std::result::Result<T, E>;
 
 const PANICKED: &str = "the replay panicked, which is a bug in Logmill";
 
-/// Whether a replay in this state has a thread.
+/// Whether a replay in this state has work to do, or awaits a confirmation.
 fn is_active(state: ReplayState) -> bool {
     !state.has_ended() && state != ReplayState::Paused
 }

@@ -120,12 +120,21 @@ pub struct SettledRecord {
     pub(crate) detail: String,
     /// A record to write in the same commit.
     pub(crate) reply: Option<RecordWrite>,
+    /// Whether it is a module's request, and this try or an earlier one may have arrived.
+    pub(crate) may_have_arrived: bool,
 }
 
 impl SettledRecord {
     /// Creates a result whose lease and offset the caller fills in later.
     pub(crate) fn new(result: AttemptResult, detail: String) -> Self {
-        Self { lease: 0, offset: Offset::ZERO, result, detail, reply: None }
+        Self {
+            lease: 0,
+            offset: Offset::ZERO,
+            result,
+            detail,
+            reply: None,
+            may_have_arrived: false,
+        }
     }
 }
 

@@ -174,9 +174,16 @@ async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, S
 async fn confirm(
     Extension(broker): BrokerExt,
     Path(id): Path<String>,
-    Form(choices): Form<RepairChoices>,
+    Form(fields): Form<Vec<(String, String)>>,
 ) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
+    let mut choices = RepairChoices::default();
+    for (name, impact) in &fields {
+        if name != "accept" {
+            return Err(ErrorResponse::bad(format!("unknown field {name:?}")));
+        }
+        choices.accept.insert(form::required("impact", impact)?);
+    }
     broker.call(ops::ReplayConfirm { replay, choices }).await?;
     done(&format!("/replays/{replay}"), "The repair is confirmed.")
 }

@@ -91,9 +91,8 @@ fn replay() -> Value {
 }
 
 fn repair() -> Value {
-    let counts =
-        RepairCounts { keys_added: 1, unsent: 2, new_failures: 1, ..RepairCounts::default() };
-    let mut summary = json!(counts);
+    let counts = RepairCounts { keys_added: 1, new_failures: 1, ..RepairCounts::default() };
+    let mut summary = json!(logmill_wire::RepairSummary { counts, ..Default::default() });
     summary["first_failure"] = json!(HOSTILE);
     summary["state_examples"] =
         json!([{"after": {"lane": 0, "key": HOSTILE, "name": HOSTILE, "value": HOSTILE}}]);
@@ -531,13 +530,12 @@ async fn a_redrive_behind_the_watermark_has_a_warning() {
 async fn a_repair_has_a_preview_with_its_choices() {
     let (_, page) = get(&console(false).0, "/replays/8").await;
     for text in [
-        "moved back to that of repair 3",
+        "moved back, because it was within repair 3",
         "skipped (purged): in/0@3-5, 9",
         "state: 1 added, 0 changed, 0 removed",
         "dead letters: 0 closed, 1 new, 0 still failing",
         "(none)",
-        r#"name="emit" required"#,
-        r#"name="accept_failures""#,
+        r#"name="accept" value="new-failures" required"#,
     ] {
         assert!(page.contains(text), "{text}: {page}");
     }
@@ -669,9 +667,9 @@ async fn change_sends_request_and_redirects() {
         ("/replays", "name=triage&from=-1h&mode=repair", "/replays/7", "Repair"),
         (
             "/replays/8/confirm",
-            "emit=false&accept_failures=true",
+            "accept=new-failures&accept=unread-state",
             "/replays/8",
-            "emit: Some(false), accept_failures: true",
+            "accept: {NewFailures, UnreadState}",
         ),
         ("/topics/in", "key=a&value=b", "/topics/in/0/3", ""),
         (

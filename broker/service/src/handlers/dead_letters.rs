@@ -1,6 +1,7 @@
 //! Dead letters.
 
 use bytes::Bytes;
+use logmill_engine::RedriveOptions;
 use logmill_model::Offset;
 use logmill_wire::{DeadLetterEdit, Mode, ops};
 use serde_json::json;
@@ -33,16 +34,10 @@ impl Handler for ops::DlqRedrive {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine()
-            .dead_letters()
-            .redrive(
-                &self.name,
-                self.partition,
-                &self.offsets,
-                self.mode == Mode::DryRun,
-                self.force,
-            )
-            .await
+        let Self { name, partition, offsets, mode, force, reason, accept } = self;
+        let options =
+            RedriveOptions { dry_run: mode == Mode::DryRun, force, reason, accepted: accept };
+        cx.engine().dead_letters().redrive(&name, partition, &offsets, &options).await
     }
 }
 

@@ -276,8 +276,15 @@ impl Queue {
             )));
         }
         let parts = self.cx.caller.dead_letter_parts(&name);
-        let redrive =
-            ops::DlqRedrive { name, partition, offsets, mode: Mode::default(), force: false };
+        let redrive = ops::DlqRedrive {
+            name,
+            partition,
+            offsets,
+            mode: Mode::default(),
+            force: false,
+            reason: None,
+            accept: Default::default(),
+        };
         match parts {
             Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,
             None => self.cx.caller.call(QueueRedrive(redrive)).await,

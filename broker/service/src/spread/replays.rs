@@ -48,8 +48,8 @@ impl Parts {
 
     /// Starts the controller shard's part, which allocates the ID and creates the shadow topics, and then the others.
     pub(super) async fn start_replay(&self, request: ReplayRequest) -> Result<ReplayDescription> {
-        if request.part_of.is_some() {
-            let fault = rejected("only a broker may set `part_of`".to_owned());
+        if request.part_of.is_some() || !request.downstream.is_empty() {
+            let fault = rejected("only a broker may set `part_of` or `downstream`".to_owned());
             return Err(self.reject("replay.start", &Permission::Deployment(&request.name), fault));
         }
         let first = self.one(ShardId::CONTROLLER, ops::ReplayStart(request.clone())).await;
@@ -62,7 +62,13 @@ impl Parts {
         // The active version may change meanwhile. A repair can use no other, and is canceled below then.
         let is_pinned = request.deploy.is_none() && request.mode != ReplayMode::Repair;
         let version = is_pinned.then_some(merged.version);
-        let part = ops::ReplayStart(ReplayRequest { version, part_of: Some(replay), ..request });
+        let downstream = merged.downstream.clone();
+        let part = ops::ReplayStart(ReplayRequest {
+            version,
+            downstream,
+            part_of: Some(replay),
+            ..request
+        });
         let others = &self.shards[1..];
         let results = join_all(others.iter().map(|shard| self.one(*shard, part.clone()))).await;
         for (shard, result) in others.iter().zip(results) {
@@ -100,7 +106,7 @@ impl Parts {
             let part = cx.engine().replays().describe(replay, false);
             part.is_ok_and(|part| part.mode == ReplayMode::Repair)
         });
-        if is_repair && set.state == ReplayState::Canceled {
+        if is_repair && set.state.has_ended() {
             return self.cancel_repair(set).await;
         }
         match self.show_replay(ops::ReplayShow { replay, examples: false }).await {
@@ -144,14 +150,14 @@ impl Parts {
     ) -> Result<ReplayDescription> {
         let replay = confirm.replay;
         let merged = self.show_replay(ops::ReplayShow { replay, examples: false }).await?;
-        merged.objection(confirm.choices).map_or(Ok(()), |why| Err(rejected(why)))?;
+        merged.check_confirmation(&confirm.choices).map_err(rejected)?;
         merge_replays(self.all(confirm).await?)
     }
 }
 
 fn merge_replays(parts: Vec<ReplayDescription>) -> Result<ReplayDescription> {
     let count = parts.len();
-    let done = parts.iter().filter(|part| part.state == ReplayState::Done);
+    let done = parts.iter().filter(|part| part.state.has_finished());
     let applied = done.filter(|part| part.choices.is_some()).count();
     let mut parts = parts.into_iter();
     let mut merged = parts.next().ok_or_else(mismatch)?;
@@ -175,13 +181,13 @@ fn rejected(why: String) -> Fault {
 #[cfg(test)]
 mod tests {
     use ReplayState::{Applying, Canceled, Done, Failed, Ready, Running};
-    use logmill_wire::RepairSummary;
-
-    use logmill_wire::RepairChoices;
+    use logmill_wire::{RepairChoices, RepairImpact, RepairSummary};
 
     use super::*;
 
-    const EMIT: RepairChoices = RepairChoices { emit: Some(true), accept_failures: false };
+    fn accepting() -> RepairChoices {
+        RepairChoices { accept: [RepairImpact::NewFailures].into() }
+    }
 
     fn part(state: ReplayState, choices: Option<RepairChoices>) -> ReplayDescription {
         let part = serde_json::json!({
@@ -199,8 +205,8 @@ mod tests {
         let reason = |choices, other| {
             merge_replays(vec![part(Done, choices), part(other, None)]).unwrap().reason
         };
-        assert!(reason(Some(EMIT), Failed).unwrap().contains("applied in 1 of 2 shards"));
-        assert_eq!(reason(Some(EMIT), Done), None);
+        assert!(reason(Some(accepting()), Failed).unwrap().contains("applied in 1 of 2 shards"));
+        assert_eq!(reason(Some(accepting()), Done), None);
         assert_eq!(reason(None, Failed), None);
     }
 
@@ -208,15 +214,15 @@ mod tests {
     fn a_repair_is_confirmed_only_if_every_part_can_be_and_with_the_same_choices() {
         let accepts = |other, choices| {
             let merged = merge_replays(vec![part(Ready, None), other]).unwrap();
-            merged.objection(choices).is_none()
+            merged.check_confirmation(&choices).is_ok()
         };
         for state in [Running, Failed, Canceled] {
-            assert!(!accepts(part(state, None), EMIT), "{state}");
+            assert!(!accepts(part(state, None), accepting()), "{state}");
         }
-        let mut unsent = part(Ready, None);
-        unsent.repair.as_mut().unwrap().counts.unsent = 1;
-        for other in [unsent, part(Applying, Some(EMIT)), part(Done, Some(EMIT))] {
-            assert!(accepts(other.clone(), EMIT));
+        let mut failing = part(Ready, None);
+        failing.repair.as_mut().unwrap().first_failure = Some("in/0@1".to_owned());
+        for other in [failing, part(Applying, Some(accepting())), part(Done, Some(accepting()))] {
+            assert!(accepts(other.clone(), accepting()));
             assert!(!accepts(other, RepairChoices::default()));
         }
     }

@@ -14,7 +14,7 @@ pub mod panics;
 pub mod peers;
 mod position;
 mod read;
-mod repairs;
+pub mod repairs;
 mod state_history;
 mod table_copies;
 mod topics;

@@ -96,9 +96,9 @@ pub use keys::{KeyPage, StoredKey};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
 pub use repairs::{REPAIR_PAGE, SwapStep};
 pub use replays::{
-    RecordedOrder, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayPeriod,
-    ReplayPosition, ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion,
-    ReplaysRecord,
+    RecordedOrder, RepairHold, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayOutputs,
+    ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion,
+    ReplaysRecord, RestartPoint,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use state::{DueTime, StateKey, StateRecord, StoredEntry};

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use logmill_model::limits::{BATCH_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX};
 
+/// How much longer than configured the history of module state is retained, at most, in milliseconds.
+pub(crate) const STATE_HISTORY_MARGIN_MS: u64 = 24 * 3_600_000;
 /// In-flight commit bytes, across all proposers except lanes.
 pub const PROPOSALS_BYTES_MAX: usize = 48 << 20;
 

@@ -78,10 +78,10 @@ pub async fn copy_before(
         }
     }
     let loader = loader();
-    let is_whole = loader.fold_log(time < db.state_since_of(deployment)).await?;
+    let is_whole = loader.fold_log(time < db.state_retained_since_of(deployment)).await?;
     // The horizon may have moved while the log was read.
-    let since = db.state_since_of(deployment);
-    if !is_whole && time < since {
+    if !is_whole && time < db.state_retained_since_of(deployment) {
+        let since = db.state_since_of(deployment);
         return Err(Error::StateCompacted(StartPosition::Time(since)));
     }
     Ok(loader.into_state())

@@ -122,13 +122,13 @@ export interface ReplayOptions extends Abortable {
   version?: number;
   /** Records per second. */
   rate?: number;
+  /** With `missed-outputs`, a repair also repairs the failed records whose outputs a reader would miss. */
+  accept?: readonly string[];
 }
 
 export interface RepairOptions extends Abortable {
-  /** Whether records that had no outputs get their new ones. */
-  emit?: boolean;
-  /** Whether it may be applied although records that succeeded now fail. */
-  acceptFailures?: boolean;
+  /** The impacts that you accept. They must include all `impacts` of the repair. */
+  accept?: readonly string[];
 }
 
 type Options = Abortable & { start?: Start; end?: Start };

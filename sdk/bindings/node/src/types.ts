@@ -156,7 +156,16 @@ export interface Replay {
   readonly name: string;
   readonly mode: ReplayMode;
   /** A repair that is `ready` awaits its confirmation. */
-  readonly state: "running" | "paused" | "ready" | "applying" | "done" | "canceled" | "failed";
+  readonly state:
+    | "running"
+    | "paused"
+    | "ready"
+    | "applying"
+    | "done"
+    | "incomplete"
+    | "previewed"
+    | "canceled"
+    | "failed";
   /** Why it has failed. */
   readonly reason: string | undefined;
   readonly records: number;
@@ -166,4 +175,8 @@ export interface Replay {
   /** The topics that it writes to. */
   readonly topics: readonly string[];
   readonly repair: RepairCounts | undefined;
+  /** The names of the risks that confirming a repair must accept, such as `new-failures`. */
+  readonly impacts: readonly string[];
+  /** What a repair leaves for you to do. A repair with any ends as `incomplete`. */
+  readonly incomplete: readonly string[];
 }

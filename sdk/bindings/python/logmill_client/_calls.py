@@ -246,11 +246,13 @@ def replay(
     end: int | datetime | None = None,
     version: int | None = None,
     rate: int | None = None,
+    accept: Iterable[str] = (),
 ) -> Call[Replay]:
     """Starts to run a module's records through it again, at up to `rate` records per second.
 
     A `dry-run` only compares the outcomes, and a `shadow` writes them to separate topics. A
-    `repair` changes nothing until it is confirmed.
+    `repair` changes nothing until it is confirmed. With `missed-outputs` in `accept`, it also
+    repairs the failed records whose outputs a reader would miss.
     """
     operation = _request(
         self._handle,
@@ -261,6 +263,7 @@ def replay(
         end=_position(end),
         version=version,
         rate=rate,
+        accept=list(accept),
     )
     return operation, _to_replay
 
@@ -270,12 +273,9 @@ def wait_for_replay(self: Base, id: int) -> Call[Replay]:
     return _request(self._handle, "waitForReplay", id=id), _to_replay
 
 
-def confirm_repair(
-    self: Base, id: int, *, emit: bool | None = None, accept_failures: bool = False
-) -> Call[Replay]:
-    """Starts to apply a repair. With `emit`, records that had no outputs get their new ones."""
-    arguments = {"id": id, "emit": emit, "acceptFailures": accept_failures}
-    return _request(self._handle, "confirmRepair", **arguments), _to_replay
+def confirm_repair(self: Base, id: int, *, accept: Iterable[str] = ()) -> Call[Replay]:
+    """Starts to apply a repair. `accept` must include all its `impacts`."""
+    return _request(self._handle, "confirmRepair", id=id, accept=list(accept)), _to_replay
 
 
 def cancel_replay(self: Base, id: int) -> Call[Replay]:

@@ -209,7 +209,17 @@ class Replay:
     name: str
     """The deployment."""
     mode: ReplayMode
-    state: Literal["running", "paused", "ready", "applying", "done", "canceled", "failed"]
+    state: Literal[
+        "running",
+        "paused",
+        "ready",
+        "applying",
+        "done",
+        "incomplete",
+        "previewed",
+        "canceled",
+        "failed",
+    ]
     """A repair that is `ready` awaits its confirmation."""
     reason: str | None
     """Why it has failed."""
@@ -220,3 +230,7 @@ class Replay:
     topics: tuple[str, ...]
     """The topics that it writes to."""
     repair: RepairCounts | None
+    impacts: tuple[str, ...]
+    """The names of the risks that confirming a repair must accept, such as `new-failures`."""
+    incomplete: tuple[str, ...]
+    """What a repair leaves for you to do. A repair with any ends as `incomplete`."""

@@ -49,8 +49,16 @@ impl Admin {
         dry_run: bool,
     ) -> Result<DeadLettersMarked, Error> {
         let mode = if dry_run { Mode::DryRun } else { Mode::default() };
-        self.mark_dead_letters(ops::DlqRedrive { name, partition, offsets, mode, force: false })
-            .await
+        self.mark_dead_letters(ops::DlqRedrive {
+            name,
+            partition,
+            offsets,
+            mode,
+            force: false,
+            reason: None,
+            accept: Default::default(),
+        })
+        .await
     }
 
     /// Purges open dead letters, at most 256 per call. The records stay in their topic.

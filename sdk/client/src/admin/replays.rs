@@ -70,7 +70,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`]: bad request if it is not ready, or has an
-    /// [objection](crate::RepairSummary::objection) to the choices.
+    /// [impact](crate::RepairSummary::impacts) that the choices do not accept.
     pub async fn confirm_repair(
         &self,
         replay: ReplayId,

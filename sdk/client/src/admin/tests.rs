@@ -159,6 +159,7 @@ fn status() -> BrokerStatus {
         unreadable_access_keys: Vec::new(),
         panics: Vec::new(),
         waiting_replays: Vec::new(),
+        history_holds: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         budgets: Vec::new(),

@@ -6,8 +6,6 @@ use logmill_tests::{Receiver, Reply, guest, record};
 use super::ALL;
 use crate::e2e::streams::fixture::{Fixture, MINUTE_MS, TIMED, timed};
 
-const ALL_EMITTING: &str = "s --from earliest --emit";
-
 /// Runs the faulty version on these records until the watermark is 5,000, and deploys the fix.
 async fn fixed_after(flags: &str, records: impl IntoIterator<Item = Record>) -> Fixture {
     let fixture = Fixture::start(&[("in", 1)]).await;
@@ -59,8 +57,8 @@ async fn records_that_were_late_when_redriven_count_in_their_closed_windows() {
     fixture.run("dlq redrive s").await.ok();
     assert_eq!(fixture.dead_letters(6).await.0.len(), 3);
 
-    assert_eq!(fixture.repair(ALL_EMITTING).await.counts.dead_letters_closed, 2);
-    assert_eq!(fixture.outputs(3).await, ["wrong 0:1", "right 3000:1", "missing 0:1"]);
+    assert_eq!(fixture.repair(ALL).await.counts.dead_letters_closed, 2);
+    assert_eq!(fixture.outputs(2).await, ["wrong 0:1", "right 3000:1"]);
     assert_eq!(fixture.corrected("s", "out").await, ["missing 0:1", "right 3000:1", "wrong 0:2"]);
     assert_eq!(fixture.dead_letters(6).await.0, ["rejected: window 1000"]);
     fixture.assert_needs_no_repair("s").await;
@@ -68,20 +66,20 @@ async fn records_that_were_late_when_redriven_count_in_their_closed_windows() {
 
     // The faulty version undoes it all, including the timer that only the repair has fired.
     fixture.run("module rollback s").await.ok();
-    fixture.repair("s --from earliest --accept-failures").await;
+    fixture.repair("s --from earliest --accept new-failures").await;
     assert_eq!(fixture.corrected("s", "out").await, ["right 3000:1", "wrong 0:1"]);
 }
 
 #[tokio::test]
-async fn a_new_timer_is_not_emitted_if_its_key_has_a_retraction() {
+async fn the_outputs_of_new_timers_are_corrections() {
     let records = [
         timed("earlier", 100, "old timer a event 2000 say old; new timer b event 1000 say new"),
         timed("later", 100, "old timer a event 2000 say old; new timer b event 3000 say new"),
         timed("only", 100, "new timer b event 3000 say new"),
     ];
     let fixture = fixed_after("", records).await;
-    assert_eq!(fixture.repair(ALL_EMITTING).await.counts.unsent, 1);
-    assert_eq!(fixture.outputs(3).await[2..], ["only new"]);
+    assert_eq!(fixture.repair(ALL).await.counts.outputs_added, 3);
+    assert_eq!(fixture.values("out").await.len(), 2);
     assert_eq!(fixture.corrected("s", "out").await, ["earlier new", "later new", "only new"]);
     fixture.assert_needs_no_repair("s").await;
 }
@@ -95,24 +93,36 @@ async fn only_the_outputs_that_differ_are_corrected() {
 }
 
 #[tokio::test]
-async fn the_requests_of_failed_records_and_timers_are_sent_once_if_that_is_chosen() {
-    for (choice, expected) in
-        [("--emit", &["done", "record", "timer"][..]), ("--no-emit", &["done"])]
-    {
-        let (receiver, flags) = receiver().await;
-        let post = format!("http {}", receiver.url("/"));
-        let records = [
-            timed("done", 100, &post),
-            timed("record", 100, &format!("old reject; {post}")),
-            timed("timer", 100, &format!("timer t event 1000 old reject; {post}")),
-        ];
-        let fixture = fixed_after(&flags, records).await;
-        let counts = fixture.repair(&format!("{ALL} {choice}")).await.counts;
-        assert_eq!((counts.requests_added, counts.unsent, counts.dead_letters_closed), (2, 2, 2));
-        fixture.repair(ALL_EMITTING).await;
-        assert_eq!(sent(&fixture, &receiver).await, expected);
-        assert_eq!(fixture.corrections("s").await.len(), 2);
-    }
+async fn the_requests_of_failed_records_and_timers_are_sent_once_by_a_redrive() {
+    let (receiver, flags) = receiver().await;
+    let post = format!("http {}", receiver.url("/"));
+    let records = [
+        timed("done", 100, &post),
+        timed("record", 100, &format!("old reject; {post}")),
+        timed("timer", 100, &format!("timer t event 1000 old reject; {post}")),
+    ];
+    let fixture = fixed_after(&flags, records).await;
+    assert_eq!(fixture.incomplete_repair(ALL).await.remaining.withheld_for_requests, 2);
+    assert_eq!(sent(&fixture, &receiver).await, ["done"]);
+
+    fixture.run("dlq redrive s").await.ok();
+    receiver.received(3).await;
+    fixture.assert_needs_no_repair("s").await;
+    assert_eq!(sent(&fixture, &receiver).await, ["done", "record", "timer"]);
+}
+
+#[tokio::test]
+async fn the_dead_letter_of_a_timer_whose_failure_stands_gets_its_corrected_value() {
+    let (receiver, flags) = receiver().await;
+    let script =
+        format!("old timer t event 1000 reject; new timer t event 1000 http {}", receiver.url("/"));
+    let fixture = fixed_after(&flags, [timed("k", 100, &script)]).await;
+    assert_eq!(fixture.incomplete_repair(ALL).await.counts.dead_letters_updated, 1);
+    fixture.assert_stays_incomplete("s").await;
+
+    fixture.run("dlq redrive s").await.ok();
+    receiver.received(1).await;
+    fixture.assert_needs_no_repair("s").await;
 }
 
 #[tokio::test]
@@ -120,7 +130,7 @@ async fn a_request_that_moves_to_another_record_or_time_is_not_sent_again() {
     let (receiver, flags) = receiver().await;
     let post = format!("http {}", receiver.url("/"));
     let records = [
-        timed("record", 100, &format!("old reject; {post}")),
+        timed("record", 100, &format!("new {post}")),
         timed("record", 100, &format!("old {post}")),
         timed("earlier", 100, &format!("timer t event 2000 {post}")),
         timed("earlier", 100, &format!("new timer t event 1000 {post}")),
@@ -128,10 +138,15 @@ async fn a_request_that_moves_to_another_record_or_time_is_not_sent_again() {
         timed("later", 100, &format!("new timer t event 3000 {post}")),
     ];
     let fixture = fixed_after(&flags, records).await;
-    let counts = fixture.repair(ALL_EMITTING).await.counts;
-    assert_eq!((counts.requests_retracted, counts.requests_added, counts.unsent), (3, 3, 0));
     assert_eq!(sent(&fixture, &receiver).await, ["earlier", "later", "record"]);
-    fixture.assert_needs_no_repair("s").await;
+    let counts = fixture.incomplete_repair(ALL).await.counts;
+    assert_eq!(
+        (counts.requests_retracted, counts.requests_added, counts.requests_conflicting),
+        (3, 3, 3)
+    );
+    fixture.run("dlq redrive s").await.ok();
+    assert_eq!(sent(&fixture, &receiver).await, ["earlier", "later", "record"]);
+    fixture.assert_stays_incomplete("s").await;
 }
 
 #[tokio::test]
@@ -142,8 +157,9 @@ async fn a_timer_that_is_armed_again_does_not_repeat_its_request() {
         [format!("timer t event 1000 {fire}"), format!("old reject; timer t event 6000 {fire}")];
     let fixture = fixed_after(&flags, scripts.map(|script| timed("k", 100, &script))).await;
     assert_eq!(sent(&fixture, &receiver).await, ["k"]);
-    let counts = fixture.repair(ALL_EMITTING).await.counts;
+    let counts = fixture.incomplete_repair(ALL).await.counts;
     assert_eq!((counts.requests_retracted, counts.outputs_retracted), (1, 1));
+    fixture.run("dlq purge s --reason retracted --yes").await.ok();
     fixture.assert_needs_no_repair("s").await;
 
     // Neither a record that postpones the timer, nor another repair, nor a restart forgets this.
@@ -157,8 +173,8 @@ async fn a_timer_that_is_armed_again_does_not_repeat_its_request() {
     advance(&fixture, 8000).await;
     assert_eq!(fixture.outputs(2).await, ["k fired"; 2]);
     assert_eq!(sent(&fixture, &receiver).await, ["k"]);
-    assert_eq!(fixture.corrections("s").await[2..], ["add k"]);
-    fixture.assert_needs_no_repair("s").await;
+    assert_eq!(fixture.assert_stays_incomplete("s").await.remaining.withheld_requests, 1);
+    fixture.run("dlq redrive s --reason conflicting").await.rejected(2, "may have succeeded");
 
     // The next timer of that name is another one.
     fixture.send("in", timed("k", 8000, &format!("timer t event 9000 {fire}"))).await;
@@ -188,7 +204,8 @@ async fn a_timer_that_is_armed_again_is_recognized_under_another_name() {
         ["old timer s/last event 1000", "new timer s/6 event 6000", "new timer s/last event 8000"];
     let fixture =
         fixed_after(&flags, scripts.map(|timer| timed("k", 100, &format!("{timer} {post}")))).await;
-    fixture.repair(ALL_EMITTING).await;
+    assert_eq!(sent(&fixture, &receiver).await, ["k"]);
+    fixture.incomplete_repair(ALL).await;
     advance(&fixture, 7000).await;
     assert_eq!(sent(&fixture, &receiver).await, ["k"]);
     advance(&fixture, 9000).await;
@@ -196,24 +213,24 @@ async fn a_timer_that_is_armed_again_is_recognized_under_another_name() {
 }
 
 #[tokio::test]
-async fn a_timer_that_is_armed_again_and_fails_is_not_emitted_by_the_next_repair() {
+async fn a_timer_that_is_armed_again_and_fails_is_not_sent_by_the_next_repair() {
     let (receiver, flags) = receiver().await;
     let scripts = [
         format!("timer t event 1000 http {}", receiver.url("/first")),
         format!("old reject; timer t event 6000 old reject; http {}", receiver.url("/second")),
     ];
     let fixture = fixed_after(&flags, scripts.map(|script| timed("k", 100, &script))).await;
-    fixture.repair(ALL_EMITTING).await;
+    assert_eq!(sent(&fixture, &receiver).await, ["k"]);
+    fixture.incomplete_repair(ALL).await;
     fixture.run("module rollback s").await.ok();
     advance(&fixture, 7000).await;
     fixture.deploy_script("--config fixed=1").await;
-    let counts = fixture.repair(ALL_EMITTING).await.counts;
-    assert_eq!((counts.requests_added, counts.unsent), (1, 0));
+    assert_eq!(fixture.incomplete_repair(ALL).await.remaining.withheld_for_requests, 1);
     assert_eq!(sent(&fixture, &receiver).await, ["k"]);
 }
 
 #[tokio::test]
-async fn nothing_is_emitted_that_a_reset_has_sent() {
+async fn a_request_that_a_reset_has_sent_is_not_sent_again_without_consent() {
     let (receiver, flags) = receiver().await;
     let post = format!("http {}", receiver.url("/"));
     let records = [
@@ -224,7 +241,10 @@ async fn nothing_is_emitted_that_a_reset_has_sent() {
     let fixture = fixed_after(&flags, records).await;
     fixture.run("module reset s --to earliest --forget-state --yes").await.ok();
     advance(&fixture, 5000).await;
-    assert_eq!(fixture.repair(ALL_EMITTING).await.counts.unsent, 0);
+    assert_eq!(sent(&fixture, &receiver).await, ["failed", "record", "timer"]);
+    let summary = fixture.incomplete_repair(ALL).await;
+    assert_eq!(summary.counts.requests_conflicting, summary.counts.requests_added);
+    fixture.run("dlq redrive s --reason unsent").await.ok();
     assert_eq!(sent(&fixture, &receiver).await, ["failed", "record", "timer"]);
 }
 
@@ -241,7 +261,7 @@ async fn a_later_stage_reads_corrections_with_the_outputs() {
     assert_eq!(fixture.outputs(1).await, ["k 0:1"]);
 
     fixture.deploy("up", World::Consumer, &component, "--config fixed=1").await;
-    fixture.repair("up --from earliest --no-emit").await;
+    fixture.incomplete_repair("up --from earliest").await;
     let flags =
         "--on mid up.corrections --out out --from earliest --event-time create-time --grace 30d";
     fixture.deploy("copy", World::Consumer, &component, flags).await;

@@ -107,7 +107,7 @@ async fn only_stored_outputs_are_retracted_and_with_their_content_in_any_shard()
     produce(broker, "0", &["0 keyed a", "1 keyed a", "2 reject", "3 done 2"]).await;
     produce(broker, "1", &["4 keyed a", "5 keyed b", "6 done 2"]).await;
     broker.deploy("r", World::Consumer, &module, "--config time=5 --config tag=x").await;
-    let counts = broker.repair("r --from earliest --no-emit").await.counts;
+    let counts = broker.repair("r --from earliest").await.counts;
     let mut retracted = until("the corrections are forwarded", async || {
         let all = broker.corrections("r").await;
         (all.len() as u64 == counts.outputs_added + counts.outputs_retracted).then_some(all)

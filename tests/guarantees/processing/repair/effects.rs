@@ -1,11 +1,11 @@
-//! Which outputs and requests a repair sends, and which it only reports as corrections.
+//! Which outputs a repair reports as corrections, and which it can still cancel or replace.
 
 use logmill_client::World;
 use logmill_model::Correction;
-use logmill_tests::{Broker, guest, read_all};
+use logmill_tests::{Broker, guest, read_all, until};
 use logmill_wire::RepairCounts;
 
-use super::{ALL, ALL_EMITTING, assert_stops, deploy, produce, start};
+use super::{ALL, HOUR_MS, deploy, half_an_hour_later, later, produce, start};
 use crate::PROGRAM;
 
 /// A broker with a wrong output, a dead letter and a correct output, and the fix.
@@ -20,13 +20,12 @@ async fn with_faults() -> Broker {
 }
 
 #[tokio::test]
-async fn only_outputs_of_records_without_any_are_emitted_and_only_by_choice() {
+async fn missing_and_wrong_outputs_become_corrections() {
     let broker = with_faults().await;
-    assert_stops(&broker, ALL, 2, "--no-emit").await;
-    let counts = broker.repair(ALL_EMITTING).await.counts;
-    assert_eq!((counts.outputs_added, counts.unsent, counts.dead_letters_closed), (2, 1, 1));
-    assert_eq!(broker.values("out").await, ["a 10", "echo", "a 2"]);
-    assert_eq!(broker.corrections("r").await, ["retract a 10", "add a 1", "emit a 2"]);
+    let counts = broker.repair(ALL).await.counts;
+    assert_eq!((counts.outputs_added, counts.dead_letters_closed), (2, 1));
+    assert_eq!(broker.values("out").await, ["a 10", "echo"]);
+    assert_eq!(broker.corrections("r").await, ["retract a 10", "add a 1", "add a 2"]);
     let records = read_all(&broker.client().await, "r.corrections").await;
     let corrections = records.iter().map(|found| Correction::from_record(&found.record).unwrap());
     let routes = corrections.map(|found| format!("{} to {}", found.cause, found.destination));
@@ -35,28 +34,17 @@ async fn only_outputs_of_records_without_any_are_emitted_and_only_by_choice() {
 }
 
 #[tokio::test]
-async fn a_compacted_topic_gets_only_corrections() {
-    let broker = with_faults().await;
-    broker.run("topic alter out --compact --yes").await.ok();
-    assert_stops(&broker, ALL_EMITTING, 2, "topic out is compacted").await;
-    broker.repair("r --from earliest --no-emit").await;
-    assert_eq!(broker.values("out").await, ["a 10", "echo"]);
-    assert_eq!(broker.corrections("r").await, ["retract a 10", "add a 1", "add a 2"]);
-    broker.assert_needs_no_repair("r").await;
-}
-
-#[tokio::test]
 async fn a_second_repair_corrects_the_results_of_the_first() {
     let broker = with_faults().await;
-    broker.repair(ALL_EMITTING).await;
-    assert_eq!(broker.repair(ALL_EMITTING).await.counts, RepairCounts::default());
+    broker.repair(ALL).await;
+    assert_eq!(broker.repair(ALL).await.counts, RepairCounts::default());
     broker.run("replay r --from earliest").await.ok();
     produce(&broker, "0", &["3 count a"]).await;
     deploy(&broker, "--config step=5 --remove-config max").await;
-    broker.repair(ALL_EMITTING).await;
+    broker.repair(ALL).await;
     let second = ["retract a 1", "add a 5", "retract a 2", "add a 10", "retract a 3", "add a 15"];
     assert_eq!(broker.corrections("r").await[3..], second);
-    assert_eq!(broker.values("out").await.len(), 4);
+    assert_eq!(broker.values("out").await.len(), 3);
     broker.assert_needs_no_repair("r").await;
 }
 
@@ -65,21 +53,69 @@ async fn a_retraction_says_that_its_content_is_gone() {
     let broker = with_faults().await;
     broker.run("topic alter out --retention-time 1ms --yes").await.ok();
     broker.starts_at("out", 2).await;
-    assert_eq!(broker.repair("r --from earliest --no-emit").await.counts.without_content, 1);
+    assert_eq!(broker.repair("r --from earliest").await.counts.without_content, 1);
     assert_eq!(broker.corrections("r").await, ["retract ?", "add a 1", "add a 2"]);
     broker.assert_needs_no_repair("r").await;
 }
 
 #[tokio::test]
-async fn a_delayed_output_is_corrected_only_if_it_differs() {
+async fn a_pending_delayed_output_is_replaced_and_a_delivered_one_is_corrected() {
     let module = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
     broker.deploy("r", World::Consumer, &module, "--on in --out out").await;
-    broker.produce("in", &["0 later 3600000"]).await;
-    broker.settled("r").await;
+    broker.produce("in", &["0 later 3600000", "1 later 1"]).await;
+    wait_for_outputs(&broker, 1).await;
     broker.assert_needs_no_repair("r").await;
+
+    // The second repair replaces what the first has scheduled.
+    for tag in ["x", "y"] {
+        broker.deploy("r", World::Consumer, &module, &format!("--config tag={tag}")).await;
+        broker.repair(ALL).await;
+        broker.assert_needs_no_repair("r").await;
+    }
+    let broker = later(broker, 2 * HOUR_MS).await;
+    assert_eq!(wait_for_outputs(&broker, 2).await, ["1 later 1", "0 later 3600000 y"]);
+    assert_eq!(broker.corrected("r", "out").await, ["0 later 3600000 y", "1 later 1 y"]);
+    assert_eq!(broker.corrections("r").await.len(), 4);
+}
+
+#[tokio::test]
+async fn a_retracted_delayed_output_is_not_delivered_while_the_corrections_wait() {
+    let module = guest("scripted").await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.deploy("r", World::Consumer, &module, "--on in --out out").await;
+    broker.produce("in", &["0 done"]).await;
+    broker.settled("r").await;
     broker.deploy("r", World::Consumer, &module, "--config tag=x").await;
     broker.repair(ALL).await;
-    assert_eq!(broker.corrections("r").await, ["retract 0 later 3600000", "add 0 later 3600000 x"]);
-    broker.assert_needs_no_repair("r").await;
+    // Further corrections must wait for room in the topic to which they are copied.
+    broker.run("topic create full --retention-bytes 1 --on-full reject").await.ok();
+    broker.produce("full", &["a"]).await;
+    broker.run("binding create copies --on r.corrections --out full").await.ok();
+
+    broker.produce("in", &["1 later 600000"]).await;
+    broker.settled("r").await;
+    broker.deploy("r", World::Consumer, &module, "--config tag=y").await;
+    let replay = broker.prepare_repair("r").await;
+    broker.confirm_repair(replay).await;
+    let admin = broker.admin().await;
+    until("the corrections wait for room", async || {
+        admin.describe_replay(replay, false).await.unwrap().reason
+    })
+    .await;
+
+    // The wrong output is due now. A later one to another topic shows that the broker has passed it over.
+    let broker = half_an_hour_later(broker).await;
+    broker.create_topic("marker", 1).await;
+    broker.run("produce marker now --delay 1ms").await.ok();
+    until("the marker is delivered", async || broker.values("marker").await.pop()).await;
+    broker.run("topic alter full --retention-bytes 1MiB").await.ok();
+    assert_eq!(wait_for_outputs(&broker, 2).await, ["0 done", "1 later 600000 y"]);
+}
+
+async fn wait_for_outputs(broker: &Broker, count: usize) -> Vec<String> {
+    until("the delayed outputs are delivered", async || {
+        Some(broker.values("out").await).filter(|values| values.len() >= count)
+    })
+    .await
 }

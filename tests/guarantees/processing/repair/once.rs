@@ -73,8 +73,8 @@ async fn another_broker_completes_a_repair() {
     let owner = cluster.owner().await;
     let broker = cluster.brokers.remove(&owner).unwrap();
     let replay = prepare(&broker).await;
-    // The paused binding holds the repair at its first output.
-    broker.run("binding create b --on out --out copies").await.ok();
+    // The paused binding holds the repair at its first correction.
+    broker.run("binding create b --on r.corrections --out copies").await.ok();
     broker.run("module pause b").await.ok();
     broker.confirm_repair(replay).await;
     until("the state is swapped", async || (state(&broker).await == NEW).then_some(())).await;

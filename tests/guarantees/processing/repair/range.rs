@@ -1,10 +1,14 @@
 //! Where a repair, and a replay after one, can start and end.
 
-use logmill_client::{ReplayId, World};
+use logmill_client::{Offset, ReplayId, ReplayState, StartPosition, World};
 use logmill_tests::{Broker, guest, until};
+use logmill_wire::RepairCounts;
 use serde_json::{Value, json};
 
-use super::{ALL, FIRST, assert_stops, deploy, half_an_hour_later, produce, small_files, state};
+use super::{
+    ALL, FIRST, HOUR_MS, assert_stops, deploy, half_an_hour_later, later, produce, small_files,
+    state,
+};
 use crate::PROGRAM;
 
 /// Deploys a version that counts in steps of 10 on one partition, and lets it count once.
@@ -41,7 +45,7 @@ async fn a_start_within_an_earlier_repair_is_moved_out_of_it() {
         }
     }
     let moved = broker.run("replay r --from 2").await.ok();
-    assert!(moved.stdout.contains("moved back to that of repair 1"), "{moved}");
+    assert!(moved.stdout.contains("moved back, because it was within repair 1"), "{moved}");
 
     broker.repair(ALL).await;
     assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2", "a 3", "a 4"]);
@@ -61,16 +65,12 @@ async fn the_check_of_a_deploy_starts_after_a_repair() {
 
 #[tokio::test]
 async fn only_a_start_at_the_beginning_needs_no_state_history() {
-    let broker = counted_once("--state-history 15m").await;
-    for value in ["1 count a", "x large 900000", "x large 900001", "x large 900002", "x delete x"] {
-        produce(&broker, "0", &[value]).await;
-    }
+    let broker = counted_once("--state-history 10m").await;
+    produce(&broker, "0", &["1 count a"]).await;
+    fill_files(&broker).await;
     let broker = half_an_hour_later(broker).await;
     produce(&broker, "0", &["2 count a"]).await;
-    until("the first count is compacted", async || {
-        broker.run("replay r --from 1 --to 2").await.code.filter(|code| *code == 1)
-    })
-    .await;
+    wait_until_compacted(&broker, 1).await;
     deploy(&broker, "--config step=1").await;
     repair_from_named_start(&broker, "1").await;
     broker.repair(ALL).await;
@@ -127,9 +127,85 @@ async fn a_module_without_state_is_repaired_in_any_range_that_it_has_settled() {
     produce(&broker, "0", &["1 reject", "2 reject", "3 reject"]).await;
     broker.deploy("r", World::Consumer, &module, "--config fixed=1 --paused").await;
     broker.produce("in", &["4 done"]).await;
-    broker.repair("r --from 2 --to 3 --emit").await;
-    assert_eq!(broker.values("out").await, ["2 reject"]);
+    broker.repair("r --from 2 --to 3").await;
+    assert_eq!(broker.corrected("r", "out").await, ["2 reject"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 2);
-    broker.repair("r --from earliest --emit").await;
-    assert_eq!(broker.values("out").await, ["2 reject", "1 reject", "3 reject"]);
+    broker.repair("r --from earliest").await;
+    assert_eq!(broker.corrected("r", "out").await, ["1 reject", "2 reject", "3 reject"]);
+}
+
+/// Makes the cleaner compact the state that has left the history, by filling and then deleting several files.
+async fn fill_files(broker: &Broker) {
+    for value in ["x large 900000", "x large 900001", "x large 900002", "x delete x"] {
+        produce(broker, "0", &[value]).await;
+    }
+}
+
+/// Waits until a dry run cannot start at an offset, because the state there has been compacted.
+async fn wait_until_compacted(broker: &Broker, offset: u64) {
+    let line = format!("replay r --from {offset} --to {}", offset + 1);
+    until("the state history is compacted", async || {
+        broker.run(&line).await.code.filter(|code| *code == 1)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_old_deployment_is_repaired_from_its_oldest_start_and_later_from_within_that_repair() {
+    const DAY_MS: u64 = 24 * HOUR_MS;
+    // It counts 10 on each of 12 days, at the offsets 0, 1 and then 6 to 15.
+    let mut broker = counted_once("--state-history 7d").await;
+    for day in 1..12 {
+        broker = later(broker, DAY_MS + HOUR_MS).await;
+        produce(&broker, "0", &[&format!("{day} count a")]).await;
+        if day == 1 {
+            fill_files(&broker).await;
+        }
+    }
+    wait_until_compacted(&broker, 6).await;
+
+    // The last seven records are repaired.
+    deploy(&broker, "--config step=1").await;
+    broker.repair("r --from -7d").await;
+    assert_eq!(state(&broker).await, "in/0  a  57\n");
+
+    // Three days later, the start of that repair has left the history. This one covers its last two records.
+    let broker = later(broker, 3 * DAY_MS).await;
+    deploy(&broker, "--config step=2").await;
+    broker.repair("r --from -110h").await;
+    assert_eq!(state(&broker).await, "in/0  a  59\n");
+    assert_eq!(broker.repair("r --from -110h").await.counts, RepairCounts::default());
+    let corrected = broker.corrected("r", "out").await;
+    assert_eq!(corrected[5..], ["a 51", "a 52", "a 53", "a 54", "a 55", "a 57", "a 59"]);
+}
+
+#[tokio::test]
+async fn an_unfinished_repair_holds_its_history_through_an_outage() {
+    let broker = counted_once("--state-history 10m").await;
+    produce(&broker, "0", &["1 count a", "2 count a"]).await;
+    fill_files(&broker).await;
+    for topic in ["in", "out"] {
+        broker.run(&format!("topic alter {topic} --retention-time 15m --yes")).await.ok();
+    }
+    broker.run("topic create unheld --retention-time 15m").await.ok();
+    broker.produce("unheld", &["a"]).await;
+    deploy(&broker, "--config step=1").await;
+    let replay = broker.start_repair("r", StartPosition::Offset(Offset(1))).await;
+    broker.replay_reaches(replay, ReplayState::Ready).await;
+    assert!(
+        broker.run("status").await.ok().stdout.contains("repair 1 holds the history of r since")
+    );
+
+    // After the restart, the repair computes its result again.
+    let broker = later(broker, 2 * HOUR_MS).await;
+    broker.starts_at("unheld", 1).await;
+    fill_files(&broker).await;
+    broker.confirm_repair(replay).await;
+    broker.replay_reaches(replay, ReplayState::Done).await;
+    assert_eq!(state(&broker).await, "in/0  a  12\n");
+    assert_eq!(
+        broker.corrections("r").await,
+        ["retract a 20", "add a 11", "retract a 30", "add a 12"]
+    );
+    assert!(!broker.run("status").await.ok().stdout.contains("holds the history"));
 }

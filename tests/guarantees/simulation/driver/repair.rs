@@ -1,5 +1,5 @@
 //! Repairs among all other features. One whose effects the model cannot predict is canceled after its preview;
-//! `tests/guarantees/simulation/shards/repair.rs` applies those too, and checks the corrections.
+//! the scenarios `shards/repair.rs` and `shards/ledger.rs` apply those too, and check their results.
 
 use std::time::Instant;
 
@@ -8,13 +8,14 @@ use logmill_service::ops;
 use logmill_tests::{DEADLINE, pause};
 use logmill_wire::{
     DeadLetterStatus, RepairChoices, RepairCounts, ReplayDescription, ReplayId, ReplayMode,
-    ReplayRequest, ReplayState,
+    ReplayRequest, ReplayState, SkipReason,
 };
 
 use super::Driver;
 use super::deployments::parsed;
 use crate::broker::clock;
 use crate::feature::Feature;
+use crate::model::deployments::Letter;
 use crate::model::lanes::LaneId;
 use crate::model::stream::NAME;
 use crate::operation::Kind;
@@ -24,9 +25,18 @@ fn changes(described: &ReplayDescription) -> RepairCounts {
     described.repair.as_ref().map(|repair| repair.counts).unwrap_or_default()
 }
 
+/// Whether a repair lists the record of a dead letter as a failure that stands.
+fn is_withheld(described: &ReplayDescription, letter: &Letter) -> bool {
+    let skipped = described.repair.iter().flat_map(|repair| &repair.skipped);
+    skipped.filter(|records| records.reason == SkipReason::Withheld).any(|records| {
+        letter.lane == LaneId::Partition(records.partition)
+            && records.offsets.iter().any(|range| range.contains(&Offset(letter.offset)))
+    })
+}
+
 /// Whether a dry run or a repair has ended without finding a difference.
 pub(crate) fn finds_nothing(described: &ReplayDescription) -> bool {
-    described.state == ReplayState::Done
+    described.state.has_finished()
         && described.counts.differences == 0
         && changes(described) == RepairCounts::default()
 }
@@ -57,25 +67,48 @@ impl Driver {
             "only a faulty revision fails anew",
             "{preview:?}"
         );
-        if preview.state == ReplayState::Done {
-            return self.adopt_closed_letters(name, 0).await;
+        self.check_standing_failures(name, &preview)?;
+        if preview.state.has_finished() {
+            return self.adopt_closed_letters(name, &preview).await;
         }
 
         let revives = counts.dead_letters_closed + counts.claims > 0;
         let lacks_letters =
             self.model.topics[spec.dlq].may_remove() && deployment.counts.dead_lettered > 0;
-        if counts.new_failures > 0 || lacks_letters || (revives && spec.claims) {
+        // The model accounts for each stored record, and cannot predict new last values or dead letters.
+        let requests = counts.requests_added + counts.requests_retracted;
+        let writes =
+            counts.new_failures + counts.dead_letters_updated + counts.last_values + requests;
+        let replaces_delayed = counts.outputs_retracted > 0 && self.has_delayed_outputs(name);
+        if writes > 0 || replaces_delayed || lacks_letters || (revives && spec.claims) {
             return self.cancel_repair(&preview).await;
         }
         self.apply_repair(preview.replay).await?;
         let verdicts = preview.counts.changes.iter().filter(|change| change.before != change.after);
         self.deployment(name).repaired_verdicts = verdicts.map(|change| change.records).sum();
-        self.adopt_closed_letters(name, counts.dead_letters_closed).await?;
+        self.adopt_closed_letters(name, &preview).await?;
         // The next snapshot reads the state even if the deployment is paused.
         self.needs_audit = true;
         if let Some(again) = self.preview_consumer(name).await? {
             ensure!(finds_nothing(&again), "a repeated repair finds no difference", "{again:?}");
         }
+        Ok(())
+    }
+
+    /// Checks that a repair lets failures stand only for reasons that the model knows too.
+    fn check_standing_failures(&self, name: &str, preview: &ReplayDescription) -> Checked {
+        let deployment = &self.model.deployments[name];
+        let spec = deployment.spec;
+        let remaining = preview.repair.as_ref().map(|repair| repair.remaining).unwrap_or_default();
+        let has_group = !self.model.topics[spec.to].committed.is_empty();
+        let has_reader = self.model.deployments.values().any(|other| other.spec.on == spec.to);
+        ensure!(
+            (remaining.withheld_for_requests == 0 || spec.http)
+                && (remaining.withheld_for_readers == 0 || has_group || has_reader)
+                && (remaining.probable_duplicates == 0 || spec.claims),
+            "a failure stands only if its repair would need an action in the past",
+            "{preview:?}"
+        );
         Ok(())
     }
 
@@ -90,8 +123,12 @@ impl Driver {
         let may_lack_history = [deployment.spec.on, deployment.spec.dlq]
             .into_iter()
             .any(|topic| self.model.topics[topic].may_remove());
+        // The right last value of a key is unknown if it has several writers.
+        let may_change_last_values = self.model.topics[deployment.spec.to].policy.compact
+            && (deployment.versions.len() > 1 || deployment.has_edits);
         ensure!(
             (may_lack_history && reason.contains("earliest possible start"))
+                || (may_change_last_values && reason.contains("several lanes or deployments"))
                 || (deployment.has_state_limit && reason.contains("state limit")),
             "a repair fails only for a documented reason",
             "{name}: {reason}"
@@ -101,33 +138,31 @@ impl Driver {
 
     /// Confirms a repair, and follows it through the planned crash.
     async fn apply_repair(&mut self, replay: ReplayId) -> Checked {
-        let choices = RepairChoices { emit: Some(false), accept_failures: false };
+        let choices = RepairChoices::default();
         // In a cluster, the request would wait for the shard that has stopped.
         if !self.model.layout.is_cluster() {
             self.arm_crash();
         }
-        let confirmed = self.broker.call(ops::ReplayConfirm { replay, choices }).await;
+        let confirmed =
+            self.broker.call(ops::ReplayConfirm { replay, choices: choices.clone() }).await;
         let is_confirmed = self.unless_crashed(confirmed)?.is_some();
         self.crash_if_planned().await?;
         if !is_confirmed && self.wait_for_replay(replay).await?.state == ReplayState::Ready {
-            self.broker.call(ops::ReplayConfirm { replay, choices }).await?;
+            self.broker.call(ops::ReplayConfirm { replay, choices: choices.clone() }).await?;
         }
         let described = self.wait_for_replay(replay).await?;
-        ensure!(
-            described.state == ReplayState::Done,
-            "a confirmed repair completes",
-            "{described:?}"
-        );
+        ensure!(described.state.has_finished(), "a confirmed repair completes", "{described:?}");
         Ok(())
     }
 
     /// Lets the records take effect whose dead letters a repair has closed. The next snapshot checks the state.
-    async fn adopt_closed_letters(&mut self, name: &str, expected: u64) -> Checked {
+    async fn adopt_closed_letters(&mut self, name: &str, preview: &ReplayDescription) -> Checked {
         let known = self.deployment(name).clone();
         if self.model.topics[known.spec.dlq].may_remove() {
             return Ok(());
         }
         let fixes_all = known.is_odd() && !self.model.topics[known.spec.on].may_remove();
+        let is_acted_on = self.is_acted_on(known.spec.to);
         let mut closed = 0;
         for (position, letter) in &known.letters {
             let from = Offset(position.offset);
@@ -149,20 +184,46 @@ impl Driver {
                 .is_some_and(|letter| letter.is_expired);
             let is_skipped = is_expired || letter.is_superseded || letter.lane == LaneId::Requests;
             let is_pending = known.lanes[&letter.lane].pending.contains_key(&letter.offset);
-            let is_right =
-                if is_closed { !is_skipped } else { is_skipped || is_pending || !fixes_all };
+            let stands = is_withheld(preview, letter);
+            let is_right = if is_closed {
+                !is_skipped && !stands
+            } else {
+                is_skipped || is_pending || stands || !fixes_all
+            };
             ensure!(
                 is_right,
                 "a repair closes the dead letters that it fixes",
                 "{letter:?}: {listed:?}"
             );
             if is_closed {
+                // A duplicate or a dropped record has no output.
+                let has_output =
+                    !known.spec.claims && letter.content.value.split(' ').nth(1) != Some("drop");
+                ensure!(
+                    !has_output || !is_acted_on,
+                    "a failure stands if a reader would miss its output",
+                    "{letter:?}: {preview:?}"
+                );
                 self.deployment(name).repair(*position, letter);
                 closed += 1;
             }
         }
+        let expected = changes(preview).dead_letters_closed;
         ensure!(closed == expected, "a preview counts the dead letters", "{closed} of {expected}");
         Ok(())
+    }
+
+    /// Whether outputs of a consumer still wait for their time. The value of an output names its deployment.
+    fn has_delayed_outputs(&self, name: &str) -> bool {
+        let tag = format!("/{name}.");
+        self.model.timers.delayed.iter().any(|delayed| delayed.write.content.value.contains(&tag))
+    }
+
+    /// Whether a queue, a webhook or a binding reads a topic that gets only corrections from a repair.
+    fn is_acted_on(&self, topic: usize) -> bool {
+        let mut readers = self.model.deployments.values().filter(|other| other.spec.on == topic);
+        !self.model.topics[topic].policy.compact
+            && readers.any(|it| matches!(it.spec.kind, Kind::Queue | Kind::Webhook | Kind::Binding))
     }
 
     pub(super) async fn repair_stream(&mut self) -> Checked {

@@ -197,6 +197,8 @@ impl Driver {
             offsets,
             mode: Mode::Force,
             force: false,
+            reason: None,
+            accept: Default::default(),
         };
         let marked = self.broker.call(redrive).await?;
         let rule = "an open dead letter of a stream module can be redriven";

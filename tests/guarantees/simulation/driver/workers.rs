@@ -176,6 +176,8 @@ impl Driver {
             offsets: vec![Offset(position.offset)],
             mode: Mode::Force,
             force,
+            reason: None,
+            accept: Default::default(),
         };
         let mut marked = self.broker.call(redrive(false)).await?;
         if marked.skipped.iter().any(|skipped| skipped.why.contains("--force")) {

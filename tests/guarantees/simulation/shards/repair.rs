@@ -31,7 +31,7 @@ const BACKOFF_MS: u64 = 10;
 const REPAIRED: &str = "repaired";
 const TWIN: &str = "twin";
 const CORRECTIONS: &str = "repaired.corrections";
-const EVENTS: [&str; 6] = ["retracted", "emitted", "closed", "claimed", "redriven", "interrupted"];
+const EVENTS: [&str; 5] = ["retracted", "closed", "claimed", "redriven", "interrupted"];
 
 /// For `tests/guests/simulated`.
 const VERBS: [&str; 7] = ["pass", "pass", "fan", "drop", "fail", "reject", "flaky"];
@@ -227,7 +227,7 @@ impl<'a> Run<'a> {
         if self.driver.rng.once_in(3) {
             self.driver.restart().await?;
         }
-        if self.wait(replay).await?.state != ReplayState::Done {
+        if self.wait(replay).await?.state == ReplayState::Ready {
             self.produce(3).await?;
             Box::pin(self.apply(replay)).await?;
         }
@@ -245,6 +245,8 @@ impl<'a> Run<'a> {
                 offsets,
                 mode: Mode::Force,
                 force: false,
+                reason: None,
+                accept: Default::default(),
             };
             let marked = self.driver.call(redrive).await?.marked;
             self.driver.history.push(format!("redrive {marked}"));
@@ -272,7 +274,7 @@ impl<'a> Run<'a> {
             // Leaves the CPU to the replay's low-priority threads.
             pause(began.elapsed() / 8).await;
             let described = self.show(replay).await?;
-            let rests = matches!(described.state, ReplayState::Ready | ReplayState::Done);
+            let rests = described.state == ReplayState::Ready || described.state.has_finished();
             ensure!(rests, "a replay completes", "{described:?}");
             Ok(())
         };
@@ -282,13 +284,12 @@ impl<'a> Run<'a> {
 
     /// Confirms a repair, and lets the disk of one shard stop at some point of it.
     async fn apply(&mut self, replay: ReplayId) -> Checked {
-        let choices =
-            RepairChoices { emit: Some(self.driver.rng.once_in(2)), accept_failures: false };
+        let confirm = || ops::ReplayConfirm { replay, choices: RepairChoices::default() };
         let (shard, at) = (self.driver.pick(&self.driver.shards()), self.driver.rng.between(1, 24));
-        self.driver.history.push(format!("confirm {choices:?}; {shard} stops at operation {at}"));
+        self.driver.history.push(format!("confirm; {shard} stops at operation {at}"));
         let storage = self.driver.machines[usize::from(shard.0)].storage.clone();
         storage.stop_at_operation(at, at);
-        let confirmed = self.driver.call(ops::ReplayConfirm { replay, choices }).await;
+        let confirmed = self.driver.call(confirm()).await;
         ensure!(
             confirmed.is_ok() || storage.has_stopped(),
             "a repair is confirmed",
@@ -308,20 +309,19 @@ impl<'a> Run<'a> {
         self.produce(3).await?;
         if confirmed.is_err() && self.wait(replay).await?.state == ReplayState::Ready {
             self.driver.wait_for_replicas().await?;
-            self.driver.call(ops::ReplayConfirm { replay, choices }).await?;
+            self.driver.call(confirm()).await?;
         }
         let described = self.wait(replay).await?;
-        ensure!(
-            described.state == ReplayState::Done,
-            "a confirmed repair completes",
-            "{described:?}"
-        );
-        let counts = described.repair.unwrap_or_default().counts;
+        let RepairSummary { counts, remaining, .. } = described.repair.clone().unwrap_or_default();
+        // No failure stands here: the module makes no requests, its outputs have no readers, and no claim expires.
+        let expected = match remaining.awaiting_retry {
+            0 => ReplayState::Done,
+            _ => ReplayState::Incomplete,
+        };
+        ensure!(described.state == expected, "a confirmed repair completes", "{described:?}");
         self.corrections += counts.outputs_added + counts.outputs_retracted;
-        let emitted = if choices.emit == Some(true) { counts.unsent } else { 0 };
         for (event, count) in [
             ("retracted", counts.outputs_retracted),
-            ("emitted", emitted),
             ("closed", counts.dead_letters_closed),
             ("claimed", counts.claims),
         ] {
@@ -389,14 +389,13 @@ impl<'a> Run<'a> {
             *excess.entry((key, value, count)).or_default() += number;
         };
         for (name, number) in [(REPAIRED, 1), (TWIN, -1)] {
-            self.records(name).await?.iter().for_each(|record| add(record, number));
+            self.driver.records_if_any(name).await?.iter().for_each(|record| add(record, number));
         }
-        let corrections = self.records(CORRECTIONS).await?;
+        let corrections = self.driver.records_if_any(CORRECTIONS).await?;
         for record in &corrections {
-            let Correction { kind, is_emitted, content, .. } =
-                Correction::from_record(record).unwrap();
+            let Correction { kind, content, .. } = Correction::from_record(record).unwrap();
             ensure!(content.is_some(), "a correction has its retained content", "{record:?}");
-            let number = if kind == CorrectionKind::Retract { -1 } else { i64::from(!is_emitted) };
+            let number = if kind == CorrectionKind::Retract { -1 } else { 1 };
             add(&content.unwrap(), number);
         }
         excess.retain(|_, number| *number != 0);
@@ -414,18 +413,6 @@ impl<'a> Run<'a> {
         let request =
             StateRequest { unkeyed: !self.is_stream, ..StateRequest::new(deployment(name)) };
         Ok(self.driver.call(ops::StateRead(Box::new(request))).await?.values)
-    }
-
-    /// The records of a topic, which need not exist.
-    async fn records(&self, name: &str) -> Checked<Vec<Record>> {
-        let mut all = Vec::new();
-        for run in self.driver.runs.iter().flatten() {
-            let Ok(found) = run.engine.topics().record(&topic(name)) else { continue };
-            for partition in found.local_partitions() {
-                all.extend(read_records(&run.engine, name, partition.index).await?.1);
-            }
-        }
-        Ok(all)
     }
 }
 

@@ -7,7 +7,7 @@ use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
 
 use super::model::Found;
-use super::{Driver, deployment, read, topic};
+use super::{Driver, deployment, read, read_records, topic};
 use crate::broker::serve;
 use crate::changes::Changes;
 use crate::driver::module;
@@ -153,6 +153,18 @@ impl Driver {
             partitions.push(read(&engine, name, partition).await?);
         }
         Ok(partitions)
+    }
+
+    /// The records of a topic, which need not exist.
+    pub(super) async fn records_if_any(&self, name: &str) -> Checked<Vec<Record>> {
+        let mut all = Vec::new();
+        for run in self.runs.iter().flatten() {
+            let Ok(found) = run.engine.topics().record(&topic(name)) else { continue };
+            for partition in found.local_partitions() {
+                all.extend(read_records(&run.engine, name, partition.index).await?.1);
+            }
+        }
+        Ok(all)
     }
 
     /// The sorted IDs of a topic's records. An output has the ID of its input.

@@ -4,7 +4,7 @@
 //! has capacity for; the rest are sent later, while other lanes continue. The redriven status is
 //! durable, so rerunning an interrupted command resumes it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -14,16 +14,17 @@ use logmill_client::{
     Admin, DeadLetterSummary, DeadLettersMarked, DeploymentStatus, Offset, SkippedDeadLetters,
 };
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{DeploymentName, TopicName, World};
-use logmill_wire::{Mode, ops};
+use logmill_model::{DeploymentName, FailureReason, TopicName, World};
+use logmill_wire::{Mode, RepairImpact, ops};
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::partial::{until_interrupted, with_progress};
 use super::rate::Rate;
 use super::selection::{Filter, Selection};
+use crate::confirm::impact_parser;
 use crate::quantity::parse_rate;
-use crate::{Output, Result, Session, terminal};
+use crate::{Output, Result, Session, terminal, usage};
 
 /// Delay before retrying lanes that are full.
 const ROOM_WAIT: Duration = Duration::from_millis(100);
@@ -37,6 +38,9 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 /// A dead letter whose record was processed again after a reset is superseded, and is purged
 /// instead. It is skipped and stays open if its record is still pending in the deployment, or if the
 /// broker cannot tell whether it was processed again.
+///
+/// An HTTP request that a repair has withheld is redriven only with --reason unsent or --reason
+/// conflicting. A conflicting request and a probable duplicate also need consent.
 ///
 /// The command is not atomic. If it is interrupted, it reports how many were redriven; run it again
 /// for the rest.
@@ -58,6 +62,9 @@ pub(crate) struct Args {
     /// Redrive even if the record was processed again after a reset; requires --offset
     #[arg(long, requires = "offsets")]
     force: bool,
+    /// Accept an impact, instead of being asked for it
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = impact_parser(&RepairImpact::OF_REDRIVE))]
+    accept: Vec<RepairImpact>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -82,6 +89,11 @@ struct Work {
     admin: Admin,
     name: DeploymentName,
     force: bool,
+    /// The reason by which the dead letters were selected.
+    reason: Option<FailureReason>,
+    accepted: BTreeSet<RepairImpact>,
+    /// The impacts that the user has been asked about.
+    asked: BTreeSet<RepairImpact>,
     rate: Rate,
     report: Report,
     progress: ProgressBar,
@@ -93,15 +105,19 @@ struct Work {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, filter, rate, dry_run, force } = self;
+        let Self { name, filter, rate, dry_run, force, accept } = self;
         let admin = session.admin().await?;
         let is_named = filter.has_offsets();
+        let reason = filter.reason();
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
         let report = Report { deployment: name.to_string(), dry_run, ..Report::default() };
         let mut work = Work {
             admin,
             name,
             force,
+            reason,
+            accepted: accept.into_iter().collect(),
+            asked: BTreeSet::new(),
             rate: Rate::new(rate.filter(|_| !dry_run)),
             report,
             progress: terminal::counter("dead letters redriven"),
@@ -135,7 +151,46 @@ impl Work {
                     self.name
                 ));
             }
+            for dead_letter in &dead_letters {
+                self.ask_for_consent(dead_letter)?;
+            }
             self.redrive(partition, dead_letters).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks once whether to accept the impact of redriving a dead letter that a repair has left. Without consent, the
+    /// broker skips all that have this impact.
+    fn ask_for_consent(&mut self, dead_letter: &DeadLetterSummary) -> Result<()> {
+        let latest_reason = dead_letter.latest_reason.as_deref();
+        let (impact, risk) = if self.reason == Some(FailureReason::Conflicting) {
+            (
+                RepairImpact::ConflictingRequests,
+                "has the record key of a wrong request that may have succeeded",
+            )
+        } else if latest_reason == Some(FailureReason::ProbableDuplicate.as_str()) {
+            (RepairImpact::ProbableDuplicates, "may have had its effects already")
+        } else {
+            return Ok(());
+        };
+        if self.accepted.contains(&impact) || self.report.dry_run || !self.asked.insert(impact) {
+            return Ok(());
+        }
+
+        let (offset, name) = (dead_letter.offset, &self.name);
+        let risk = format!(
+            "the dead letter at offset {offset} {risk}, as `logmill dlq show {name}` shows"
+        );
+        if terminal::is_interactive() {
+            if self.progress.suspend(|| {
+                terminal::ask(&format!("Warning: {risk}. Redrive it and those like it?"))
+            })? {
+                self.accepted.insert(impact);
+            }
+        } else if impact == RepairImpact::ConflictingRequests {
+            return Err(usage(format!(
+                "{risk}; to redrive it and those like it, pass --accept {impact}"
+            )));
         }
         Ok(())
     }
@@ -211,6 +266,8 @@ impl Work {
             offsets: chunk.iter().map(|dead_letter| dead_letter.offset).collect(),
             mode: if report.dry_run { Mode::DryRun } else { Mode::default() },
             force: *force,
+            reason: self.reason,
+            accept: self.accepted.clone(),
         };
         let marked = admin.mark_dead_letters(redrive).await?;
         self.rate.count(marked.marked);

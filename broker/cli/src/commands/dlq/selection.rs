@@ -8,6 +8,7 @@ use logmill_client::{
     Admin, DeadLetterStatus, DeadLetterSummary, DeploymentDescription, DeploymentName, Error,
     ErrorCode, Offset, TopicDescription, TopicName,
 };
+use logmill_model::FailureReason;
 
 use super::dead_letters::require_topic;
 use super::reasons;
@@ -33,6 +34,11 @@ pub(super) struct Filter {
 }
 
 impl Filter {
+    /// The reason by which it selects dead letters, if any.
+    pub(super) fn reason(&self) -> Option<FailureReason> {
+        self.reason.as_ref()?.parse().ok()
+    }
+
     /// Whether the filter selects individual dead letters by offset.
     pub(super) fn has_offsets(&self) -> bool {
         !self.offsets.is_empty()

@@ -1,17 +1,18 @@
 //! `logmill replay --apply` and `logmill replay confirm`: previews, confirms and follows a repair.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use logmill_client::{Admin, Error, ErrorCode};
 use logmill_wire::{
-    RepairChoices, RepairSummary, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    ReplayState, StateDifference, StateJson,
+    RepairChoices, RepairImpact, RepairSummary, ReplayDescription, ReplayId, ReplayMode,
+    ReplayRequest, ReplayState, StateDifference, StateJson,
 };
 use serde_json::{Value, json};
 
 use super::{EXAMPLES_SHOWN, check, follow, show};
-use crate::confirm::ConfirmFlag;
+use crate::confirm::{ConfirmFlag, impact_parser};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal, usage};
 
@@ -19,53 +20,54 @@ use crate::{Failure, Output, Result, Session, terminal, usage};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The flags that confirm a repair.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(super) struct ChoiceFlags {
-    /// Also send the outputs and HTTP requests of records and timers that never had any
-    #[arg(long)]
-    emit: bool,
-    /// Send nothing; only write corrections
-    #[arg(long, conflicts_with = "emit")]
-    no_emit: bool,
-    /// Repair even if records that were done now fail; they become dead letters
-    #[arg(long)]
-    accept_failures: bool,
+    /// Accept an impact that the preview explains; --yes alone accepts none
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = impact_parser(&RepairImpact::OF_REPAIR))]
+    accept: Vec<RepairImpact>,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
 
 impl ChoiceFlags {
+    /// The accepted impacts that change a repair's result, and that its start must therefore have.
+    pub(super) fn accepted_at_start(&self) -> BTreeSet<RepairImpact> {
+        self.accept
+            .iter()
+            .copied()
+            .filter(|impact| *impact == RepairImpact::MissedOutputs)
+            .collect()
+    }
+
     /// Returns the confirmed choices. Blocks while it prompts for what the flags leave open.
-    fn choose(self, replay: &ReplayDescription) -> Result<RepairChoices> {
-        let emit = (self.emit || self.no_emit).then_some(self.emit);
-        let mut choices = RepairChoices { emit, accept_failures: self.accept_failures };
-        if let Some(earlier) = replay.choices {
-            let objection =
-                replay.objection(choices).filter(|_| choices != RepairChoices::default());
-            return objection.map_or(Ok(earlier), |why| Err(usage(why)));
+    fn choose(&self, replay: &ReplayDescription) -> Result<RepairChoices> {
+        let mut choices = RepairChoices { accept: self.accept.iter().copied().collect() };
+        if let Some(earlier) = &replay.choices {
+            if !choices.accept.is_empty() {
+                replay.check_confirmation(&choices).map_err(usage)?;
+            }
+            return Ok(earlier.clone());
         }
+
         let summary = replay.repair.clone().unwrap_or_default();
-        let unsent = summary.counts.unsent;
-        let can_emit = summary.objection(RepairChoices { emit: Some(true), ..choices }).is_none();
-        if emit.is_none()
-            && unsent > 0
-            && can_emit
-            && !self.confirm.yes
-            && terminal::is_interactive()
-        {
-            choices.emit = Some(terminal::ask(&format!(
-                "Send the outputs and HTTP requests of records and timers that never had an effect ({unsent})?"
-            ))?);
+        if terminal::is_interactive() && !self.confirm.yes {
+            for (impact, text) in summary.impacts() {
+                if !choices.accept.insert(impact) {
+                    continue;
+                }
+                if !terminal::ask(&format!("{impact}: {}. Accept this?", terminal::escaped(&text)))?
+                {
+                    return Err(Failure::Declined.into());
+                }
+            }
         }
-        if let Some(why) = summary.objection(choices) {
-            return Err(usage(why));
-        }
+        summary.check_accepted(&choices).map_err(usage)?;
         self.confirm.require(&format!("apply these changes to {}", replay.name))?;
         Ok(choices)
     }
 }
 
-/// Starts a repair, and cancels it unless it is confirmed. Without flags, it is only previewed.
+/// Starts a repair, and ends it after its preview unless it is confirmed. Without flags, it is only previewed.
 pub(super) async fn start(
     session: &mut Session,
     request: ReplayRequest,
@@ -76,12 +78,17 @@ pub(super) async fn start(
     let id = replay.replay;
     until_interrupted(id, async {
         let result = complete(&admin, &mut session.output, &mut replay, flags).await;
-        // One that has failed may be ready in other shards. What is not canceled expires.
-        if matches!(replay.state, ReplayState::Ready | ReplayState::Failed)
+        // One that has failed may be ready in other shards. What is not ended here expires.
+        let end = match replay.state {
+            ReplayState::Ready => Some(ReplayState::Previewed),
+            ReplayState::Failed => Some(ReplayState::Canceled),
+            _ => None,
+        };
+        if let Some(end) = end
             && replay.choices.is_none()
-            && let Ok(canceled) = admin.set_replay(id, ReplayState::Canceled).await
+            && let Ok(ended) = admin.set_replay(id, end).await
         {
-            replay.state = canceled.state;
+            replay.state = ended.state;
         }
         let printed = session.output.json(&description_json(&replay));
         result.and(printed)
@@ -123,7 +130,9 @@ async fn complete(
     if replay.state != ReplayState::Ready {
         check(replay)?;
     }
-    if let Some(flags) = flags.filter(|_| replay.choices.is_some()) {
+    if let Some(flags) = &flags
+        && replay.choices.is_some()
+    {
         // Flags that contradict an earlier confirmation are rejected.
         flags.choose(replay)?;
     }
@@ -147,11 +156,15 @@ async fn complete(
         }
     }
     let name = &replay.name;
-    output.text(match (replay.choices, replay.corrections_topic()) {
-        (None, _) => format!("{name} needs no repair"),
+    output.text(match (&replay.choices, replay.corrections_topic()) {
+        (None, _) => format!("the repair has found nothing to change in {name}"),
         (_, None) => format!("repaired {name}"),
         (_, Some(topic)) => format!("repaired {name}; the corrections are in {topic}"),
-    })
+    })?;
+    if replay.state == ReplayState::Incomplete {
+        return Err(Failure::Incomplete.into());
+    }
+    Ok(())
 }
 
 /// Follows a repair through restarts and failovers. With choices, confirms it until no part is ready.
@@ -161,8 +174,8 @@ async fn settle(
     choices: Option<RepairChoices>,
 ) -> Result<ReplayDescription> {
     let attempt = async || {
-        if let Some(choices) = choices
-            && let Err(error) = admin.confirm_repair(id, choices).await
+        if let Some(choices) = &choices
+            && let Err(error) = admin.confirm_repair(id, choices.clone()).await
         {
             // If it has failed meanwhile, its description has the cause.
             if is_transient(&error)
@@ -199,6 +212,8 @@ fn description_json(replay: &ReplayDescription) -> Value {
     let mut object = json!(ReplayDescription { examples: Vec::new(), ..replay.clone() });
     object["examples"] = json!(Vec::from_iter(replay.examples.iter().map(DifferenceJson::from)));
     object["repair"] = json!(replay.repair.as_ref().map(summary_json));
+    object["incomplete"] =
+        json!(replay.repair.as_ref().map(|repair| repair.incomplete_reasons(replay.name.as_str())));
     object
 }
 
@@ -208,6 +223,8 @@ pub(super) fn summary_json(summary: &RepairSummary) -> Value {
         json!({"before": before, "after": after, "truncated": truncated})
     };
     let mut object = json!(summary);
+    object["impacts"] =
+        summary.impacts().iter().map(|(kind, text)| json!({"kind": kind, "text": text})).collect();
     object["state_examples"] = summary.state_examples.iter().map(example).collect();
     object
 }

@@ -353,6 +353,7 @@ fn every_response_round_trips() {
         unreadable_webhook_secrets: Vec::new(),
         unreadable_access_keys: Vec::new(),
         waiting_replays: Vec::new(),
+        history_holds: Vec::new(),
         stalled_shards: Vec::new(),
         open_transactions: Vec::new(),
         budgets: Vec::new(),
@@ -441,6 +442,8 @@ fn dead_letter_messages_round_trip() {
             offsets: vec![Offset(4), Offset(7)],
             mode: crate::Mode::default(),
             force: false,
+            reason: None,
+            accept: Default::default(),
         }),
         Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
@@ -448,6 +451,8 @@ fn dead_letter_messages_round_trip() {
             offsets: Vec::new(),
             mode: crate::Mode::DryRun,
             force: true,
+            reason: None,
+            accept: Default::default(),
         }),
         Request::DlqPurge(ops::DlqPurge {
             name: deployment(),

@@ -456,6 +456,17 @@ pub struct WaitingReplay {
     pub reason: String,
 }
 
+/// The history that an unfinished repair keeps from retention and compaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryHold {
+    /// The repair.
+    pub replay: ReplayId,
+    /// The deployment, whose sources, outputs, dead letters and state are held.
+    pub name: DeploymentName,
+    /// The time of the oldest record that is held.
+    pub since: Timestamp,
+}
+
 /// The recent panics of a task in the broker. Each is a bug in Logmill.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -605,6 +616,9 @@ pub struct BrokerStatus {
     /// The running replays that are waiting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_replays: Vec<WaitingReplay>,
+    /// The repairs that hold history.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history_holds: Vec<HistoryHold>,
     /// The shards that accept no records because they fail to fetch or apply the catalog, each with the error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_shards: Vec<(ShardId, String)>,

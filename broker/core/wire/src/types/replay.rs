@@ -6,6 +6,7 @@ mod repair;
 mod samples;
 mod text;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -23,7 +24,8 @@ use crate::{Decision, DeployRequest, TracedVerdict};
 pub use output::ReplayOutput;
 pub use pairing::OutputPair;
 pub use repair::{
-    RepairChoices, RepairCounts, RepairSummary, SkipReason, SkippedRecords, StateDifference,
+    Downstream, ReaderKind, RepairChoices, RepairCounts, RepairImpact, RepairRemainder,
+    RepairSummary, SkipReason, SkippedRecords, StateDifference, StillFailing,
 };
 pub use samples::{DifferenceKind, KeptExamples};
 
@@ -108,6 +110,14 @@ pub struct ReplayRequest {
     pub compare: ReplayBaseline,
     /// Maximum number of records per second; None for no limit.
     pub rate: Option<u64>,
+    /// The impacts that a repair accepts from its start. Only [`RepairImpact::MissedOutputs`] is accepted here, since it
+    /// changes the result. The confirmation accepts the others.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub accept: BTreeSet<RepairImpact>,
+    /// With `part_of`, the [readers](ReplayDescription::downstream) that the first part has found. Only its shard knows
+    /// the consumer groups.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub downstream: BTreeSet<Downstream>,
     /// The replay that this is a part of. Only brokers set it, for a deployment that is spread over shards.
     pub part_of: Option<ReplayId>,
 }
@@ -115,19 +125,19 @@ pub struct ReplayRequest {
 impl ReplayRequest {
     /// A dry run of the active version on all records from this position on.
     pub fn new(name: DeploymentName, from: StartPosition) -> Self {
-        let (to, topic, partition, version, deploy, rate) = Default::default();
-        let (mode, compare) = Default::default();
         Self {
             name,
             from,
-            to,
-            topic,
-            partition,
-            version,
-            deploy,
-            mode,
-            compare,
-            rate,
+            to: None,
+            topic: None,
+            partition: None,
+            version: None,
+            deploy: None,
+            mode: ReplayMode::default(),
+            compare: ReplayBaseline::default(),
+            rate: None,
+            accept: BTreeSet::new(),
+            downstream: BTreeSet::new(),
             part_of: None,
         }
     }
@@ -146,6 +156,10 @@ named_enum! {
         Applying = "applying",
         /// It has handled all records. A repair is applied, or has found no difference.
         Done = "done",
+        /// A repair has done what it can, but [something remains](RepairSummary::incomplete_reasons) for the user.
+        Incomplete = "incomplete",
+        /// A repair has shown its preview, and was not confirmed. It has changed nothing.
+        Previewed = "previewed",
         /// An operator canceled it.
         Canceled = "canceled",
         /// It could not continue; the description has the reason.
@@ -161,7 +175,12 @@ impl ReplayState {
 
     /// Whether it will handle no more records.
     pub fn has_ended(self) -> bool {
-        matches!(self, Self::Done | Self::Canceled | Self::Failed)
+        self.has_finished() || matches!(self, Self::Previewed | Self::Canceled | Self::Failed)
+    }
+
+    /// Whether it has handled all records and, if it is a repair, has applied any differences.
+    pub fn has_finished(self) -> bool {
+        matches!(self, Self::Done | Self::Incomplete)
     }
 }
 
@@ -203,6 +222,9 @@ pub struct ReplayDescription {
     pub repair: Option<RepairSummary>,
     /// The choices with which a repair was confirmed.
     pub choices: Option<RepairChoices>,
+    /// The known readers of the deployment's outputs when the replay was started.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub downstream: BTreeSet<Downstream>,
     /// The topics that a shadow replay writes to, or the corrections topic of a repair.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
@@ -228,12 +250,14 @@ impl ReplayDescription {
         let rank = |replay: &Self| {
             let state = match replay.state {
                 ReplayState::Done => 0,
-                ReplayState::Ready => 1,
-                ReplayState::Canceled => 2,
-                ReplayState::Failed => 3,
-                ReplayState::Applying => 4,
-                ReplayState::Paused => 5,
-                ReplayState::Running => 6,
+                ReplayState::Incomplete => 1,
+                ReplayState::Ready => 2,
+                ReplayState::Previewed => 3,
+                ReplayState::Canceled => 4,
+                ReplayState::Failed => 5,
+                ReplayState::Applying => 6,
+                ReplayState::Paused => 7,
+                ReplayState::Running => 8,
             };
             (state, replay.reason.is_some(), replay.earliest_start)
         };
@@ -246,7 +270,7 @@ impl ReplayDescription {
         self.counts.add(&part.counts);
         self.moved_by = self.moved_by.or(part.moved_by);
         self.earliest_start = self.earliest_start.max(part.earliest_start);
-        self.choices = self.choices.or(part.choices);
+        self.choices = self.choices.take().or(part.choices);
         if let Some(repair) = part.repair {
             self.repair.get_or_insert_default().add(repair);
         }
@@ -266,7 +290,7 @@ impl ReplayDescription {
         if self.state.has_ended() && self.missing_shards.contains(&ShardId::CONTROLLER) {
             return None;
         }
-        if matches!(self.state, ReplayState::Done | ReplayState::Ready)
+        if (self.state.has_finished() || self.state == ReplayState::Ready)
             && let Some(shard) = self.missing_shards.first()
         {
             self.reason = Some(format!("its part in shard {shard} was not started"));
@@ -275,17 +299,19 @@ impl ReplayDescription {
         Some(self)
     }
 
-    /// Why it cannot be confirmed with these choices, if it cannot. A confirmation may be repeated.
-    pub fn objection(&self, choices: RepairChoices) -> Option<String> {
-        match (self.choices, &self.repair, self.state) {
-            (Some(earlier), ..) => {
-                (earlier != choices).then(|| "it was confirmed with other choices".to_owned())
-            }
-            (_, Some(summary), ReplayState::Ready | ReplayState::Done) => {
-                summary.objection(choices)
-            }
-            (.., state) => {
-                Some(format!("replay {} is {state}, and awaits no confirmation", self.replay))
+    /// Checks that it can be confirmed with these choices. A confirmation may be repeated.
+    ///
+    /// # Errors
+    ///
+    /// The reason why it cannot, as a message for the user.
+    pub fn check_confirmation(&self, choices: &RepairChoices) -> Result<(), String> {
+        let awaits_confirmation = self.state == ReplayState::Ready || self.state.has_finished();
+        match (&self.choices, &self.repair) {
+            (Some(earlier), _) if earlier == choices => Ok(()),
+            (Some(_), _) => Err("it was confirmed with other choices".to_owned()),
+            (None, Some(summary)) if awaits_confirmation => summary.check_accepted(choices),
+            (None, _) => {
+                Err(format!("replay {} is {}, and awaits no confirmation", self.replay, self.state))
             }
         }
     }

@@ -4,17 +4,20 @@
 //! lane commits that itself, between two runs. For a stopped or halted lane it happens here, under
 //! the lock of its deployment. The lane's cursor also decides whether a reset has superseded a dead letter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use logmill_model::{DeadLetter, DeploymentName, HttpOutput, LaneId, Offset, PartitionId};
+use logmill_model::{
+    DeadLetter, DeploymentName, FailureReason, HttpOutput, LaneId, Offset, PartitionId,
+};
 use logmill_runtime::lanes::driver::DeliveryAccount;
 use logmill_runtime::lanes::redrive::{Redrive, redrive};
 use logmill_state::corrupt::without_location;
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::seed::key_hash;
-use logmill_wire::{DeadLetterStatus, DeadLettersMarked, SkippedDeadLetters};
+use logmill_wire::{DeadLetterStatus, DeadLettersMarked, RepairImpact, SkippedDeadLetters};
 
+use super::consent;
 use super::find::{DeadLetterEntry, Dlq, Lookup, requested_offsets};
 use super::purge::NOT_A_DEAD_LETTER;
 #[cfg(doc)]
@@ -24,6 +27,20 @@ use crate::{Error, StateError};
 
 /// The reason for skipping a dead letter that may be superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
+
+/// How dead letters are redriven.
+#[derive(Debug, Default)]
+pub struct RedriveOptions {
+    /// Whether to return the result without changing anything.
+    pub dry_run: bool,
+    /// Without this, a dead letter is purged instead if its record was handled again after a reset, and skipped if that
+    /// is unknown or if it was edited.
+    pub force: bool,
+    /// The reason by which the user has selected the dead letters, if any.
+    pub reason: Option<FailureReason>,
+    /// The impacts that the user has accepted.
+    pub accepted: BTreeSet<RepairImpact>,
+}
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {
@@ -40,11 +57,7 @@ impl From<DeadLetterEntry> for RedriveInfo {
 }
 
 impl DeadLetters {
-    /// Redrives these dead letters if they are open and their lanes have capacity. A `dry_run`
-    /// returns the same result without changing anything.
-    ///
-    /// Without `force`, a dead letter is purged instead if its record was handled again after a reset, and
-    /// skipped if that is unknown or if it was edited.
+    /// Redrives these dead letters if they are open and their lanes have capacity.
     ///
     /// # Errors
     /// [`CatalogError::UnknownDeployment`], [`Error::LettersRejected`],
@@ -54,8 +67,7 @@ impl DeadLetters {
         name: &DeploymentName,
         partition: u32,
         offsets: &[Offset],
-        dry_run: bool,
-        force: bool,
+        options: &RedriveOptions,
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
@@ -64,7 +76,7 @@ impl DeadLetters {
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
-            match self.candidate(&dlq, offset, found, force) {
+            match self.candidate(&dlq, offset, found, options) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
                 Err(Skip::NotOpen) => marked.not_open += 1,
                 Err(Skip::Reason(why)) => {
@@ -75,7 +87,7 @@ impl DeadLetters {
         for (lane, mut candidates) in by_lane {
             // If not all fit, the first ones are accepted.
             candidates.sort_by_key(|candidate| (candidate.source, candidate.position.offset));
-            let result = match dry_run {
+            let result = match options.dry_run {
                 true => Ok(self.preview_lane(&dlq, lane, &candidates)),
                 false => self.redrive_lane(&dlq, lane, &candidates).await,
             };
@@ -111,7 +123,7 @@ impl DeadLetters {
         dlq: &Dlq,
         offset: Offset,
         found: Lookup<RedriveInfo>,
-        force: bool,
+        options: &RedriveOptions,
     ) -> Result<(LaneId, RedriveCandidate), Skip> {
         let position = dlq.position(offset);
         let RedriveInfo { provenance, key } = match found {
@@ -122,9 +134,10 @@ impl DeadLetters {
         if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
             return Err(Skip::NotOpen);
         }
+        consent::check(&provenance, options.reason, &options.accepted).map_err(Skip::Reason)?;
         let source = provenance.source.offset;
         let lane = self.lane_of(dlq, &provenance)?;
-        let since = provenance.superseded_since(force);
+        let since = provenance.superseded_since(options.force);
         let is_edited = provenance.edited_from.is_some();
         Ok((lane, RedriveCandidate { source, position, since, is_edited, key }))
     }
@@ -132,9 +145,11 @@ impl DeadLetters {
     /// Whether a redrive would purge a dead letter as superseded.
     pub(super) fn is_superseded(&self, dlq: &Dlq, offset: Offset, entry: DeadLetterEntry) -> bool {
         let found = Lookup::Letter(RedriveInfo::from(entry));
-        self.candidate(dlq, offset, found, false).is_ok_and(|(lane, candidate)| {
-            self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
-        })
+        self.candidate(dlq, offset, found, &RedriveOptions::default()).is_ok_and(
+            |(lane, candidate)| {
+                self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
+            },
+        )
     }
 
     /// The lane that a dead letter came from, or why it cannot be redriven there.

@@ -27,7 +27,7 @@ async fn dead_letters_change_only_once_an_interrupted_swap_is_complete() {
         for result in [
             letters.edit(&edit, "y".into()).await.map(drop),
             letters.purge(&name, 0, &[Offset(1)]).await.map(drop),
-            letters.redrive(&name, 0, &[Offset(2)], false, false).await.map(drop),
+            letters.redrive(&name, 0, &[Offset(2)], &Default::default()).await.map(drop),
         ] {
             match phase {
                 RepairPhase::Complete => result.unwrap(),

@@ -38,7 +38,7 @@ async fn a_dead_letter_of_a_dead_letter_belongs_to_the_queue_that_failed() {
         let [listed] = &page.dead_letters[..] else { panic!("one is listed") };
         assert_eq!((listed.source.topic.as_str(), listed.source.offset), ("q.dlq", Offset(0)));
         assert_eq!(
-            dead_letters.redrive(&second, 0, &[offset], false, false).await.unwrap().marked,
+            dead_letters.redrive(&second, 0, &[offset], &Default::default()).await.unwrap().marked,
             1
         );
         assert_eq!(fail(&bench, &second).await, original);
@@ -57,7 +57,11 @@ async fn a_dead_letter_is_not_redriven_into_a_later_topic_of_the_same_name() {
     engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
     engine.deploy(settings()).await.unwrap();
     let redrive = async |offset| {
-        engine.dead_letters().redrive(&queue(), 0, &[Offset(offset)], false, false).await.unwrap()
+        engine
+            .dead_letters()
+            .redrive(&queue(), 0, &[Offset(offset)], &Default::default())
+            .await
+            .unwrap()
     };
     let on_empty_topic = redrive(0).await;
     assert!(on_empty_topic.skipped[0].why.contains("dlq show q"), "{on_empty_topic:?}");

@@ -47,7 +47,7 @@ async fn failed_records_are_dropped_and_counted_without_a_dead_letter_topic() {
     assert_eq!((counts.dropped, counts.dead_lettered, counts.retried), (3, 0, 2));
     assert!(!has_dlq(&bench));
     let redriven =
-        bench.engine.dead_letters().redrive(&queue(), 0, &[Offset(0)], false, false).await;
+        bench.engine.dead_letters().redrive(&queue(), 0, &[Offset(0)], &Default::default()).await;
     assert!(matches!(redriven, Err(Error::LettersRejected(_))));
     bench.engine.shutdown().await.unwrap();
 }

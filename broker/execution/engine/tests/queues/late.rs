@@ -113,7 +113,7 @@ async fn a_lease_from_before_a_reset_or_a_redrive_settles_nothing() {
             bench
                 .engine
                 .dead_letters()
-                .redrive(&queue(), 0, &[Offset(0)], false, false)
+                .redrive(&queue(), 0, &[Offset(0)], &Default::default())
                 .await
                 .unwrap();
         }

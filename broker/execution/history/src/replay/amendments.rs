@@ -5,7 +5,9 @@
 //! repair finds no difference.
 
 use itertools::Itertools as _;
-use logmill_model::{CorrectionCause, PartitionId, Timer, Timestamp, serialize_as_array};
+use logmill_model::{
+    CorrectionCause, PartitionId, ScheduleId, Timer, Timestamp, serialize_as_array,
+};
 use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_state::delivery::RecordWrite;
 use logmill_wire::{Decision, ReplayTimer};
@@ -13,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claims::ClaimOwner;
 use super::compare::{EffectiveOutcome, Outcome, timer_hash};
+use super::findings::ConflictKey;
 use super::history::RecordedCommit;
 use super::outputs::RecordedOutput;
 
@@ -60,10 +63,12 @@ impl AmendmentKey {
 pub(super) enum RepairEntry {
     /// An outcome that the repair has changed.
     Outcome(PartitionId, Box<Amendment>),
-    /// A failed attempt that the repair has not repeated, because the lane was yet to retry the record.
-    Deferred(PartitionId, AmendmentKey),
     /// The hash of an idempotency key that the repair has claimed, in any lane.
     Claim(u64, ClaimOwner),
+    /// An HTTP request with the header that makes the sender turn it into a dead letter.
+    Request(Box<RecordWrite>),
+    /// A retracted request that may have arrived: its key, and a description.
+    MayHaveArrived(ConflictKey, String),
 }
 
 /// The new outcome of a record or timer.
@@ -78,11 +83,10 @@ pub(super) struct Amendment {
     /// The previous decision; `None` for a timer that had not fired.
     pub replaced: Option<Decision>,
     pub outcome: Outcome,
-    /// Whether the record or timer has certainly never had outputs or HTTP requests before. False also if a reset has
-    /// made the lane process it again, or if it is a postponed timer that has already sent its requests.
-    pub is_first_effect: bool,
     /// Whether it had HTTP requests before.
     pub had_requests: bool,
+    /// Whether a reset has made the lane process it again, so that it may have had its added effects since.
+    pub was_processed_again: bool,
     /// Whether the module got the value of an edited dead letter.
     pub is_edited: bool,
     /// The previous outputs that the new outcome lacks.
@@ -91,27 +95,29 @@ pub(super) struct Amendment {
     pub kept: Vec<RecordedOutput>,
     /// The outputs that only the new outcome has.
     pub added: Vec<RecordWrite>,
+    /// The IDs that the delayed outputs in `added` get if they are scheduled, in the same order.
+    pub schedule_ids: Vec<ScheduleId>,
     /// Set if the new outcome is a dead letter.
     pub dead_letter: Option<Box<RecordWrite>>,
 }
 
 serialize_as_array!(Amendment [
-    key, cause, partition, new_timer, replaced, outcome, is_first_effect, had_requests, is_edited, retracted, kept,
-    added, dead_letter
+    key, cause, partition, new_timer, replaced, outcome, had_requests, was_processed_again, is_edited, retracted, kept, added,
+    schedule_ids, dead_letter
 ]);
 
 impl From<Amendment> for EffectiveOutcome {
     fn from(amendment: Amendment) -> Self {
-        let Amendment { outcome, is_first_effect, had_requests, kept, added, .. } = amendment;
+        let Amendment { outcome, had_requests, kept, added, schedule_ids, .. } = amendment;
         let had_requests = had_requests || added.iter().any(RecordWrite::is_request);
+
+        let mut schedule_ids = schedule_ids.into_iter();
         let mut outputs = kept;
-        outputs.extend(added.into_iter().map(RecordedOutput::from));
-        Self {
-            outcome,
-            had_outputs: !is_first_effect || outcome.outputs > 0,
-            had_requests,
-            corrected: Some(outputs),
+        for write in added {
+            let schedule_id = write.deliver_at.and_then(|_| schedule_ids.next());
+            outputs.push(RecordedOutput { schedule_id, ..write.into() });
         }
+        Self { outcome, had_requests, corrected: Some(outputs) }
     }
 }
 
@@ -124,6 +130,7 @@ impl From<RecordWrite> for RecordedOutput {
             record: Some(write.record),
             deliver_at: write.deliver_at,
             is_duplicate: false,
+            schedule_id: None,
         }
     }
 }
@@ -185,11 +192,7 @@ pub(super) mod tests {
     }
 
     /// The amendment of a record with the key `ada`, whose outputs change from `old` to `new`.
-    pub(in crate::replay) fn amendment(
-        replaced: Decision,
-        old: &[RecordWrite],
-        new: &[RecordWrite],
-    ) -> Amendment {
+    fn amendment(replaced: Decision, old: &[RecordWrite], new: &[RecordWrite]) -> Amendment {
         let diff = OutputsDiff::new(old.iter().cloned().map(RecordedOutput::from).collect(), new);
         let key = Some("ada".into());
         let offset = Some(Offset(7));
@@ -204,12 +207,13 @@ pub(super) mod tests {
                 outputs: new.len() as u32,
                 hash: None,
             },
-            is_first_effect: old.is_empty(),
             had_requests: false,
+            was_processed_again: false,
             is_edited: false,
             retracted: diff.retracted,
             kept: diff.kept,
             added: diff.added,
+            schedule_ids: Vec::new(),
             dead_letter: None,
         }
     }
@@ -242,11 +246,5 @@ pub(super) mod tests {
         let first = amendment(Decision::Done, &[output("a"), output("b")], &fixed);
         let second = OutputsDiff::new(EffectiveOutcome::from(first).corrected.unwrap(), &fixed);
         assert!(second.retracted.is_empty() && second.added.is_empty());
-    }
-
-    #[test]
-    fn a_record_whose_outputs_were_all_retracted_has_still_had_outputs() {
-        let retraction = amendment(Decision::Done, &[output("a")], &[]);
-        assert!(EffectiveOutcome::from(retraction).had_outputs);
     }
 }

@@ -8,24 +8,29 @@
 //! - The amendments of earlier repairs, which replace recorded outcomes.
 
 mod failures;
+mod settings;
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter::once;
+use std::ops::Range;
 
 use logmill_catalog::Catalog;
-use logmill_model::{Csn, DeadLetter, FailureReason, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, DeadLetter, FailureReason, Offset, PartitionId, StreamSpec, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, RecordedAttempt, ReplayInput, ReplayLane};
+use logmill_state::internal::{
+    RecordPosition, RecordedAttempt, ReplayInput, ReplayLane, ReplayRange,
+};
 use logmill_state::views::dead_letters::DeadLetterIndex;
 use logmill_wire::Decision;
 
 use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry};
-use super::history::{HistoryReader, RecordedCommit, is_dead_letter, is_retried};
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter, is_retried, takes_effect};
 use super::job::Job;
 use super::pages::read_page;
 use super::spill::{SpillMap, key_of};
 use super::version::Version;
+use crate::Error;
 use failures::Settlement;
 
 pub(super) use failures::{FailureHistory, LatestDeadLetter};
@@ -46,8 +51,13 @@ pub(super) struct Analysis {
     pub(super) end: Csn,
     /// The number of redriven records and timers that have had a final outcome up to `end`.
     pub(super) redrives: u64,
-    /// No attempt in the replay is older than this.
-    since: Timestamp,
+    /// By [conflict key](super::findings::ConflictKey), the requests that earlier repairs have retracted and that may
+    /// have arrived, as text.
+    pub(super) arrived_requests: SpillMap<String>,
+    /// In a repair, whether the lanes have made no attempt before their windows.
+    pub(super) is_from_beginning: bool,
+    /// In a repair, the error for the last commit that was made without a setting of the active version.
+    settings_conflict: Option<Error>,
     history: HistoryReader,
     /// The partitions that may have dead letters of the deployment, each with the next offset to read there. That is
     /// `None` before the first read.
@@ -73,8 +83,12 @@ pub(super) struct LaneAnalysis {
     failures: SpillMap<Vec<FailureHistory>>,
     /// The amendments of earlier repairs, by [`Amendment::key`]. The replay removes those of timers once it has compared them.
     pub(super) amendments: SpillMap<Amendment>,
-    /// The [keys](Amendment::key) of the failed attempts that earlier repairs have left to the lane's retries.
-    pub(super) deferred: SpillMap<()>,
+    /// By record, the commits with failed attempts that a retry has followed up with success.
+    successful_retries: SpillMap<Vec<Range<Csn>>>,
+    /// The offsets that earlier repairs have covered.
+    repaired: Vec<ReplayRange>,
+    /// Whether the window begins at the plan's restart point.
+    is_at_restart_point: bool,
 }
 
 /// A lane's attempts from the first to the last one in any of the planned ranges. Attempts at other records may lie
@@ -91,12 +105,26 @@ pub(super) struct Window {
     pub(super) had_state: bool,
 }
 
+impl Window {
+    /// An empty window before the attempt with this index in a commit.
+    fn new(commit: &RecordedCommit, index: usize) -> Self {
+        let point = AttemptPoint { csn: commit.csn, index };
+        Self {
+            start: point,
+            end: point,
+            decisions_offset: commit.offset,
+            start_ts: commit.append_ts,
+            had_state: commit.decisions.had_state,
+        }
+    }
+}
+
 impl Analysis {
     /// Reads the earlier repairs, but no decision yet. Also returns the replayed version and then any baseline, which
     /// know the idempotency keys that those repairs have claimed.
     pub(super) fn new(job: &Job) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
-        let since = oldest_record_time(job)?;
+        let since = record.order.since;
         let mut versions = Vec::new();
         for version in once(&record.version).chain(&record.baseline) {
             versions.push(Version::new(job, version, since)?);
@@ -104,9 +132,8 @@ impl Analysis {
 
         let mut lanes = BTreeMap::new();
         for plan in &record.order.lanes {
-            lanes.insert(plan.source, LaneAnalysis::new(db, plan));
+            lanes.insert(plan.source, LaneAnalysis::new(job, plan));
         }
-        read_earlier_repairs(job, since, &lanes, &versions)?;
 
         // An edit appends a dead letter without a decision, so it can be in any partition of the topic.
         let catalog = db.views.catalog();
@@ -114,15 +141,19 @@ impl Analysis {
             catalog.settings(&record.name).and_then(|settings| catalog.topic(settings.dlq()?));
         let partitions = dead_letter_topic.iter().flat_map(|topic| topic.local_partitions());
 
+        let history = HistoryReader::since(job, since)?;
         let analysis = Self {
             lanes,
             end: Csn::ZERO,
             redrives: 0,
-            since,
-            history: HistoryReader::since(job, since)?,
+            arrived_requests: SpillMap::new(db),
+            is_from_beginning: job.is_repair() && !may_have_attempts_before(job, since)?,
+            settings_conflict: None,
+            history,
             dead_letter_partitions: partitions.map(|partition| (partition, None)).collect(),
             initial_statuses: DeadLetterIndex::clone(&db.views.dead_letters()),
         };
+        analysis.read_earlier_repairs(job, &versions)?;
         Ok((analysis, versions))
     }
 
@@ -135,7 +166,17 @@ impl Analysis {
             && let Some(commit) = self.history.next_commit(None, |envelope| envelope.csn <= end)?
         {
             job.check()?;
-            self.add_commit(&commit)?;
+            self.add_commit(job, &commit)?;
+        }
+        if let Some(conflict) = self.settings_conflict.take() {
+            return Err(conflict);
+        }
+        for lane in self.lanes.values().filter(|lane| !lane.is_at_restart_point) {
+            if let Some(point) = &lane.plan.restart {
+                let why =
+                    "retention has removed the outcomes at the restart point of an earlier repair";
+                return Err(Error::history_gone(why, point.time.plus_ms(1)));
+            }
         }
 
         if reads_all {
@@ -149,10 +190,21 @@ impl Analysis {
         Ok(())
     }
 
-    fn add_commit(&mut self, commit: &RecordedCommit) -> Result<()> {
-        let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else { return Ok(()) };
+    fn add_commit(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
+        let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else {
+            // This lane has no record in the range.
+            self.is_from_beginning &= commit.append_ts >= job.record.created_ts
+                || commit.decisions.attempts().next().is_none();
+            return Ok(());
+        };
+        lane.begin_at_restart_point(commit);
+
+        let mut has_attempt_in_window = false;
         for (index, attempt) in commit.decisions.attempts().enumerate() {
             lane.add_attempt(commit, index, &attempt)?;
+            has_attempt_in_window |= lane.window.is_some();
+            self.is_from_beginning &=
+                lane.window.is_some() || commit.append_ts >= job.record.created_ts;
             if attempt.is_redriven && !is_retried(attempt.decision) {
                 self.redrives += 1;
             }
@@ -163,6 +215,14 @@ impl Analysis {
                     self.dead_letter_partitions.entry(partition).or_default();
                 }
             }
+        }
+
+        if has_attempt_in_window
+            && job.is_repair()
+            && let Some(why) = settings_conflict(job, commit)
+        {
+            self.settings_conflict =
+                Some(Error::SettingTooNew { why, earliest: commit.append_ts.plus_ms(1) });
         }
         Ok(())
     }
@@ -175,7 +235,7 @@ impl Analysis {
                 Some(next) => next,
                 // A split has moved the partition to another shard, and left only a copy of its earlier records.
                 None if catalog.forwarded_to(partition).is_some() => Offset::ZERO,
-                None => job.wait(job.db.log.offset_at(partition, self.since))?,
+                None => job.wait(job.db.log.offset_at(partition, job.record.order.since))?,
             };
             while let Some((found, stored)) =
                 self.history.first_from(RecordPosition { partition, offset })?
@@ -214,68 +274,86 @@ impl Analysis {
                 != self.initial_statuses.marked(partition, start, end)
         })
     }
+
+    /// Gives the lanes the amendments of the repairs that can affect their attempts, and the versions their claims.
+    fn read_earlier_repairs(&self, job: &Job, versions: &[Version]) -> Result<()> {
+        let oldest_claim = job.record.order.since.minus_ms(versions[0].owners.window_ms);
+        // A retracted request conflicts with the later ones of its key, however old it is.
+        let needs_all =
+            job.is_repair() && job.db.views.requests_lane(job.record.deployment).is_some();
+        for (_, repair) in job.db.views.replays().repairs_of(job.record.deployment) {
+            if repair.applied_ts < oldest_claim && !needs_all {
+                continue;
+            }
+            let mut next = repair.amendments.start;
+            while next < repair.amendments.end {
+                for entry in read_page(job, &mut next)? {
+                    self.add_repair_entry(entry, versions)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_repair_entry(&self, entry: RepairEntry, versions: &[Version]) -> Result<()> {
+        match entry {
+            RepairEntry::Outcome(lane, mut amendment) => {
+                if let Some(lane) = self.lanes.get(&lane) {
+                    // Retracted outputs are no part of the amended outcome, and may be large.
+                    amendment.retracted.clear();
+                    lane.amendments.insert(amendment.key.parts(), &amendment)?;
+                }
+            }
+            RepairEntry::Claim(hash, owner) => {
+                for version in versions {
+                    version.owners.add_earlier(hash, owner)?;
+                }
+            }
+            RepairEntry::MayHaveArrived(conflict_key, request) => {
+                self.arrived_requests.insert(&conflict_key, &request)?;
+            }
+            RepairEntry::Request(_) => {}
+        }
+        Ok(())
+    }
 }
 
-/// The append time of the oldest record in the replay's ranges. No attempt is older than its record.
-fn oldest_record_time(job: &Job) -> Result<Timestamp> {
-    let mut oldest = job.record.created_ts;
-    for input in job.record.order.lanes.iter().flat_map(|lane| &lane.inputs) {
-        let start = RecordPosition { partition: input.source, offset: input.from };
-        let mut reader = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
-        if let Some((_, first)) = reader.first_from(start)? {
-            oldest = oldest.min(first.envelope.append_ts);
+/// Whether the lanes have made an attempt before a time, or their decisions no longer show that. Earlier commits alone prove
+/// nothing, since a lane copies its tables before its first record.
+fn may_have_attempts_before(job: &Job, time: Timestamp) -> Result<bool> {
+    let Some(partition) = PartitionId::decisions_of(job.record.deployment) else {
+        return Ok(false);
+    };
+    if job.db.log.start_offset(partition) > Offset::ZERO {
+        return Ok(true);
+    }
+    let mut history = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+    while let Some(commit) = history.next_commit(None, |envelope| envelope.append_ts < time)? {
+        job.check()?;
+        if commit.decisions.attempts().next().is_some() {
+            return Ok(true);
         }
     }
-    Ok(oldest)
+    Ok(false)
 }
 
-/// Gives the lanes the amendments of the repairs that can affect attempts `since` a time, and the versions their claims.
-fn read_earlier_repairs(
-    job: &Job,
-    since: Timestamp,
-    lanes: &BTreeMap<PartitionId, LaneAnalysis>,
-    versions: &[Version],
-) -> Result<()> {
-    let oldest_claim = since.minus_ms(versions[0].owners.window_ms);
-    for (_, repair) in job.db.views.replays().repairs_of(job.record.deployment) {
-        if repair.applied_ts < oldest_claim {
-            continue;
-        }
-        let mut next = repair.amendments.start;
-        while next < repair.amendments.end {
-            for entry in read_page(job, &mut next)? {
-                add_repair_entry(entry, lanes, versions)?;
-            }
-        }
+/// Why a repair cannot cover a commit, given the settings with which the lane made it. `None` if it can.
+fn settings_conflict(job: &Job, commit: &RecordedCommit) -> Option<String> {
+    let active = &job.record.version;
+    if commit.decisions.version == active.number {
+        return None;
     }
-    Ok(())
-}
+    let active = active.version.settings.stream()?;
+    let catalog = job.db.views.catalog();
+    if let Some(version) = catalog.version(&job.record.name, commit.decisions.version) {
+        return settings::conflict(active, version.settings.stream()?);
+    }
 
-fn add_repair_entry(
-    entry: RepairEntry,
-    lanes: &BTreeMap<PartitionId, LaneAnalysis>,
-    versions: &[Version],
-) -> Result<()> {
-    match entry {
-        RepairEntry::Outcome(lane, mut amendment) => {
-            if let Some(lane) = lanes.get(&lane) {
-                // Retracted outputs are no part of the amended outcome, and may be large.
-                amendment.retracted.clear();
-                lane.amendments.insert(amendment.key.parts(), &amendment)?;
-            }
-        }
-        RepairEntry::Deferred(lane, key) => {
-            if let Some(lane) = lanes.get(&lane) {
-                lane.deferred.insert(key.parts(), &())?;
-            }
-        }
-        RepairEntry::Claim(hash, owner) => {
-            for version in versions {
-                version.owners.add_earlier(hash, owner)?;
-            }
-        }
-    }
-    Ok(())
+    // The version was removed. The commit names its tables, and the oldest stored version is closest to the rest.
+    let (_, oldest) = catalog.stored_versions(&job.record.name).next()?;
+    let tables =
+        commit.decisions.stream.as_ref()?.tables.iter().map(|(name, _)| name.clone()).collect();
+    settings::conflict(active, &StreamSpec { tables, ..oldest.settings.stream()?.clone() })
 }
 
 /// The lane and the position of the record that a dead letter stands for. `None` if another deployment wrote the dead
@@ -305,7 +383,13 @@ fn failed_record(
 }
 
 impl LaneAnalysis {
-    fn new(db: &Database, plan: &ReplayLane) -> Self {
+    fn new(job: &Job, plan: &ReplayLane) -> Self {
+        let db = &job.db;
+        let replays = db.views.replays();
+        let repaired =
+            replays.repairs_of(job.record.deployment).flat_map(|(_, repair)| &repair.ranges);
+        let is_input =
+            |range: &&ReplayRange| plan.inputs.iter().any(|input| input.source == range.source);
         Self {
             plan: plan.clone(),
             window: None,
@@ -319,7 +403,19 @@ impl LaneAnalysis {
             parked: HashMap::new(),
             failures: SpillMap::new(db),
             amendments: SpillMap::new(db),
-            deferred: SpillMap::new(db),
+            successful_retries: SpillMap::new(db),
+            repaired: repaired.filter(is_input).copied().collect(),
+            is_at_restart_point: false,
+        }
+    }
+
+    /// Opens the window with a commit if that is the one at the plan's restart point. It may have only retries of earlier
+    /// records, which would not open it.
+    fn begin_at_restart_point(&mut self, commit: &RecordedCommit) {
+        let Some(point) = &self.plan.restart else { return };
+        if self.window.is_none() && point.commit_hash == commit.hash {
+            self.window = Some(Window::new(commit, 0));
+            self.is_at_restart_point = true;
         }
     }
 
@@ -341,6 +437,7 @@ impl LaneAnalysis {
         }
 
         let mut first_attempt = commit.csn;
+        let mut is_retry = false;
         if may_have_earlier_attempt
             && let Some(parked_since) = self.parked.remove(&attempt.position)
         {
@@ -349,11 +446,16 @@ impl LaneAnalysis {
                 self.failures.update(&key_of(attempt.position), |all| all.push(abandoned))?;
             } else {
                 first_attempt = parked_since;
+                is_retry = true;
             }
         }
         if is_retried(attempt.decision) {
             self.parked.insert(attempt.position, first_attempt);
             return Ok(());
+        }
+        if is_retry && takes_effect(attempt.decision) {
+            let failed = first_attempt..commit.csn.next();
+            self.successful_retries.update(&key_of(attempt.position), |all| all.push(failed))?;
         }
 
         let amendment = self.amendments.get(AmendmentKey::for_attempt(commit, index).parts())?;
@@ -388,15 +490,8 @@ impl LaneAnalysis {
         };
         let Some(input) = self.plan.inputs.iter().position(has_record) else { return };
 
-        let point = AttemptPoint { csn: commit.csn, index };
-        let window = self.window.get_or_insert(Window {
-            start: point,
-            end: point,
-            decisions_offset: commit.offset,
-            start_ts: commit.append_ts,
-            had_state: commit.decisions.had_state,
-        });
-        window.end = AttemptPoint { index: index + 1, ..point };
+        let window = self.window.get_or_insert_with(|| Window::new(commit, index));
+        window.end = AttemptPoint { csn: commit.csn, index: index + 1 };
 
         let lowest = self.lowest[input].get_or_insert(offset);
         *lowest = offset.min(*lowest);
@@ -408,6 +503,22 @@ impl LaneAnalysis {
         if reached < self.plan.inputs[input].to {
             self.missing_outcomes = self.missing_outcomes.max(1);
         }
+    }
+
+    /// Whether a retry has succeeded after a record's failed attempt in the commit `csn`.
+    pub(super) fn is_retried_successfully(&self, record: RecordPosition, csn: Csn) -> Result<bool> {
+        let all = self.successful_retries.get(&key_of(record))?.unwrap_or_default();
+        Ok(all.iter().any(|commits| commits.contains(&csn)))
+    }
+
+    /// Whether an earlier repair has covered a record.
+    pub(super) fn was_repaired(
+        &self,
+        RecordPosition { partition, offset }: RecordPosition,
+    ) -> bool {
+        self.repaired
+            .iter()
+            .any(|range| range.source == partition && (range.from..range.to).contains(&offset))
     }
 
     /// The failure history that includes a record's attempt in the commit `csn`, if any.

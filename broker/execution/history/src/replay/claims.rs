@@ -5,6 +5,8 @@
 //!
 //! - An attempt that took effect in the lane gets its recorded results.
 //! - For any other attempt, **a key is taken if another record took effect with it within the window, before or after**.
+//! - A sender may have given up on a failed record, and sent it again after the window. So a failed record is a *probable
+//!   duplicate*, and is not repaired, if any later record took effect with its key, or a repair has given the key to another.
 //!
 //! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
 //! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
@@ -27,6 +29,7 @@ use logmill_state::keys::KeyWindow;
 use logmill_wasm::{CancelFlag, Claim, StateLimitExceeded};
 use logmill_wire::Decision;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::compare::OriginalAttempt;
@@ -48,15 +51,26 @@ pub(super) struct ClaimOwners {
     incomparable_versions: BTreeSet<u32>,
     index: Mutex<OwnerIndex>,
     /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
-    new: SpillMap<(Bytes, ClaimOwner)>,
+    new: SpillMap<NewClaim>,
+    /// The keys of the failed records that were found to be no probable duplicates, by time and hash. A lane that takes
+    /// one of them outdates that finding. Changed only while the index is locked.
+    watched: SpillMap<NewClaim>,
+}
+
+/// A key that a replayed call has claimed.
+#[derive(Serialize, Deserialize)]
+struct NewClaim {
+    key: Bytes,
+    owner: ClaimOwner,
 }
 
 /// Finds the owners of a key.
 #[derive(Default)]
 struct OwnerIndex {
-    /// By [`Fingerprint::hash`], the owners that the live claims lack: claims that have left the window, and claims of
-    /// this replay and of earlier repairs.
-    known: SpillMap<Vec<ClaimOwner>>,
+    /// By [`Fingerprint::hash`], the owners whose claims in a lane have left the window.
+    expired: SpillMap<Vec<ClaimOwner>>,
+    /// By [`Fingerprint::hash`], the owners that got their key from this replay or from an earlier repair.
+    replayed: SpillMap<Vec<ClaimOwner>>,
     /// `None` in a module test and in a trial.
     deployment: Option<DeploymentClaims>,
 }
@@ -101,12 +115,17 @@ impl ClaimOwners {
             consumer: if settings.idempotency.is_none() { None } else { Some(consumer) },
             stop: stop.clone(),
         };
-        let index = OwnerIndex { known: SpillMap::new(db), deployment: Some(deployment) };
+        let index = OwnerIndex {
+            expired: SpillMap::new(db),
+            replayed: SpillMap::new(db),
+            deployment: Some(deployment),
+        };
         Ok(Self {
             window_ms,
             incomparable_versions,
             index: Mutex::new(index),
             new: SpillMap::new(db),
+            watched: SpillMap::new(db),
         })
     }
 
@@ -130,7 +149,7 @@ impl ClaimOwners {
         mut visit: impl FnMut(Bytes, ClaimOwner) -> Result<()>,
     ) -> Result<()> {
         for claim in self.new.values(&[]) {
-            let (key, (record, time)) = claim?;
+            let NewClaim { key, owner: (record, time) } = claim?;
             let owners = self.index.lock().find(self, Fingerprint::from_key(&key), time)?;
             if owners.iter().any(|other| *other != record) {
                 return Err(Error::Outdated);
@@ -139,11 +158,30 @@ impl ClaimOwners {
         }
         Ok(())
     }
+
+    /// Checks that no failed record has become a probable duplicate since it was replayed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Outdated`] if a lane has claimed the key of one.
+    pub(super) fn check_watched_keys(&self) -> Result<()> {
+        for claim in self.watched.values(&[]) {
+            let NewClaim { key, owner } = claim?;
+            if self.index.lock().is_taken_later_in_lane(self, Fingerprint::from_key(&key), owner)? {
+                return Err(Error::Outdated);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl OwnerIndex {
     fn add(&self, hash: u64, owner: ClaimOwner) -> Result<()> {
-        self.known.update(&[hash], |owners| owners.push(owner))
+        self.replayed.update(&[hash], |owners| owners.push(owner))
+    }
+
+    fn replayed_owners(&self, key: Fingerprint) -> Result<Vec<ClaimOwner>> {
+        Ok(self.replayed.get(&[key.hash()])?.unwrap_or_default())
     }
 
     /// The records that took effect with a key less than a window before or after the time `now`.
@@ -153,16 +191,41 @@ impl OwnerIndex {
         key: Fingerprint,
         now: Timestamp,
     ) -> Result<Vec<RecordPosition>> {
+        let mut owners = self.replayed_owners(key)?;
+        owners.extend(self.lane_owners(version, key, now, now.plus_ms(version.window_ms))?);
+        owners.retain(|(_, time)| time.0.abs_diff(now.0) < version.window_ms);
+        Ok(owners.into_iter().map(|(record, _)| record).collect())
+    }
+
+    /// Whether a lane has let another record take effect with a key, at any time after this one was handled.
+    fn is_taken_later_in_lane(
+        &mut self,
+        version: &ClaimOwners,
+        key: Fingerprint,
+        (record, handled): ClaimOwner,
+    ) -> Result<bool> {
+        let owners = self.lane_owners(version, key, handled, Timestamp(u64::MAX))?;
+        Ok(owners.iter().any(|(other, time)| *other != record && *time > handled))
+    }
+
+    /// The owners that got a key in a lane. They include all from a window before the time `now` up to the time `until`.
+    fn lane_owners(
+        &mut self,
+        version: &ClaimOwners,
+        key: Fingerprint,
+        now: Timestamp,
+        until: Timestamp,
+    ) -> Result<Vec<ClaimOwner>> {
         let mut live_owner = None;
         if let Some(deployment) = &mut self.deployment {
             // In this order, a claim that leaves the window in between is not missed.
             live_owner = deployment.live_owner(key, now);
-            deployment.read_expired(version, &self.known, now.plus_ms(version.window_ms))?;
+            deployment.read_expired(version, &self.expired, until)?;
         }
 
-        let owners = self.known.get(&[key.hash()])?.into_iter().flatten().chain(live_owner);
-        let within_window = owners.filter(|(_, time)| time.0.abs_diff(now.0) < version.window_ms);
-        Ok(within_window.map(|(record, _)| record).collect())
+        let mut owners = self.expired.get(&[key.hash()])?.unwrap_or_default();
+        owners.extend(live_owner);
+        Ok(owners)
     }
 }
 
@@ -172,11 +235,11 @@ impl DeploymentClaims {
         Some((claim.record, claim.time))
     }
 
-    /// Adds the claims that have left the live window to `known`, as far as they were made `until` a time.
+    /// Adds the claims that have left the live window to `expired`, as far as they were made `until` a time.
     fn read_expired(
         &mut self,
         version: &ClaimOwners,
-        known: &SpillMap<Vec<ClaimOwner>>,
+        expired: &SpillMap<Vec<ClaimOwner>>,
         until: Timestamp,
     ) -> Result<()> {
         let Some(live) = &self.live else { return Ok(()) };
@@ -195,7 +258,8 @@ impl DeploymentClaims {
                     if is_comparable { self.declared_key(&commit, &attempt)? } else { None };
                 let acquired = attempt.claims.iter().filter(|claim| claim.claimant().is_none());
                 for hash in acquired.map(|claim| claim.key).chain(declared) {
-                    known.update(&[hash], |all| all.push((attempt.position, commit.append_ts)))?;
+                    expired
+                        .update(&[hash], |all| all.push((attempt.position, commit.append_ts)))?;
                 }
             }
         }
@@ -319,8 +383,8 @@ impl ReplayClaims {
         let mut index = self.owners.index.lock();
         let taken_before = self.taken.len();
         let mut free = Vec::new();
-        for (fingerprint, TentativeClaim { key, prior }) in self.tentative.drain() {
-            if lookup == ClaimLookup::UnrecordedKeys && prior == PriorResult::Free {
+        for (&fingerprint, TentativeClaim { key, prior }) in &self.tentative {
+            if lookup == ClaimLookup::UnrecordedKeys && *prior == PriorResult::Free {
                 continue;
             }
             let owners = index.find(&self.owners, fingerprint, now)?;
@@ -337,9 +401,30 @@ impl ReplayClaims {
         if lookup == ClaimLookup::Acquire {
             for (hash, key) in free {
                 index.add(hash, (record, now))?;
-                self.owners.new.insert(&[now.0, hash], &(key, (record, now)))?;
+                let claim = NewClaim { key: key.clone(), owner: (record, now) };
+                self.owners.new.insert(&[now.0, hash], &claim)?;
                 self.has_new = true;
             }
+        }
+        Ok(false)
+    }
+
+    /// Whether the failed record of a call that has ended is a probable duplicate. If not, its keys are
+    /// [watched](ClaimOwners::check_watched_keys) from now on.
+    pub(super) fn is_probable_duplicate(&self) -> Result<bool> {
+        let Some(owner @ (record, now)) = self.call else { return Ok(false) };
+        let mut index = self.owners.index.lock();
+        for &key in self.tentative.keys() {
+            if index.replayed_owners(key)?.iter().any(|(other, _)| *other != record)
+                || index.is_taken_later_in_lane(&self.owners, key, owner)?
+            {
+                return Ok(true);
+            }
+        }
+
+        for (fingerprint, TentativeClaim { key, .. }) in &self.tentative {
+            let claim = NewClaim { key: key.clone(), owner };
+            self.owners.watched.insert(&[now.0, fingerprint.hash()], &claim)?;
         }
         Ok(false)
     }
@@ -489,6 +574,22 @@ mod tests {
             assert_eq!(claims.is_contested(ClaimLookup::AllKeys).unwrap(), is_contested, "{key}");
         }
         assert_eq!(claim(claims, 3, "free"), Claim::First);
+    }
+
+    #[test]
+    fn a_failed_record_is_a_probable_duplicate_if_the_replay_has_given_its_key_to_another() {
+        let claims = &mut claims();
+        claim(claims, 50, "a");
+        for (offset, key, expected) in [(20, "a", true), (80, "a", true), (80, "b", false)] {
+            claims.expect(None);
+            claims.begin(at(offset), Timestamp(offset));
+            assert_eq!(claims.claim(key.into()), Ok(Claim::First));
+            assert!(
+                !claims.is_contested(ClaimLookup::AllKeys).unwrap(),
+                "it is outside the window"
+            );
+            assert_eq!(claims.is_probable_duplicate().unwrap(), expected, "{key} at {offset}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_model::{RecordSource, Timer, Timestamp, serialize_as_array};
 use logmill_runtime::lanes::stream::fingerprint;
 use logmill_state::delivery::RecordWrite;
@@ -16,6 +17,7 @@ use logmill_wire::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::downstream::Standing;
 use super::history::{RecordedCommit, is_retried};
 use super::outputs::RecordedOutput;
 
@@ -37,9 +39,7 @@ serialize_as_array!(Outcome [decision, outputs, hash]);
 #[derive(Default)]
 pub(super) struct EffectiveOutcome {
     pub(super) outcome: Outcome,
-    /// Whether the record has ever had outputs or HTTP requests, including ones that a repair has retracted.
-    pub(super) had_outputs: bool,
-    /// Whether it has ever had HTTP requests.
+    /// Whether the record has ever had HTTP requests, including ones that a repair has retracted.
     pub(super) had_requests: bool,
     /// Its outputs, if a repair has changed the outcome. Otherwise they are read from their destinations.
     pub(super) corrected: Option<Vec<RecordedOutput>>,
@@ -64,6 +64,15 @@ pub(super) struct ReplayedOutcome {
     pub(super) failures: Vec<(Failure, Option<u64>)>,
     /// The module's reason for dropping the record.
     pub(super) drop_reason: Option<String>,
+    /// Set if the version has succeeded, but the recorded failure stands. The outcome then has had no effect.
+    pub(super) standing: Option<Standing>,
+    /// The value of the version's own timer, if the outcome is a failure of one.
+    pub(super) timer_value: Option<Bytes>,
+    /// Whether the record was behind the watermark.
+    pub(super) is_late: bool,
+    /// Orders the outcomes of a lane by when they took effect. They are reported in another order, since a record that
+    /// succeeds in its first attempt is reported at its last one. `None` if it took effect before the replay's start.
+    pub(super) sequence: Option<u64>,
 }
 
 impl ReplayedOutcome {
@@ -78,6 +87,10 @@ impl ReplayedOutcome {
             dead_letter: None,
             failures: Vec::new(),
             drop_reason: None,
+            standing: None,
+            timer_value: None,
+            is_late: false,
+            sequence: None,
         }
     }
 

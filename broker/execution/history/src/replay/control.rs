@@ -12,8 +12,8 @@ use logmill_state::internal::{ReplayRange, ReplayRecord};
 use logmill_state::views::replays::Replay;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    RepairChoices, RepairSummary, ReplayCounts, ReplayDescription, ReplayId, ReplayMode,
-    ReplayPartition, ReplayRequest, ReplayState,
+    RepairChoices, RepairImpact, RepairSummary, ReplayCounts, ReplayDescription, ReplayId,
+    ReplayMode, ReplayPartition, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
@@ -59,8 +59,8 @@ impl Replays {
         if record.mode == ReplayMode::Shadow && db.is_controller() {
             create_topics(self.missing_shadow_topics(id, &record)?).await?;
         }
-        if let Some(preview) = superseded {
-            self.set_state(preview, ReplayState::Canceled).await?;
+        if let Some((earlier, state)) = superseded {
+            self.set_state(earlier, state).await?;
         }
         self.records.commit(id, record, evicted).await?;
         self.start(id);
@@ -72,9 +72,9 @@ impl Replays {
         self.db.views.replays().repairs_of(deployment).next_back().map(|(id, _)| id)
     }
 
-    /// A deployment has one unfinished repair at a time. Returns the unconfirmed one that a new repair cancels, and fails
-    /// if there is a confirmed one.
-    fn superseded_repair(&self, new: &ReplayRecord) -> Result<Option<ReplayId>> {
+    /// A deployment has one unfinished repair at a time. Returns the unconfirmed one that a new repair ends, with
+    /// its final state. Fails if there is a confirmed one.
+    fn superseded_repair(&self, new: &ReplayRecord) -> Result<Option<(ReplayId, ReplayState)>> {
         if new.mode != ReplayMode::Repair {
             return Ok(None);
         }
@@ -89,7 +89,10 @@ impl Replays {
                 "repair {id} of {} is being applied; wait for it with `logmill replay confirm {id}`",
                 new.name
             ))),
-            Some((id, ..)) => Ok(Some(id)),
+            Some((id, other, _)) if other.state == ReplayState::Ready => {
+                Ok(Some((id, ReplayState::Previewed)))
+            }
+            Some((id, ..)) => Ok(Some((id, ReplayState::Canceled))),
             None => Ok(None),
         }
     }
@@ -263,7 +266,8 @@ impl Replays {
                 skipped: Vec::new(),
                 ..repair
             }),
-            choices: record.choices,
+            choices: record.choices.clone(),
+            downstream: record.outputs.downstream.clone(),
             version: record.version.number,
             is_candidate: record.version.is_candidate,
             compare: record.compare,
@@ -330,8 +334,21 @@ impl Replays {
     pub async fn confirm(&self, id: ReplayId, choices: RepairChoices) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
         let replay = self.describe(id, false)?;
-        if let Some(why) = replay.objection(choices) {
-            return Err(rejected(why));
+        replay.check_confirmation(&choices).map_err(rejected)?;
+        let may_be_missed =
+            self.db.views.replays().record(id).is_some_and(|record| record.outputs.may_be_missed);
+        let has_standing_failures = replay
+            .repair
+            .as_ref()
+            .is_some_and(|summary| summary.remaining.withheld_for_readers > 0);
+        if choices.accept.contains(&RepairImpact::MissedOutputs)
+            && !may_be_missed
+            && has_standing_failures
+        {
+            return Err(rejected(format!(
+                "{} changes the result, so start the repair again to accept it",
+                RepairImpact::MissedOutputs
+            )));
         }
         if replay.state == ReplayState::Ready {
             let confirm = |record: &mut ReplayRecord| {
@@ -355,6 +372,7 @@ fn check_change(id: ReplayId, replay: &ReplayRecord, wanted: ReplayState) -> Res
         _ if replay.choices.is_some() => false,
         ReplayState::Paused | ReplayState::Running => state != ReplayState::Ready || is_part,
         ReplayState::Canceled => true,
+        ReplayState::Previewed => state == ReplayState::Ready || (is_part && state.has_finished()),
         _ => false,
     };
     if !is_possible {
@@ -412,7 +430,7 @@ fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
 #[cfg(test)]
 mod tests {
     use logmill_state::testing::replay;
-    use logmill_wire::ReplayState::{Applying, Canceled, Done, Paused, Ready, Running};
+    use logmill_wire::ReplayState::{Applying, Canceled, Done, Paused, Previewed, Ready, Running};
 
     use super::*;
 
@@ -423,6 +441,8 @@ mod tests {
             (Paused, Running, true, true),
             (Ready, Paused, false, true),
             (Ready, Canceled, true, true),
+            (Ready, Previewed, true, true),
+            (Running, Previewed, false, false),
             (Ready, Applying, false, false),
             (Applying, Paused, false, false),
             (Applying, Canceled, false, false),

@@ -13,7 +13,7 @@ use super::job::{Job, replay_thread, spawn_error};
 use super::lane::LaneReplay;
 use super::pending_commit::is_transient;
 use super::repair::StopLanes;
-use super::{Result, plan, repair, stateless};
+use super::{Result, plan, rejected, repair, stateless};
 use crate::limits::REPLAY_TRIES_MAX;
 use crate::{Error, StateError};
 
@@ -72,7 +72,15 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
 
         let is_committed_repair = job.db.views.replays().repair(job.id).is_some();
         match (Recovery::after(&error, is_committed_repair), error) {
-            (Recovery::StartOver, _) => times_outdated += 1,
+            (Recovery::StartOver, _) => {
+                times_outdated += 1;
+                if job.is_repair() && !is_committed_repair && times_outdated > 2 * REPLAY_TRIES_MAX
+                {
+                    return Err(rejected(
+                        "dead letters or cursors kept changing while it ran, so it has changed nothing; start it again",
+                    ));
+                }
+            }
             (Recovery::WaitAndStartOver, Error::State(error)) if is_transient(&error) => {
                 job.wait_to_retry(error.into())?;
             }
@@ -110,13 +118,7 @@ fn run_once(job: &mut Job, stop_lanes: StopLanes) -> Result<()> {
         None => {}
     }
 
-    if job.is_repair() {
-        let sources = version.version.settings.on.clone();
-        let _hold = job.wait(job.db.hold_starts(sources));
-        repair::run(job, stop_lanes)
-    } else {
-        run_without_repair(job)
-    }
+    if job.is_repair() { repair::run(job, stop_lanes) } else { run_without_repair(job) }
 }
 
 /// Runs a dry run or a shadow replay.
@@ -150,7 +152,6 @@ mod tests {
 
     use super::Recovery::{End, StartOver, WaitAndStartOver};
     use super::*;
-    use crate::replay::rejected;
 
     #[test]
     fn a_committed_repair_retries_any_error_while_the_shard_runs() {

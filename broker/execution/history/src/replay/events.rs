@@ -13,12 +13,12 @@
 mod action;
 mod unrecorded;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{
-    Clocks, Envelope, FailureReason, MisplacedKeys, Offset, Order, PartitionId, RecordView as _,
-    TimeDomain, Timer, Timestamp, TopicId,
+    Clocks, Csn, Envelope, FailureReason, MisplacedKeys, Offset, Order, PartitionId,
+    RecordView as _, TimeDomain, Timer, Timestamp, TopicId,
 };
 use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::stream::partitioners::Partitioners;
@@ -28,7 +28,7 @@ use logmill_state::internal::{
     StreamDecisions,
 };
 use logmill_wasm::Failure;
-use logmill_wire::{DeadLetterStatus, Decision};
+use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 
 use super::Result;
 use super::amendments::AmendmentKey;
@@ -40,6 +40,7 @@ use super::history::{
 };
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
+use super::restart::RestartSchedule;
 use crate::Error;
 use action::AttemptFacts;
 use unrecorded::{Sources, UnrecordedRecord, UnrecordedRecords};
@@ -94,6 +95,9 @@ pub(super) struct Attempt {
     /// Whether a parked record keeps the timers of its key from firing before this attempt.
     pub(super) is_held: bool,
     pub(super) action: Action,
+    /// Whether the record ended as a dead letter after this attempt, and [stays one](super::downstream) if repairing it
+    /// would need an action in the past.
+    pub(super) failure_may_stand: bool,
     /// Whether a retry or a redrive follows. The outcome is compared at the last attempt.
     pub(super) continues: bool,
     /// Whether its outcome is reported. Otherwise it only changes the state.
@@ -131,8 +135,22 @@ pub(super) struct Events<'a> {
     /// `None` before the first commit.
     pub(super) epoch: Option<StateEpoch>,
     parked: ParkedRecords,
-    /// The deployment's corrections topic, to which a lane writes the HTTP requests that it withholds.
-    corrections: Option<TopicId>,
+    /// Set in a repair.
+    restart_points: Option<RestartSchedule>,
+    /// In a repair, the offset after the highest attempted one in each input.
+    reached: BTreeMap<PartitionId, Offset>,
+    /// The next commit, if a restart point precedes it.
+    after_restart_point: Option<Arc<RecordedCommit>>,
+    /// Whether the recorded period ends at that point until [`Events::pass_restart_point`] is called.
+    is_at_restart_point: bool,
+}
+
+/// The place of a restart point in a lane's history.
+pub(super) struct RestartPlace {
+    /// The first commit after it.
+    pub(super) commit: Arc<RecordedCommit>,
+    /// For each input, the first offset that had had no attempt.
+    pub(super) next: Vec<(PartitionId, Offset)>,
 }
 
 /// A part of a lane's history in which no reset has forgotten the state.
@@ -152,8 +170,6 @@ impl<'a> Events<'a> {
         consumer: Arc<Consumer>,
         selection: Selection,
     ) -> Self {
-        let catalog = job.db.views.catalog();
-        let corrections = catalog.corrections_of(&job.record.name);
         Self {
             job,
             history: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
@@ -165,8 +181,48 @@ impl<'a> Events<'a> {
             position: ReplayPosition::default(),
             epoch: None,
             parked: ParkedRecords::default(),
-            corrections: corrections.and_then(|name| Some(catalog.topic(name)?.id)),
+            restart_points: RestartSchedule::for_repair(job),
+            reached: analysis.plan.inputs.iter().map(|input| (input.source, input.from)).collect(),
+            after_restart_point: None,
+            is_at_restart_point: false,
         }
+    }
+
+    /// If the recorded period has paused at a restart point, returns its place and lets the period continue.
+    pub(super) fn pass_restart_point(&mut self) -> Option<RestartPlace> {
+        if !std::mem::take(&mut self.is_at_restart_point) {
+            return None;
+        }
+        let commit = Arc::clone(self.after_restart_point.as_ref()?);
+        Some(RestartPlace { commit, next: self.reached.clone().into_iter().collect() })
+    }
+
+    /// The lane's next commit up to the commit `end`. Returns `None` after the last one, and at a restart point.
+    fn next_commit(&mut self, lane: PartitionId, end: Csn) -> Result<Option<Arc<RecordedCommit>>> {
+        if self.is_at_restart_point {
+            return Ok(None);
+        }
+        if let Some(commit) = self.after_restart_point.take() {
+            return Ok(Some(commit));
+        }
+        let Some(commit) = self.history.next_commit(Some(lane), |envelope| envelope.csn <= end)?
+        else {
+            return Ok(None);
+        };
+        let commit = Arc::new(commit);
+
+        // Before the first commit after a reset, only the recorded state is empty already.
+        let follows_reset =
+            self.epoch.is_some_and(|epoch| epoch.history_ts != commit.decisions.history_ts);
+        if let Some(schedule) = &mut self.restart_points
+            && !follows_reset
+            && schedule.is_due(commit.append_ts)
+        {
+            self.after_restart_point = Some(commit);
+            self.is_at_restart_point = true;
+            return Ok(None);
+        }
+        Ok(Some(commit))
     }
 
     /// Whether the range has records, and none of them is from before the lane began.
@@ -205,12 +261,9 @@ impl<'a> Events<'a> {
     /// Queues the events of the lane's next commit, and returns its time. Returns `None` at the end of the window.
     fn queue_next_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
         let Some(window) = &analysis.window else { return Ok(None) };
-        let is_in_window = |envelope: &Envelope| envelope.csn <= window.end.csn;
-        let Some(commit) = self.history.next_commit(Some(analysis.plan.source), is_in_window)?
-        else {
+        let Some(commit) = self.next_commit(analysis.plan.source, window.end.csn)? else {
             return Ok(None);
         };
-        let commit = Arc::new(commit);
 
         if self.epoch.is_none_or(|epoch| epoch.history_ts != commit.decisions.history_ts) {
             self.begin_epoch(&commit.decisions);
@@ -227,6 +280,10 @@ impl<'a> Events<'a> {
             if point >= window.end {
                 // The lane's clocks advanced only after the remaining attempts.
                 return Ok(Some(commit.append_ts));
+            }
+            if self.restart_points.is_some() {
+                let reached = self.reached.entry(recorded.position.partition).or_default();
+                *reached = recorded.position.offset.next().max(*reached);
             }
             let selects_timers = analysis.plan.selects_timers
                 && (point >= window.start || self.selection == Selection::All);
@@ -384,9 +441,9 @@ impl<'a> Events<'a> {
                 None
             },
             skip_reason: failure.skip_reason(self.job.record.mode),
-            edited_redrive: if is_edited { failure.successful_redrive } else { None },
-            is_deferred_by_repair: is_retried(decision)
-                && analysis.deferred.get(key.parts())?.is_some(),
+            edited_redrive: if is_edited { failure.final_redrive } else { None },
+            is_retried_successfully: is_retried(decision)
+                && analysis.is_retried_successfully(position, commit.csn)?,
         });
         let mut timer = None;
         if let Some(stored) = &stored {
@@ -409,7 +466,7 @@ impl<'a> Events<'a> {
             decision,
             is_redriven,
             claims: attempt.claims.to_vec(),
-            effective: self.effective_outcome(commit, attempt, amended, &failure),
+            effective: effective_outcome(commit, attempt, amended),
             open_letter: open_letter.map(|letter| letter.position),
         };
         let is_redriven_later = analysis
@@ -427,6 +484,9 @@ impl<'a> Events<'a> {
             clocks,
             is_held: false,
             action,
+            failure_may_stand: !takes_effect(decision)
+                && failure.has_failed_at(commit.csn)
+                && self.lets_failure_stand(analysis, position, &failure),
             continues: is_retried(decision) || is_redriven_later,
             is_selected,
             recorded: Some(original),
@@ -479,24 +539,23 @@ impl<'a> Events<'a> {
         self.parked.set(attempt.position, last_attempt);
     }
 
-    /// The outcome that a replay compares with: the `amended` one if a repair has changed it, and else the lane's.
-    fn effective_outcome(
+    /// Whether the failure of a record can stand. A dry run shows all that a fix would change. But once a repair or a
+    /// redrive has dealt with the record, it decides as a repair does, so that it finds no difference that none would apply.
+    fn lets_failure_stand(
         &self,
-        commit: &RecordedCommit,
-        attempt: &RecordedAttempt<'_>,
-        amended: Option<EffectiveOutcome>,
+        analysis: &LaneAnalysis,
+        record: RecordPosition,
         failure: &FailureHistory,
-    ) -> EffectiveOutcome {
-        let mut effective = amended.unwrap_or_else(|| EffectiveOutcome {
-            outcome: attempt.into(),
-            ..EffectiveOutcome::default()
-        });
-        effective.had_outputs |= effective.outcome.outputs > 0 || failure.had_outputs;
-        effective.had_requests |= attempt.outputs.iter().any(|(written, _)| {
-            let topic = commit.decisions.written[*written as usize].topic;
-            topic == TopicId::REQUESTS || Some(topic) == self.corrections
-        });
-        effective
+    ) -> bool {
+        match self.job.record.mode {
+            ReplayMode::Repair => true,
+            ReplayMode::DryRun => {
+                let was_dealt_with =
+                    failure.final_redrive.is_some() || analysis.was_repaired(record);
+                self.job.record.baseline.is_none() && was_dealt_with
+            }
+            ReplayMode::Shadow => false,
+        }
     }
 
     /// The failure of a record that the lane rejected because its key belongs to another partition.
@@ -603,6 +662,22 @@ impl<'a> Events<'a> {
     }
 }
 
+/// The outcome that a replay compares with: the `amended` one if a repair has changed it, and else the lane's.
+fn effective_outcome(
+    commit: &RecordedCommit,
+    attempt: &RecordedAttempt<'_>,
+    amended: Option<EffectiveOutcome>,
+) -> EffectiveOutcome {
+    let mut effective = amended.unwrap_or_else(|| EffectiveOutcome {
+        outcome: attempt.into(),
+        ..EffectiveOutcome::default()
+    });
+    let mut written =
+        attempt.outputs.iter().map(|(index, _)| commit.decisions.written[*index as usize]);
+    effective.had_requests |= written.any(|partition| partition.topic == TopicId::REQUESTS);
+    effective
+}
+
 /// The clocks for records without a recorded attempt. `None` unless a stream module may get such records.
 fn simulated_clocks(job: &Job, consumer: &Consumer) -> Option<LaneClocks> {
     if job.is_repair() {
@@ -643,6 +718,7 @@ impl From<UnrecordedRecord> for Attempt {
             clocks: None,
             is_held: false,
             action: Action::Call,
+            failure_may_stand: false,
             continues: false,
             is_selected,
             recorded: None,

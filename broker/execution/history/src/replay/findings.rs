@@ -1,30 +1,51 @@
 //! Collects what a repair finds in the outcomes of one lane: the amendments to log, and the figures for its preview.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
+use std::sync::Arc;
 
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
-use logmill_model::{HttpOutput, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, HttpOutput, LaneId, Offset, PartitionId, Record, Timestamp, TopicName};
+use logmill_runtime::request_origin::RequestSource;
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, SwapStep};
+use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::{RecordPosition, ReplayRecord, SwapStep};
+use logmill_state::seed::key_hash;
 use logmill_wasm::Failure;
-use logmill_wire::{RepairCounts, RepairSummary, SkipReason, SkippedRecords};
+use logmill_wire::{Decision, RepairSummary, SkipReason, SkippedRecords};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::Result;
-use super::amendments::{Amendment, AmendmentKey, RepairEntry};
-use super::first_effects::FirstEffects;
-use super::history::is_dead_letter;
+use super::amendments::{Amendment, RepairEntry};
+use super::compare::ReplayedOutcome;
+use super::downstream::{is_last_value, is_missed};
+use super::history::{RecordedCommit, is_dead_letter};
+use super::job::Job;
+use super::last_values::{LastValues, Presence, Writer};
+use super::outputs::RecordedOutput;
 use super::pages::Pages;
+use super::spill::{SpillMap, key_of};
 
 /// What a repair has found in one lane, over all its rounds.
 pub(super) struct Findings {
     /// The source of the lane.
     lane: PartitionId,
-    /// The figures that follow from single amendments. Those of state and first effects are added in each round.
-    summary: RepairSummary,
+    replay: Arc<ReplayRecord>,
+    /// The figures that follow from single outcomes. Those of state, requests and last values are added in each round.
+    pub(super) summary: RepairSummary,
     skipped: SkippedOffsets,
-    pub(super) first_effects: FirstEffects,
+    /// The records and timers that another version has failed on, and that had no final outcome when they were replayed.
+    unsettled: SpillMap<RecordPosition>,
+    /// The topics whose outputs differ.
+    pub(super) corrected_topics: BTreeSet<TopicName>,
+    /// The topics with retracted delayed outputs that may be pending.
+    pub(super) topics_with_delays: BTreeSet<TopicName>,
+    pub(super) requests: RequestChanges,
+    last_values: Arc<Mutex<LastValues>>,
+    /// The commit that is being replayed, and the number of its successful attempts that have not been.
+    unreplayed_in_commit: (Csn, usize),
     /// The last record that took effect in the lane but cannot be read, and the time of its commit.
     pub(super) omitted: Option<(RecordPosition, Timestamp)>,
     /// The [`RepairEntry`]s that are not logged yet.
@@ -33,13 +54,60 @@ pub(super) struct Findings {
     pub(super) swap: Pages,
 }
 
+/// The HTTP requests that differ in one lane, in the order of their causes.
+///
+/// An added request may repeat the effect of a retracted one that has a similar [`ConflictKey`].
+pub(super) struct RequestChanges {
+    pub(super) retracted: SpillMap<RetractedRequest>,
+    pub(super) added: SpillMap<AddedRequest>,
+    count: u64,
+}
+
+/// Two hashes of the record or timer that has made a request: of its key, and of its position. Two requests conflict if the
+/// first hashes are equal. If the second ones are too, one request replaces the other.
+pub(super) type ConflictKey = [u64; 2];
+
+/// A request that was missing.
+#[derive(Serialize, Deserialize)]
+pub(super) struct AddedRequest {
+    pub(super) conflict_key: ConflictKey,
+    /// See [`Amendment::was_processed_again`].
+    pub(super) was_processed_again: bool,
+    pub(super) write: RecordWrite,
+}
+
+/// A request that was wrong.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RetractedRequest {
+    pub(super) conflict_key: ConflictKey,
+    /// The record or timer that has made it, as text.
+    pub(super) cause: String,
+    /// The position that its origin header has, if that is known.
+    pub(super) source: Option<RecordPosition>,
+    /// See [`RecordedOutput::hash`].
+    pub(super) hash: u32,
+    /// `None` if it is no longer retained.
+    pub(super) record: Option<Record>,
+}
+
 impl Findings {
-    pub(super) fn new(db: &Database, lane: PartitionId) -> Self {
+    pub(super) fn new(job: &Job, lane: PartitionId, last_values: Arc<Mutex<LastValues>>) -> Self {
+        let db = &job.db;
         Self {
             lane,
+            replay: Arc::clone(&job.record),
             summary: RepairSummary::default(),
             skipped: SkippedOffsets::default(),
-            first_effects: FirstEffects::new(db),
+            unsettled: SpillMap::new(db),
+            corrected_topics: BTreeSet::new(),
+            topics_with_delays: BTreeSet::new(),
+            requests: RequestChanges {
+                retracted: SpillMap::new(db),
+                added: SpillMap::new(db),
+                count: 0,
+            },
+            last_values,
+            unreplayed_in_commit: (Csn::ZERO, 0),
             omitted: None,
             entries: Pages::new(db),
             swap: Pages::new(db),
@@ -69,9 +137,125 @@ impl Findings {
             self.swap.push(&SwapStep::Close(letter))?;
         }
 
-        count_outputs(counts, &amendment);
-        self.first_effects.add(&amendment)?;
+        for output in &amendment.kept {
+            self.note_key(output, Presence::Kept)?;
+        }
+        for output in &amendment.retracted {
+            self.add_retraction(&amendment, output)?;
+        }
+        for write in &amendment.added {
+            self.add_addition(&amendment, write)?;
+        }
         self.entries.push(&RepairEntry::Outcome(self.lane, Box::new(amendment)))
+    }
+
+    fn add_retraction(&mut self, amendment: &Amendment, output: &RecordedOutput) -> Result<()> {
+        if output.is_last_value(&self.replay.outputs) {
+            self.note_key(output, Presence::Retracted)?;
+        } else if output.destination == HttpOutput::TOPIC {
+            self.summary.counts.requests_retracted += 1;
+            self.requests.retract(amendment, output)?;
+        } else {
+            self.summary.counts.outputs_retracted += 1;
+        }
+        if output.record.is_none() && !output.is_last_value(&self.replay.outputs) {
+            self.summary.counts.without_content += 1;
+        }
+
+        let is_not_due = output.deliver_at.is_some_and(|due| due > self.replay.created_ts);
+        if is_not_due && output.schedule_id.is_none() {
+            self.summary.remaining.uncanceled_outputs += 1;
+        }
+
+        // The name of a deleted topic is its ID.
+        let Ok(topic) = output.destination.parse::<TopicName>() else { return Ok(()) };
+        if output.schedule_id.is_some() {
+            self.topics_with_delays.insert(topic.clone());
+        }
+        if output.destination != HttpOutput::TOPIC {
+            self.corrected_topics.insert(topic);
+        }
+        Ok(())
+    }
+
+    fn add_addition(&mut self, amendment: &Amendment, write: &RecordWrite) -> Result<()> {
+        if write.is_request() {
+            self.summary.counts.requests_added += 1;
+            return self.requests.add(amendment, write);
+        }
+        if !self.corrected_topics.contains(&write.topic) {
+            self.corrected_topics.insert(write.topic.clone());
+        }
+        let is_of_new_timer = amendment.new_timer.is_some() && amendment.replaced.is_none();
+        if is_of_new_timer && is_missed(&self.replay.outputs, write) {
+            self.summary.counts.missed_timer_outputs += 1;
+        }
+        match &write.record.key {
+            Some(key) if is_last_value(&self.replay.outputs, write) => {
+                self.last_values.lock().note(&write.topic, key, Presence::Added)
+            }
+            _ => {
+                self.summary.counts.outputs_added += 1;
+                Ok(())
+            }
+        }
+    }
+
+    /// Tells the last values about a recorded output, if it is one of them and its key is known.
+    fn note_key(&self, output: &RecordedOutput, presence: Presence) -> Result<()> {
+        let mut compacted = self.replay.outputs.compacted.iter();
+        if let Some(topic) = compacted.find(|topic| topic.as_str() == output.destination)
+            && output.deliver_at.is_none()
+            && let Some(Record { key: Some(key), .. }) = &output.record
+        {
+            self.last_values.lock().note(topic, key, presence)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the deployment has compacted outputs, which need [`add_last_values`](Self::add_last_values).
+    pub(super) fn has_last_values(&self) -> bool {
+        !self.replay.outputs.compacted.is_empty()
+    }
+
+    /// Adds the outputs to compacted topics of an outcome. `presence` is [`Presence::Kept`] if the outcome is unchanged, and
+    /// `None` if its amendment [notes](Self::add) each output.
+    pub(super) fn add_last_values(
+        &self,
+        outcome: &ReplayedOutcome,
+        presence: Option<Presence>,
+    ) -> Result<()> {
+        let Some(sequence) = outcome.sequence else { return Ok(()) };
+        let last_values = self.last_values.lock();
+        for write in
+            outcome.outputs.iter().filter(|write| is_last_value(&self.replay.outputs, write))
+        {
+            last_values.add_replayed(self.lane, sequence, write)?;
+            if let Some((key, presence)) = write.record.key.as_ref().zip(presence) {
+                last_values.note(&write.topic, key, presence)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that one more of the successful attempts in a commit has been replayed. Once all have, the records of that
+    /// commit may be replaced.
+    pub(super) fn note_replayed_success(&mut self, commit: &RecordedCommit) -> Result<()> {
+        let (csn, unreplayed) = &mut self.unreplayed_in_commit;
+        if *csn != commit.csn {
+            *csn = commit.csn;
+            *unreplayed = commit
+                .decisions
+                .attempts()
+                .filter(|attempt| attempt.decision == Decision::Done)
+                .count();
+            self.last_values.lock().set_writer(commit.csn, Writer::Unknown)?;
+        }
+        *unreplayed -= 1;
+        if *unreplayed == 0 {
+            self.last_values.lock().set_writer(commit.csn, Writer::Lane)?;
+        }
+        Ok(())
     }
 
     /// Lists a record or timer as skipped.
@@ -79,22 +263,24 @@ impl Findings {
         self.skipped.add(position, reason);
     }
 
-    /// Records that a failed attempt was left to the lane's retries. Later replays must not repeat it either, or they
-    /// would move the record's effect before the repair's result.
-    pub(super) fn defer(&mut self, attempt: AmendmentKey) -> Result<()> {
-        self.entries.push(&RepairEntry::Deferred(self.lane, attempt))
+    /// Notes a record or timer that another version has failed on, and that awaits a retry or a redrive.
+    pub(super) fn add_unsettled(&mut self, position: RecordPosition) -> Result<()> {
+        self.unsettled.insert(&key_of(position), &position)
     }
 
-    /// Ends a round, and returns the lane's summary without its differences of state. Adds the retractions that block
-    /// first effects to `blocking`.
-    pub(super) fn summarize(
-        &mut self,
-        catalog: &Catalog,
-        blocking: &mut Pages,
-    ) -> Result<RepairSummary> {
+    /// Ends a round, and returns the lane's summary without its differences of state.
+    pub(super) fn summarize(&mut self, db: &Database) -> Result<RepairSummary> {
         let mut summary = self.summary.clone();
-        self.first_effects.summarize(self.lane, catalog, &mut summary, blocking)?;
-        summary.skipped = self.skipped.to_list(catalog);
+        summary.skipped = self.skipped.to_list(&db.views.catalog());
+        for position in self.unsettled.values(&[]) {
+            let RecordPosition { partition, offset } = position?;
+            let cursor =
+                db.views.cursor(LaneId { deployment: self.replay.deployment, source: partition });
+            if cursor.is_some_and(|cursor| cursor.parked_records.get(offset).is_some()) {
+                summary.remaining.awaiting_retry += 1;
+            }
+        }
+
         // A repair keeps all its lanes until it is committed, so an idle one must hold little memory.
         self.entries.close()?;
         self.swap.close()?;
@@ -102,24 +288,45 @@ impl Findings {
     }
 }
 
-fn count_outputs(counts: &mut RepairCounts, amendment: &Amendment) {
-    for output in &amendment.retracted {
-        if output.destination == HttpOutput::TOPIC {
-            counts.requests_retracted += 1;
-        } else {
-            counts.outputs_retracted += 1;
-        }
-        if output.record.is_none() {
-            counts.without_content += 1;
-        }
+impl RequestChanges {
+    fn retract(&mut self, amendment: &Amendment, output: &RecordedOutput) -> Result<()> {
+        // A timer that has fired only in an earlier repair has no offset, but its request has an origin.
+        let origin = output.record.as_ref().and_then(RequestSource::from_request);
+        let source = match origin {
+            Some(RequestSource { partition, offset, .. }) => {
+                Some(RecordPosition { partition, offset })
+            }
+            None => amendment
+                .cause
+                .offset
+                .map(|offset| RecordPosition { partition: amendment.partition, offset }),
+        };
+        let request = RetractedRequest {
+            conflict_key: conflict_key(amendment),
+            cause: amendment.cause.to_string(),
+            source,
+            hash: output.hash,
+            record: output.record.clone(),
+        };
+        self.count += 1;
+        self.retracted.insert(&[self.count], &request)
     }
-    for write in &amendment.added {
-        if write.is_request() {
-            counts.requests_added += 1;
-        } else {
-            counts.outputs_added += 1;
-        }
+
+    fn add(&mut self, amendment: &Amendment, write: &RecordWrite) -> Result<()> {
+        self.count += 1;
+        let request = AddedRequest {
+            conflict_key: conflict_key(amendment),
+            was_processed_again: amendment.was_processed_again,
+            write: write.clone(),
+        };
+        self.added.insert(&[self.count], &request)
     }
+}
+
+fn conflict_key(amendment: &Amendment) -> ConflictKey {
+    let hash = |bytes: &[u8]| key_hash(Some(bytes), Offset::ZERO);
+    let position = hash(amendment.cause.to_string().as_bytes());
+    [amendment.cause.key.as_deref().map_or(position, hash), position]
 }
 
 /// The offsets that a repair has skipped, by partition and reason. Each list has at most
@@ -146,7 +353,7 @@ impl SkippedOffsets {
             topic: catalog.display_topic(source.topic),
             partition: source.index,
             reason: *reason,
-            offsets: offsets.clone(),
+            offsets: offsets.iter().cloned().sorted_by_key(|range| range.start).collect(),
         });
         list.collect()
     }

@@ -182,7 +182,7 @@ impl HistoryReader {
     pub(super) fn rows(&mut self, commit: &RecordedCommit) -> Result<Vec<Change>> {
         let mut rows = Vec::new();
         let is_complete =
-            self.changes(commit.decisions.source, commit.csn..=commit.csn, |changes| {
+            self.changes(commit.decisions.source, commit.csn..=commit.csn, |_, changes| {
                 rows.extend(changes.into_iter().filter(|(key, _)| StateKey::is_row(key)));
                 Ok(())
             })?;
@@ -196,13 +196,13 @@ impl HistoryReader {
         Ok(rows)
     }
 
-    /// Passes the changes of a lane's state in some commits to `visit`, batch by batch, continuing after
-    /// the previous call. Returns `false` if compaction may have removed some.
+    /// Passes the changes of a lane's state in some commits to `visit`, batch by batch and with their times,
+    /// continuing after the previous call. Returns `false` if compaction may have removed some.
     pub(super) fn changes(
         &mut self,
         lane: PartitionId,
         commits: RangeInclusive<Csn>,
-        mut visit: impl FnMut(Vec<Change>) -> Result<()>,
+        mut visit: impl FnMut(Timestamp, Vec<Change>) -> Result<()>,
     ) -> Result<bool> {
         let Some(partition) = PartitionId::state_of(self.deployment) else { return Ok(true) };
         while self.state_next < self.log.db.log.end_offset(partition) {
@@ -228,7 +228,7 @@ impl HistoryReader {
                         changes.push((key, value));
                     }
                 }
-                visit(changes)?;
+                visit(stored.envelope.append_ts, changes)?;
             }
             self.state_next = stored.envelope.end_offset();
             self.state.pop_front();

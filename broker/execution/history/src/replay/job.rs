@@ -3,6 +3,7 @@
 //! A replay is written as blocking code, because it spends its time in module calls and in state that may be on disk.
 //! Its workers have the lowest priority until a repair is confirmed, so that live lanes never wait for a preview.
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::iter::once;
 use std::num::NonZero;
@@ -13,14 +14,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
-use logmill_model::{LaneId, PartitionId};
+use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp};
 use logmill_runtime::lanes::deployment_store::DeploymentStore;
 use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::limits::{LANE_RETRY_WAIT, RUN_RECORDS_MAX};
 use logmill_runtime::rules::wait::WaitReason;
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordPosition, ReplayProgressRecord, ReplayRecord};
+use logmill_state::internal::{RecordPosition, ReplayPosition, ReplayProgressRecord, ReplayRecord};
+use logmill_state::store::{LaneState, state_before};
 use logmill_wasm::CancelFlag;
 use logmill_wire::{DifferenceKind, KeptExamples, ReplayDifference, ReplayId, ReplayMode};
 use parking_lot::Mutex;
@@ -29,6 +31,7 @@ use tokio::time::timeout;
 
 use super::records::ReplayRecords;
 use super::{Replays, Result, rejected};
+use crate::limits::REPAIR_STALL_MAX;
 use crate::{CatalogError, Error, StateError};
 
 /// The longest time for which a waiting replay does not check whether it was stopped.
@@ -61,6 +64,31 @@ pub(super) struct Job {
     is_urgent: AtomicBool,
     /// When the next record may be handled at the requested rate.
     next_record_at: Mutex<Instant>,
+    stall: Mutex<Stall>,
+}
+
+/// Measures for how long a job has only been retrying. Starting over, and replaying the same events again, is no progress.
+#[derive(Default)]
+struct Stall {
+    /// The furthest position that each lane has committed.
+    furthest: HashMap<PartitionId, ReplayPosition>,
+    /// The time of the first retry since any of them has advanced.
+    since: Option<Instant>,
+}
+
+impl Stall {
+    fn advance(&mut self, lane: PartitionId, position: ReplayPosition) {
+        let furthest = self.furthest.entry(lane).or_default();
+        if position > *furthest {
+            *furthest = position;
+            self.since = None;
+        }
+    }
+
+    /// Accounts for a retry, and returns how long there has been no progress.
+    fn retry(&mut self, now: Instant) -> Duration {
+        now - *self.since.get_or_insert(now)
+    }
 }
 
 /// Limits the differences that all lanes of a replay store as examples. Further ones are only counted.
@@ -128,6 +156,7 @@ impl Job {
             has_failed: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
             next_record_at: Mutex::new(Instant::now()),
+            stall: Mutex::default(),
         }
     }
 
@@ -225,6 +254,24 @@ impl Job {
         replay.progress(lane).cloned()
     }
 
+    /// Notes that the progress of a lane is durable up to a position.
+    pub(super) fn note_progress(&self, lane: PartitionId, position: ReplayPosition) {
+        self.stall.lock().advance(lane, position);
+    }
+
+    /// A private copy of a lane's state before a commit that was made at `time`, and the offset of that commit in `_state`.
+    pub(super) fn state_before(
+        &self,
+        lane: LaneId,
+        commit: Csn,
+        time: Timestamp,
+    ) -> Result<(Arc<LaneState>, Offset)> {
+        // A repair has held the history since it began, however old the commit has become meanwhile.
+        let is_held = self.record.hold.is_some_and(|hold| time >= hold.state_known_since);
+        let checked_time = if is_held { Timestamp(u64::MAX) } else { time };
+        Ok(self.wait(state_before(&self.db, lane, commit, checked_time))?)
+    }
+
     /// Fails if retention has removed a record that the replay of a lane has yet to compare.
     pub(super) fn check_retained(&self, lane: PartitionId, record: RecordPosition) -> Result<()> {
         let RecordPosition { partition, offset } = record;
@@ -277,8 +324,13 @@ impl Job {
         tracing::warn_span!("replay", id = self.id.0).in_scope(|| self.status.report(waiting));
     }
 
-    /// Shows the reason for a retry, and pauses for as long as a lane would.
+    /// Shows the reason for a retry, and pauses for as long as a lane would. Fails instead if an uncommitted repair has been
+    /// retrying for a day, since it holds the history meanwhile.
     pub(super) fn wait_to_retry(&self, reason: WaitReason) -> Result<()> {
+        let holds_history = self.is_repair() && self.db.views.replays().repair(self.id).is_none();
+        if holds_history && self.stall.lock().retry(Instant::now()) > REPAIR_STALL_MAX {
+            return Err(rejected("it has made no progress for a day, and has changed nothing"));
+        }
         self.report(Some(reason));
         self.sleep_until(Instant::now() + LANE_RETRY_WAIT)
     }
@@ -326,9 +378,25 @@ pub(super) fn spawn_error(error: std::io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::Timestamp;
+    use logmill_model::TopicId;
 
     use super::*;
+
+    #[test]
+    fn only_getting_further_than_before_ends_a_stall() {
+        let lane = PartitionId::new(TopicId(32), 0);
+        let at = |event| ReplayPosition { event, ..ReplayPosition::default() };
+        let start = Instant::now();
+        let hour = Duration::from_secs(3600);
+        let mut stall = Stall::default();
+
+        stall.advance(lane, at(5));
+        assert_eq!(stall.retry(start), Duration::ZERO);
+        stall.advance(lane, at(5));
+        assert_eq!(stall.retry(start + hour), hour);
+        stall.advance(lane, at(6));
+        assert_eq!(stall.retry(start + 2 * hour), Duration::ZERO);
+    }
 
     #[test]
     fn the_suggested_start_suits_every_lane() {

@@ -4,6 +4,7 @@
 //! therefore written once. The private state is not durable. So after a restart, a module with state gets the earlier
 //! events again, and their outcomes are discarded.
 
+mod dead_letters;
 mod differences;
 pub(super) mod examples;
 mod trial;
@@ -20,22 +21,22 @@ use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{
     RecordPosition, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplaysRecord,
 };
-use logmill_state::store::{scratch_state, state_before};
+use logmill_state::store::scratch_state;
 use logmill_state::views::replays::revision_precondition;
-use logmill_wire::{ReplayMode, ReplayTimer, SkipReason};
+use logmill_wire::{Decision, ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::AmendmentKey;
 use super::analysis::{LaneAnalysis, Window};
 use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome, timer_identity};
 use super::events::{Action, Attempt, Event, Events, Selection, Step};
 use super::findings::Findings;
-use super::history::{HistoryReader, RecordedCommit, StoredRecord, is_retried, takes_effect};
+use super::history::{HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
 use super::runner::Runner;
 use super::version::Version;
-use super::{Result, rejected, shadow_topic};
+use super::{Result, rejected, restart, shadow_topic};
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
 use differences::{Current, Subject};
 
@@ -51,7 +52,9 @@ pub(super) struct LaneReplay<'a> {
     baseline: Option<Runner>,
     /// Reads the old outputs of the records that differ.
     outputs: OutputReader,
-    /// Set in a repair.
+    /// Reads the open dead letters of the records that still fail.
+    letters: HistoryReader,
+    /// Set by a repair.
     pub(super) findings: Option<Findings>,
     /// Includes the outcomes in `pending`.
     pub(super) progress: ReplayProgressRecord,
@@ -85,7 +88,8 @@ impl<'a> LaneReplay<'a> {
             runner,
             baseline: baseline.transpose()?,
             outputs: OutputReader::new(job),
-            findings: job.is_repair().then(|| Findings::new(&job.db, source)),
+            letters: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
+            findings: None,
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
             pending: PendingCommit::default(),
             last_commit_at: Instant::now(),
@@ -99,7 +103,7 @@ impl<'a> LaneReplay<'a> {
         }
         if let Some(window) = &analysis.window {
             self.play(analysis, ReplayPeriod::Earlier)?;
-            self.enter(window)?;
+            self.enter(analysis, window)?;
             self.play(analysis, ReplayPeriod::Recorded)?;
         } else if self.events.are_all_later() {
             // The lane will handle these records with the state that it has now.
@@ -110,8 +114,9 @@ impl<'a> LaneReplay<'a> {
         self.complete()
     }
 
-    /// Continues at the first commit of the window, with the state that the lane had before it.
-    pub(super) fn enter(&mut self, window: &Window) -> Result<()> {
+    /// Continues at the first commit of the window, with the state that the lane had before it. Returns the offset of
+    /// that commit in `_state`, if that state was read.
+    pub(super) fn enter(&mut self, analysis: &LaneAnalysis, window: &Window) -> Result<Offset> {
         let job = self.job;
         let mut state_offset = Offset::ZERO;
         // A version with tables needs the offset even if the state was empty, to find the rows of later commits.
@@ -122,8 +127,13 @@ impl<'a> LaneReplay<'a> {
                 runner.restart_with(scratch_state(&job.db));
             }
         }
+        if let Some(point) = &analysis.plan.restart {
+            for runner in self.runners() {
+                restart::restore(job, point, runner)?;
+            }
+        }
         self.events.history = HistoryReader::new(job, window.decisions_offset, state_offset);
-        Ok(())
+        Ok(state_offset)
     }
 
     /// Gives each version its own copy of the lane's state before a commit, which was made at this time. Returns the
@@ -132,7 +142,7 @@ impl<'a> LaneReplay<'a> {
         let Self { job, id, .. } = *self;
         let mut state_offset = Offset::ZERO;
         for runner in self.runners() {
-            let (state, offset) = job.wait(state_before(&job.db, id, csn, time))?;
+            let (state, offset) = job.state_before(id, csn, time)?;
             runner.restart_with(state);
             state_offset = offset;
         }
@@ -300,6 +310,24 @@ impl<'a> LaneReplay<'a> {
             Some((_, next)) => *next = offset.next().max(*next),
             None => self.progress.next.push((partition, offset.next())),
         }
+        if let Some(replayed) = &outcomes.replayed {
+            if let Some(standing) = replayed.standing {
+                return self.report_standing(attempt, standing, replayed);
+            }
+            self.report_if_still_failing(attempt, replayed)?;
+        }
+
+        // An outcome from before a restart point is not among the last values, so neither is its record in the topic.
+        let is_replayed =
+            outcomes.replayed.as_ref().is_none_or(|replayed| replayed.sequence.is_some());
+        if let (Some(findings), Some(original)) = (&mut self.findings, &attempt.recorded)
+            && findings.has_last_values()
+            && original.decision == Decision::Done
+            && is_replayed
+        {
+            findings.note_replayed_success(&original.commit)?;
+        }
+
         let current = attempt.recorded.as_ref().map(|original| Current {
             key: AmendmentKey::for_attempt(&original.commit, original.index),
             effective: &original.effective,
@@ -344,8 +372,11 @@ impl<'a> LaneReplay<'a> {
         if stands_for_record {
             findings.list_skipped(attempt.position, reason);
         }
-        if reason == SkipReason::Unsettled && is_retried(original.decision) {
-            findings.defer(AmendmentKey::for_attempt(&original.commit, original.index))?;
+        // The failures of live traffic need no attention: their retries run on the repaired state.
+        if reason == SkipReason::Unsettled
+            && original.commit.decisions.version != self.job.record.version.number
+        {
+            findings.add_unsettled(attempt.position)?;
         }
         Ok(())
     }
@@ -399,6 +430,7 @@ impl<'a> LaneReplay<'a> {
         let state = self.runner.state().flush()?;
         self.runner.restart_with(state);
         self.events.history.shrink();
+        self.letters.shrink();
         self.outputs = OutputReader::new(self.job);
         self.progress.is_complete = true;
         self.commit()
@@ -424,6 +456,7 @@ impl<'a> LaneReplay<'a> {
             ));
             let precondition = revision_precondition(job.id, source, durable.as_deref());
             pending.commit(job, Some(precondition), OnFailure::Reject)?;
+            job.note_progress(source, self.progress.position);
         }
         self.last_commit_at = Instant::now();
         Ok(())

@@ -287,7 +287,7 @@ impl ModuleTest {
                 lane.handle(source, topic, &envelope, record).map(Some)
             }
             Kind::Other { grants, seed, instance } => {
-                let seed = self.guest.seed_key.for_call(*seed, offset.0, now, 1);
+                let seed = self.guest.seed_key.for_call(*seed, offset.0, now);
                 let mut log = |_, _: &str| {};
                 let call = CallContext { now, seed, log: &mut log, state: None };
                 let used = match instance {

@@ -11,17 +11,18 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logmill_catalog::{Catalog, Role};
+use logmill_catalog::Catalog;
 use logmill_model::{
-    Correction, Csn, Envelope, Offset, PartitionId, Record, RecordBatch, ShardId, StartPosition,
-    Timestamp, TopicId, TopicName,
+    Csn, Envelope, Header, Offset, PartitionId, Record, RecordBatch, ScheduleId, ShardId,
+    StartPosition, Timestamp, TopicId, TopicName,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
+use logmill_runtime::request_origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::database::peers::SentBatch;
 use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::ScheduleRecord;
+use logmill_state::internal::{ReplayOutputs, ScheduleRecord};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -44,7 +45,7 @@ const PENDING_POLL: Duration = Duration::from_millis(20);
 pub(super) struct RecordedOutput {
     /// The name of its topic, which is `_requests` for an HTTP request.
     pub(super) destination: String,
-    /// Without the headers that the broker has added; `None` if it is not retained.
+    /// Without the headers that the broker has added, except the origin of a request; `None` if it is not retained.
     pub(super) record: Option<Record>,
     /// The due time of a delayed output.
     pub(super) deliver_at: Option<Timestamp>,
@@ -52,13 +53,33 @@ pub(super) struct RecordedOutput {
     pub(super) hash: u32,
     /// Whether a dedupe window has dropped it.
     pub(super) is_duplicate: bool,
+    /// The ID of a delayed output, unless it was delivered long ago.
+    pub(super) schedule_id: Option<ScheduleId>,
+}
+
+impl RecordedOutput {
+    /// See [`is_last_value`](super::downstream::is_last_value). Compaction removes only outputs that have a key.
+    pub(super) fn is_last_value(&self, topics: &ReplayOutputs) -> bool {
+        topics.compacted.iter().any(|topic| topic.as_str() == self.destination)
+            && self.record.as_ref().is_none_or(|record| record.key.is_some())
+            && self.deliver_at.is_none()
+    }
+}
+
+/// Which commit has written a batch of a destination.
+pub(super) enum WrittenBy {
+    /// The commit of this shard with this number.
+    Commit(Csn),
+    /// A commit of this shard, whose number a backup has lost.
+    UnknownCommit,
+    OtherShard,
 }
 
 /// A blocking reader that holds the outputs of one commit. It reads sequentially if the commits ascend.
 pub(super) struct OutputReader {
     db: Arc<Database>,
     runtime: Handle,
-    readers: HashMap<PartitionId, Reader>,
+    readers: HashMap<PartitionId, DestinationReader>,
     /// The commit whose outputs were loaded last.
     csn: Csn,
     /// The outputs of each attempt in that commit. Empty if loading has failed.
@@ -67,7 +88,7 @@ pub(super) struct OutputReader {
 
 /// A position in a destination, which may be in another shard.
 #[derive(Default)]
-struct Reader {
+pub(super) struct DestinationReader {
     /// The offset after the batches that it has passed.
     next: Offset,
     /// The append time of the last of those batches.
@@ -78,21 +99,127 @@ struct Reader {
     lost_ts: Timestamp,
 }
 
-/// The search for a commit's outputs in one partition.
-struct Search<'a> {
+/// A read of the batches that some commits have written to one partition.
+struct DestinationRead<'a> {
     db: &'a Database,
-    catalog: &'a Catalog,
-    commit: &'a RecordedCommit,
+    /// The time of the first of those commits.
+    since: Timestamp,
+    /// The last of those commits.
+    until: Csn,
     partition: PartitionId,
     /// The partition's shard and topic, if it is in another shard.
     remote: Option<(ShardId, &'a TopicName)>,
     /// How much to read at once.
     bytes_max: usize,
-    reader: &'a mut Reader,
+    reader: &'a mut DestinationReader,
+}
+
+/// The search for a commit's outputs in one partition.
+struct Search<'a> {
+    read: DestinationRead<'a>,
+    catalog: &'a Catalog,
     /// The outputs whose content is looked for, in the order in which they were written.
     wanted: Vec<&'a mut RecordedOutput>,
     /// The index in `wanted` after the last that was found.
     next: usize,
+}
+
+/// An offset of a partition before which are all batches that this shard's commits up to `end` have written to it. Waits
+/// until those are forwarded.
+pub(super) async fn end_of_outputs(
+    db: &Database,
+    partition: PartitionId,
+    end: Csn,
+) -> Result<Offset> {
+    let catalog = db.views.catalog();
+    let Some((to, topic)) =
+        catalog.forwarded_to(partition).zip(catalog.topic_name(partition.topic))
+    else {
+        return Ok(db.log.end_offset(partition));
+    };
+
+    let deadline = Instant::now() + PENDING_MAX;
+    while has_queued(db, partition, end).await? {
+        if Instant::now() > deadline {
+            return Err(StateError::OutputsPending.into());
+        }
+        tokio::time::sleep(PENDING_POLL).await;
+    }
+    let ends = db.peers.offsets(to, topic.clone(), vec![partition.index], StartPosition::Latest);
+    Ok(ends.await?.into_iter().max().unwrap_or_default())
+}
+
+/// Whether the forwarding queue of a partition has a batch of a commit up to `until`.
+async fn has_queued(db: &Database, partition: PartitionId, until: Csn) -> Result<bool> {
+    loop {
+        match db.read(partition, db.log.start_offset(partition), 1).await {
+            // The first batch has just been forwarded.
+            Err(StateError::OffsetOutOfRange { .. }) => {}
+            queued => return Ok(queued?.first().is_some_and(|first| first.envelope.csn <= until)),
+        }
+    }
+}
+
+impl DestinationReader {
+    /// The next batch of a partition that was appended during a replay's range. Returns `None` after the batches of the
+    /// commit `end`, and at their [`end_offset`](end_of_outputs), since other shards may keep appending. A later call
+    /// continues there.
+    pub(super) fn next_batch(
+        &mut self,
+        job: &Job,
+        partition: PartitionId,
+        end: Csn,
+        end_offset: Offset,
+    ) -> Result<Option<(WrittenBy, Envelope, RecordBatch)>> {
+        if self.next >= end_offset {
+            return Ok(None);
+        }
+        let db = &*job.db;
+        let catalog = db.views.catalog();
+        let remote = catalog.forwarded_to(partition).zip(catalog.topic_name(partition.topic));
+        let since = job.record.order.since;
+        let mut read = DestinationRead {
+            db,
+            since,
+            until: end,
+            partition,
+            remote,
+            bytes_max: REPLAY_READ_BYTES,
+            reader: self,
+        };
+        if read.reader.ahead.is_empty() && !job.wait(read.fill())? {
+            return Ok(None);
+        }
+
+        let (envelope, batch) = self.ahead[0].clone();
+        let written_by = match (remote, envelope.origin()) {
+            // Before a split, the commit itself has appended to the partition.
+            (Some((to, _)), None) if !db.siblings_at(envelope.csn).contains(&to) => {
+                WrittenBy::OtherShard
+            }
+            (None, _) | (_, None) => WrittenBy::Commit(envelope.csn),
+            (_, Some(origin)) if origin.shard != db.shard() => WrittenBy::OtherShard,
+            (_, Some(origin)) if origin.csn == Csn::ZERO => WrittenBy::UnknownCommit,
+            (_, Some(origin)) => WrittenBy::Commit(origin.csn),
+        };
+        if matches!(written_by, WrittenBy::Commit(csn) if csn > end) {
+            return Ok(None);
+        }
+        self.pass(&envelope);
+        Ok(Some((written_by, envelope, batch)))
+    }
+
+    /// Frees the batches that it has read ahead.
+    pub(super) fn shrink(&mut self) {
+        self.ahead = VecDeque::new();
+    }
+
+    /// Moves past the first batch that it has read ahead, which has this envelope.
+    fn pass(&mut self, envelope: &Envelope) {
+        self.next = envelope.end_offset();
+        self.passed_ts = envelope.append_ts;
+        self.ahead.pop_front();
+    }
 }
 
 impl OutputReader {
@@ -146,17 +273,9 @@ impl OutputReader {
         for (partition, wanted) in wanted {
             let remote = catalog.forwarded_to(partition).zip(catalog.topic_name(partition.topic));
             let reader = self.readers.entry(partition).or_default();
-            let search = Search {
-                db,
-                catalog,
-                commit,
-                partition,
-                remote,
-                bytes_max,
-                reader,
-                wanted,
-                next: 0,
-            };
+            let RecordedCommit { append_ts: since, csn: until, .. } = *commit;
+            let read = DestinationRead { db, since, until, partition, remote, bytes_max, reader };
+            let search = Search { read, catalog, wanted, next: 0 };
             self.runtime.block_on(search.run())?;
         }
         Ok(outputs)
@@ -170,13 +289,7 @@ fn outputs_without_content(
     commit: &RecordedCommit,
 ) -> (Vec<Vec<RecordedOutput>>, Vec<PartitionId>) {
     let decisions = &commit.decisions;
-    let names = Vec::from_iter(decisions.written.iter().map(|at| {
-        catalog.display_topic(if has_requests(catalog, at.topic) {
-            TopicId::REQUESTS
-        } else {
-            at.topic
-        })
-    }));
+    let names = Vec::from_iter(decisions.written.iter().map(|at| catalog.display_topic(at.topic)));
     let duplicates: HashSet<_> =
         decisions.duplicates.iter().map(|at| (at.written as usize, at.position)).collect();
     let mut hashes = decisions.output_hashes.iter().copied();
@@ -208,6 +321,7 @@ fn outputs_without_content(
                     hashes.next().unwrap_or(hash)
                 },
                 is_duplicate,
+                schedule_id: None,
             });
         }
         all.push(outputs);
@@ -215,24 +329,46 @@ fn outputs_without_content(
     (all, partitions)
 }
 
-/// Whether a lane writes only HTTP requests to a topic: those that are sent, or those that it withholds.
-fn has_requests(catalog: &Catalog, topic: TopicId) -> bool {
-    topic == TopicId::REQUESTS
-        || catalog.topic_name(topic).is_some_and(|name| catalog.has_user(name, Role::Corrections))
+/// The hashes that a decision may have for a stored output.
+pub(super) fn possible_hashes(mut write: RecordWrite) -> Vec<u32> {
+    write.record.headers.retain(|header| !header.is_reserved());
+    hashes_without_context(&mut write).0.into_flattened()
+}
+
+/// The recorded hash covers a create time and the two headers of a trace context only if the module has set them. The stored
+/// record does not show that, so this returns the hashes of each combination: those at index `n` omit the last `n` headers.
+/// It removes those headers from the record, and returns them too, the last one first.
+fn hashes_without_context(write: &mut RecordWrite) -> (Vec<[u32; 2]>, Vec<Header>) {
+    let mut hashes = Vec::new();
+    let mut context = Vec::new();
+    for _ in 0..3 {
+        hashes.push([false, true].map(|has_custom_time| {
+            write.has_custom_time = has_custom_time;
+            OutputsHash::default().add(write)
+        }));
+        let last = write
+            .record
+            .headers
+            .pop_if(|last| [spans::HEADER, spans::STATE_HEADER].contains(&&*last.name));
+        let Some(header) = last else { break };
+        context.push(header);
+    }
+    (hashes, context)
 }
 
 impl Search<'_> {
     async fn run(mut self) -> Result<()> {
-        let RecordedCommit { csn, append_ts, .. } = *self.commit;
+        let DestinationRead {
+            db, since: append_ts, until: csn, partition, remote, bytes_max, ..
+        } = self.read;
         // Before a split, the commit itself has appended to the partition.
-        let is_forwarded =
-            self.remote.is_some_and(|(to, _)| !self.db.siblings_at(csn).contains(&to));
-        while self.next < self.wanted.len() && self.fill().await? {
-            let (envelope, batch) = self.reader.ahead[0].clone();
+        let is_forwarded = remote.is_some_and(|(to, _)| !db.siblings_at(csn).contains(&to));
+        while self.next < self.wanted.len() && self.read.fill().await? {
+            let (envelope, batch) = self.read.reader.ahead[0].clone();
             let origin = if is_forwarded { envelope.origin() } else { None };
             // The commit of this shard that wrote the batch, if any did.
             let found = match origin {
-                Some(origin) if origin.shard == self.db.shard() => Some(origin.csn),
+                Some(origin) if origin.shard == db.shard() => Some(origin.csn),
                 _ if is_forwarded => None,
                 _ => Some(envelope.csn),
             };
@@ -243,19 +379,17 @@ impl Search<'_> {
                     self.identify(record);
                 }
             } else if origin.is_some_and(|origin| origin.csn == Csn::ZERO) {
-                self.reader.lost_ts = envelope.append_ts.plus_ms(SKEW_MS);
+                self.read.reader.lost_ts = envelope.append_ts.plus_ms(SKEW_MS);
             }
-            self.reader.next = envelope.end_offset();
-            self.reader.passed_ts = envelope.append_ts;
-            self.reader.ahead.pop_front();
+            self.read.reader.pass(&envelope);
         }
 
         // A read returns at least one batch, however large. That must not stay in memory.
-        self.reader.ahead.pop_back_if(|(envelope, _)| envelope.bytes as usize > self.bytes_max);
+        self.read.reader.ahead.pop_back_if(|(envelope, _)| envelope.bytes as usize > bytes_max);
         // Another shard drops duplicates on their arrival, which the decisions cannot show.
         if is_forwarded
-            && append_ts > self.reader.lost_ts
-            && self.catalog.deduplicated(self.partition.topic).is_some()
+            && append_ts > self.read.reader.lost_ts
+            && self.catalog.deduplicated(partition.topic).is_some()
         {
             for output in self.wanted {
                 output.is_duplicate = output.record.is_none();
@@ -266,29 +400,20 @@ impl Search<'_> {
 
     /// Gives a stored record to the next output that has its hash, if any does.
     fn identify(&mut self, record: Record) {
+        let is_delayed = self.read.partition == PartitionId::SCHEDULES;
+        let schedule_id = if is_delayed { ScheduleRecord::id_of(&record) } else { None };
         let Some(mut write) = self.decode(record) else { return };
+        let origin =
+            write.record.headers.iter().find(|header| header.is_control(ORIGIN_HEADER)).cloned();
         write.record.headers.retain(|header| !header.is_reserved());
 
-        // The recorded hash covers a create time and the two headers of a trace context only if the module has set them.
-        // The stored record does not show that, so each combination is tried. `hashes[n]` omits the last `n` headers.
-        let mut hashes = Vec::new();
-        let mut context = Vec::new();
-        for _ in 0..3 {
-            hashes.push([false, true].map(|has_custom_time| {
-                write.has_custom_time = has_custom_time;
-                OutputsHash::default().add(&write)
-            }));
-            let last = write
-                .record
-                .headers
-                .pop_if(|last| [spans::HEADER, spans::STATE_HEADER].contains(&&*last.name));
-            let Some(header) = last else { break };
-            context.push(header);
-        }
+        let (hashes, mut context) = hashes_without_context(&mut write);
         for (index, output) in self.wanted.iter_mut().enumerate().skip(self.next) {
             if let Some(added) = hashes.iter().position(|both| both.contains(&output.hash)) {
                 write.record.headers.extend(context.drain(added..).rev());
+                write.record.headers.extend(origin);
                 output.record = Some(write.record);
+                output.schedule_id = schedule_id;
                 self.next = index + 1;
                 return;
             }
@@ -300,21 +425,19 @@ impl Search<'_> {
         let to = |topic, record| {
             Some(RecordWrite::new(self.catalog.topic_name(topic)?.clone(), record, 0))
         };
-        let request = |record| RecordWrite::new(TopicName::requests(), record, 0);
-        match self.partition.topic {
+        match self.read.partition.topic {
             TopicId::SCHEDULES => {
                 let (schedule, record) = ScheduleRecord::delayed(record).ok()?;
                 Some(RecordWrite { deliver_at: Some(schedule.due), ..to(schedule.topic, record)? })
             }
-            TopicId::REQUESTS => Some(request(record)),
-            topic if has_requests(self.catalog, topic) => {
-                Correction::from_record(&record)?.content.map(request)
-            }
+            TopicId::REQUESTS => Some(RecordWrite::new(TopicName::requests(), record, 0)),
             topic => to(topic, record),
         }
     }
+}
 
-    /// Reads ahead if necessary. Returns false if the partition will get no further batch of the commit.
+impl DestinationRead<'_> {
+    /// Reads ahead if necessary. Returns false if the partition will get no further batch of the commits.
     async fn fill(&mut self) -> Result<bool> {
         let mut deadline = None;
         while self.reader.ahead.is_empty() {
@@ -340,9 +463,9 @@ impl Search<'_> {
 
     /// Reads ahead in a partition of this shard. Returns whether an open transaction holds batches back.
     async fn read_local(&mut self) -> Result<bool> {
-        let Self { db, partition, commit, ref mut reader, .. } = *self;
-        if reader.passed_ts.ms_until(commit.append_ts) > SKEW_MS {
-            reader.next = reader.next.max(db.log.offset_at(partition, commit.append_ts).await?);
+        let Self { db, partition, since, ref mut reader, .. } = *self;
+        if reader.passed_ts.ms_until(since) > SKEW_MS {
+            reader.next = reader.next.max(db.log.offset_at(partition, since).await?);
         }
         let ends = db.log.ends(partition);
         let from = db.log.after_accepted(partition, reader.next.max(ends.start));
@@ -354,10 +477,10 @@ impl Search<'_> {
         Ok(is_pending)
     }
 
-    /// Reads ahead in a partition of the shard `to`. Returns whether batches of the commit may become readable later.
+    /// Reads ahead in a partition of the shard `to`. Returns whether batches of the commits may become readable later.
     async fn read_remote(&mut self, to: ShardId, topic: &TopicName) -> Result<bool> {
-        let Self { db, partition, commit, ref mut reader, .. } = *self;
-        let since = commit.append_ts.minus_ms(SKEW_MS);
+        let Self { db, partition, until, ref mut reader, .. } = *self;
+        let since = self.since.minus_ms(SKEW_MS);
         if reader.passed_ts.ms_until(since) > SKEW_MS {
             let found = db
                 .peers
@@ -366,8 +489,7 @@ impl Search<'_> {
             reader.next = found.into_iter().fold(reader.next, Offset::max);
         }
         // The forwarding queue is read first: a batch that has left it by then has arrived in the other shard.
-        let queued = db.read(partition, db.log.start_offset(partition), 1).await?;
-        let mut is_pending = queued.first().is_some_and(|first| first.envelope.csn <= commit.csn);
+        let mut is_pending = has_queued(db, partition, until).await?;
         for chunk in db
             .peers
             .table(to, topic.clone(), vec![(partition.index, reader.next)], self.bytes_max)

@@ -1,6 +1,6 @@
 //! Commits the writes of a replay together with its progress, so that each is written once through any crash.
 
-use logmill_model::{BatchBuilder, CommitClass, PartitionId, RecordBatch};
+use logmill_model::{BatchBuilder, CommitClass, PartitionId, Record, RecordBatch};
 use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::limits::RUN_BYTES_MAX;
 use logmill_runtime::modules::outputs::BatchAccumulator;
@@ -8,6 +8,7 @@ use logmill_runtime::rules::wait::is_permanent;
 use logmill_runtime::rules::{OnFailure, count_duplicates, to_rejection};
 use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{DecisionsRecord, ReplaysRecord};
+use logmill_state::schedule_ids::Lock;
 use logmill_state::{Append, Commit, Precondition, Rejection};
 
 use super::Result;
@@ -18,7 +19,11 @@ use crate::{Error, RuntimeError, StateError};
 #[derive(Default)]
 pub(super) struct PendingCommit {
     writes: Vec<PendingWrite>,
-    /// The encoded size of `writes`.
+    /// Records for `_schedules`, which add or cancel delayed outputs.
+    schedules: Vec<Record>,
+    /// Keeps the delayed outputs that are canceled from being delivered until the commit is visible.
+    schedule_locks: Vec<Lock>,
+    /// The encoded size of `writes` and `schedules`.
     bytes: usize,
     /// The number of outcomes, counted from the first that has writes. The writes of one outcome are never
     /// divided between commits.
@@ -29,7 +34,7 @@ pub(super) struct PendingCommit {
     pub(super) decisions: Vec<DecisionsRecord>,
 }
 
-/// A shadow output, a correction, an emitted output or a dead letter.
+/// A shadow output, a correction, a withheld request or a dead letter.
 struct PendingWrite {
     write: RecordWrite,
     /// Chooses the partition if the record has no key.
@@ -43,9 +48,16 @@ impl PendingCommit {
         self.writes.push(PendingWrite { write, partition_seed });
     }
 
+    /// Adds a record for `_schedules` to the current outcome. A cancellation needs the lock of its delayed record.
+    pub(super) fn push_schedule(&mut self, record: Record, lock: Option<Lock>) {
+        self.bytes += BatchBuilder::encoded_bytes(&record);
+        self.schedules.push(record);
+        self.schedule_locks.extend(lock);
+    }
+
     /// Marks the end of an outcome, after which the commit may end.
     pub(super) fn end_outcome(&mut self) {
-        if !self.writes.is_empty() {
+        if !self.writes.is_empty() || !self.schedules.is_empty() {
             self.outcomes += 1;
         }
     }
@@ -109,6 +121,9 @@ impl PendingCommit {
             RuntimeError::State(StateError::ShuttingDown) => StateError::ShuttingDown,
             error => to_rejection(error).into(),
         })?;
+        for batch in RecordBatch::pack(self.schedules.iter().cloned())? {
+            appends.push(Append::new(PartitionId::SCHEDULES, batch));
+        }
         let class = if appends.is_empty() { CommitClass::Progress } else { CommitClass::Produce };
 
         appends.extend(ReplaysRecord::appends(&self.records)?);

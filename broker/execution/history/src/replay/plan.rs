@@ -8,10 +8,13 @@ use logmill_model::{
     StartPosition, StreamSpec, Timestamp, TopicName,
 };
 use logmill_state::database::Database;
-use logmill_state::internal::{RecordedOrder, ReplayInput, ReplayLane, ReplayRange};
+use logmill_state::internal::{
+    RecordedOrder, RepairRecord, ReplayInput, ReplayLane, ReplayRange, RestartPoint,
+};
 use logmill_wire::{ReplayId, ReplayRequest};
 
-use super::Result;
+use super::restart::read_points;
+use super::{Result, rejected};
 use crate::limits::REPLAY_START_MARGIN_MS;
 use crate::{CatalogError, Error};
 
@@ -80,7 +83,12 @@ pub(super) async fn plan(
     } else {
         for range in ranges {
             let inputs = vec![planner.input(*range)];
-            lanes.push(ReplayLane { source: range.source, selects_timers: false, inputs });
+            lanes.push(ReplayLane {
+                source: range.source,
+                selects_timers: false,
+                inputs,
+                restart: None,
+            });
         }
     }
 
@@ -90,7 +98,29 @@ pub(super) async fn plan(
     let is_open_ended = matches!(request.to, None | Some(StartPosition::Latest));
     let former_sources =
         former_sources.iter().filter_map(|topic| Some(catalog.topic(topic)?.id)).collect();
-    Ok(RecordedOrder { decisions_end, is_open_ended, lanes, former_sources })
+    let since = db.clock.now();
+    Ok(RecordedOrder { decisions_end, since, is_open_ended, lanes, former_sources })
+}
+
+/// The time of the oldest record or restart point of these lanes, or else the current time. No attempt is older than its
+/// record.
+pub(super) async fn oldest_time(db: &Database, lanes: &[ReplayLane]) -> Result<Timestamp> {
+    let mut oldest = db.clock.now();
+    for lane in lanes {
+        if let Some(point) = &lane.restart {
+            oldest = oldest.min(point.time);
+        }
+        for input in &lane.inputs {
+            let ends = db.log.ends(input.source);
+            let from = input.from.max(ends.start);
+            if from < ends.end
+                && let Some(first) = db.read(input.source, from, 1).await?.first()
+            {
+                oldest = oldest.min(first.envelope.append_ts);
+            }
+        }
+    }
+    Ok(oldest)
 }
 
 /// What is needed to plan any lane of one replay.
@@ -143,7 +173,7 @@ impl LanePlanner<'_> {
                 }
             }
         }
-        Ok(Some(ReplayLane { source: home, selects_timers, inputs }))
+        Ok(Some(ReplayLane { source: home, selects_timers, inputs, restart: None }))
     }
 
     /// Where the timers of a lane with these inputs start. Timers may be retained longer than the records between them, so
@@ -182,57 +212,84 @@ pub(super) fn inputs_of<'a>(
 /// The direction in which a start within an earlier repair moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MoveStart {
-    /// To the start of the repair, so that the replay covers at least the requested period.
+    /// To the nearest restart point of the repair, or else to its start, so that the replay covers at least the requested period.
     Back,
     /// To the end of the repair. That suffices for trying a candidate, and needs no older history.
     Forward,
 }
 
-/// Moves the start of each lane out of the deployment's earlier repairs. Within a repair's range, the logged state is
-/// the faulty version's, so no replay can start from it. Returns the oldest repair that has moved a start.
+/// Moves the start of each lane that lies within one of the deployment's earlier repairs. There, the logged state is the
+/// faulty version's, so a replay can start only at a restart point. Returns the oldest repair that has moved a start.
 ///
 /// # Errors
 ///
 /// [`Error::HistoryGone`] if retention has removed the new start, and the module has state.
-pub(super) fn move_starts(
+pub(super) async fn move_starts(
     db: &Database,
     deployment: DeploymentId,
     settings: &DeploymentSpec,
     order: &mut RecordedOrder,
     direction: MoveStart,
 ) -> Result<Option<ReplayId>> {
-    let replays = db.views.replays();
     let mut moved_by = None;
-    // A later repair starts before an earlier one or after it, so no move leads into another one.
-    for (id, repair) in replays.repairs_of(deployment).rev() {
-        for lane in &mut order.lanes {
+    // The latest repair that covers a start has the right state there.
+    for (id, repair) in repairs_of(db, deployment).into_iter().rev() {
+        let points = read_points(db, &repair).await?;
+        for lane in order.lanes.iter_mut().filter(|lane| lane.restart.is_none()) {
             let is_in_lane = |range: &ReplayRange| match settings.stream() {
                 Some(stream) => stream.lane_of(range.source.index) == lane.source.index,
                 None => range.source == lane.source,
             };
-            let repaired: Vec<_> = repair.ranges.iter().copied().filter(is_in_lane).collect();
+            let mut repaired: Vec<_> = repair.ranges.iter().copied().filter(is_in_lane).collect();
             if !starts_within(&lane.inputs, &repaired) {
                 continue;
             }
 
             moved_by = Some(id);
+            if direction == MoveStart::Forward {
+                repaired.into_iter().for_each(|range| move_after(&mut lane.inputs, range));
+                continue;
+            }
+            let own_points = points.iter().filter(|point| point.lane == lane.source);
+            lane.restart = own_points.rev().find(|point| precedes(point, &lane.inputs)).cloned();
+            if let Some(point) = &lane.restart {
+                repaired.iter_mut().for_each(|range| begin_at(range, point));
+            }
+
             for range in repaired {
-                if direction == MoveStart::Forward {
-                    move_after(&mut lane.inputs, range);
-                    continue;
-                }
                 let retained_from = db.log.start_offset(range.source);
                 if range.from < retained_from && has_state(db, deployment, settings) {
                     let why = format!(
-                        "this start is within repair {id}, whose first records were removed"
+                        "this start is within repair {id}, and retention has removed the records after its nearest restart point"
                     );
-                    return Err(Error::history_gone(why, repair.applied_ts.plus_ms(1)));
+                    let removed_ts =
+                        db.views.last_removed_ts(range.source).unwrap_or(repair.applied_ts);
+                    return Err(suggest_start(db, deployment, why, removed_ts.plus_ms(1)).await);
                 }
                 move_before(&mut lane.inputs, range, retained_from);
             }
         }
     }
     Ok(moved_by)
+}
+
+/// The committed repairs of a deployment, oldest first.
+fn repairs_of(db: &Database, deployment: DeploymentId) -> Vec<(ReplayId, RepairRecord)> {
+    db.views.replays().repairs_of(deployment).map(|(id, repair)| (id, repair.clone())).collect()
+}
+
+/// Whether the lane had attempted no record of these inputs at a restart point.
+fn precedes(point: &RestartPoint, inputs: &[ReplayInput]) -> bool {
+    point.next.iter().all(|(source, next)| {
+        inputs.iter().all(|input| input.source != *source || *next <= input.from)
+    })
+}
+
+/// Shortens a repaired range to its part after a restart point.
+fn begin_at(repaired: &mut ReplayRange, point: &RestartPoint) {
+    if let Some((_, next)) = point.next.iter().find(|(source, _)| *source == repaired.source) {
+        repaired.from = *next;
+    }
 }
 
 /// Whether a lane's inputs start neither before all of a repair's ranges in that lane, nor after all of them. A
@@ -265,7 +322,7 @@ fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_fr
     }
 }
 
-/// The error for history that is gone before a `time`. It suggests a start that no repair moves back.
+/// The error for history that is gone before a `time`. It suggests a start that no repair moves back before it.
 pub(super) async fn suggest_start(
     db: &Database,
     deployment: DeploymentId,
@@ -277,17 +334,32 @@ pub(super) async fn suggest_start(
     if time.ms_until(db.clock.now()) > LONG_HISTORY_MS {
         time = time.plus_ms(REPLAY_START_MARGIN_MS);
     }
-    let replays = db.views.replays();
-    for (_, repair) in replays.repairs_of(deployment) {
+    for (_, repair) in repairs_of(db, deployment) {
+        // Without its points, the suggestion is only later than necessary.
+        let points = read_points(db, &repair).await.unwrap_or_default();
+        let mut earliest = time;
         for range in &repair.ranges {
             let start = db.position(range.source, StartPosition::Time(time)).await;
-            let is_before_repair = start.is_ok_and(|start| start <= range.from);
-            if !is_before_repair {
-                time = time.max(repair.applied_ts.plus_ms(1));
+            if start.is_ok_and(|start| start <= range.from || start >= range.to) {
+                continue;
             }
+            let has_source = |point: &&RestartPoint| {
+                point.next.iter().any(|(source, _)| *source == range.source)
+            };
+            let next_point = points.iter().filter(has_source).find(|point| point.time >= time);
+            earliest =
+                earliest.max(next_point.map_or(repair.applied_ts, |point| point.time).plus_ms(1));
         }
+        time = earliest;
     }
     Error::history_gone(why, time)
+}
+
+/// The error of a repair that has an end position, although its module has state.
+pub(super) fn end_with_state_error() -> Error {
+    rejected(
+        "--to combines with --apply only for a module without state, because later records depend on the state",
+    )
 }
 
 /// Whether a deployment is a stream module, or has ever set state.
@@ -344,6 +416,23 @@ mod tests {
             assert!(!starts_within(&forward, &REPAIRED), "{forward:?}");
             assert_eq!((back[0].from.0, forward[0].from.0), (starts[0].1.min(10), 20));
         }
+    }
+
+    #[test]
+    fn a_start_moves_back_only_to_a_restart_point_that_precedes_all_its_inputs() {
+        let next = vec![(ORDERS, Offset(14)), (TIMERS, Offset(4))];
+        let pages = Offset::ZERO..Offset::ZERO;
+        let point = RestartPoint { lane: TIMERS, time: Timestamp(1), commit_hash: 0, next, pages };
+        assert!(!precedes(&point, &inputs(&[(ORDERS, 13), (TIMERS, 5)])));
+        assert!(!precedes(&point, &inputs(&[(ORDERS, 15), (TIMERS, 3)])));
+
+        let mut moved = inputs(&[(ORDERS, 17), (TIMERS, 4)]);
+        assert!(precedes(&point, &moved));
+        for mut range in REPAIRED {
+            begin_at(&mut range, &point);
+            move_before(&mut moved, range, Offset::ZERO);
+        }
+        assert_eq!(moved, inputs(&[(ORDERS, 14), (TIMERS, 4)]));
     }
 
     #[test]

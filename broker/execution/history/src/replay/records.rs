@@ -58,17 +58,26 @@ impl ReplayRecords {
 
         // One part of a spread replay may be done when the others are canceled.
         let cancels_finished_part =
-            before.state == ReplayState::Done && record.state == ReplayState::Canceled;
+            before.state.has_finished() && record.state == ReplayState::Canceled;
         if before.state.has_ended() && !cancels_finished_part {
             return Ok(());
         }
         self.commit(id, record, Vec::new()).await
     }
 
-    /// Ends a replay as done or as failed.
+    /// Ends a replay as done, as incomplete or as failed.
     pub(super) async fn end(&self, id: ReplayId, failure: Option<&Error>) -> Result<()> {
         let end = |record: &mut ReplayRecord| {
-            record.state = if failure.is_some() { ReplayState::Failed } else { ReplayState::Done };
+            let mut repair = record.repair.iter();
+            record.state = if failure.is_some() {
+                ReplayState::Failed
+            } else if repair
+                .any(|summary| !summary.incomplete_reasons(record.name.as_str()).is_empty())
+            {
+                ReplayState::Incomplete
+            } else {
+                ReplayState::Done
+            };
             record.earliest_start = failure.and_then(Error::earliest_start);
             record.reason = failure.map(|error| match error {
                 Error::Catalog(CatalogError::UnknownDeployment(_)) => {

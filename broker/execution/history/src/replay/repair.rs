@@ -2,67 +2,64 @@
 //!
 //! A repair must replace the state of lanes that keep changing it, and replaying days of history takes too long to stop
 //! them meanwhile. So it works like the live migration of a virtual machine, in *rounds*. Each round replays what the
-//! lanes have committed since the previous one, and only the final, short round stops them.
+//! lanes have committed since the previous one, and only the final round stops them. That replays few records, but also
+//! logs a step for each key and HTTP request that differs.
 //!
 //! | Phase | Lanes | Work |
 //! |---|---|---|
 //! | 1. Preview | Run | Replays the history, and stores a summary of the differences |
 //! | 2. Confirmation | Run | Waits for the user |
 //! | 3. Catch-up | Run | Makes further rounds, and logs their [amendments](super::amendments) |
-//! | 4. Commit | Stopped | Makes the final round, logs the changes of [`state`], claims and dead letters, commits everything with one record, and applies the [swap](logmill_runtime::lanes::deployment_store::swap) |
-//! | 5. Publication | Run | Writes the corrections |
+//! | 4. Commit | Stopped | Makes the final round, logs the changes of [`state`], claims, dead letters, [`requests`] and [last values](super::last_values), commits everything with one record, and applies the [swap](logmill_runtime::lanes::deployment_store::swap) |
+//! | 5. Publication | Run | Writes the corrections and the withheld requests |
 //!
 //! **Nothing has an effect before the record of phase 4, and the repair cannot fail after it.** Until then, it computes
 //! its result again after a restart, or if a lane or an operator changes something that the result depends on.
 
+mod lane;
 mod publish;
+mod requests;
 mod state;
 
-use std::ops::Range;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
-use logmill_model::{Csn, Offset, PartitionId, Timer};
+use logmill_model::{Offset, PartitionId, TopicName};
 use logmill_runtime::rules::OnFailure;
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    RecordPosition, RepairPhase, RepairRecord, ReplayInput, ReplayPeriod, ReplayRange,
-    ReplayRecord, ReplaysRecord, SwapStep,
+    RepairPhase, RepairRecord, ReplayInput, ReplayRange, ReplayRecord, ReplaysRecord, SwapStep,
 };
-use logmill_state::store::scratch_state;
-use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{RepairChoices, RepairCounts, RepairSummary, ReplayState};
+use parking_lot::Mutex;
 
 use super::amendments::RepairEntry;
-use super::analysis::{Analysis, LaneAnalysis};
+use super::analysis::Analysis;
+use super::downstream;
 use super::events::Selection;
-use super::findings::Findings;
 use super::job::{Job, POLL_INTERVAL};
-use super::lane::LaneReplay;
+use super::last_values::{Coverage, LastValues};
 use super::pages::Pages;
 use super::pending_commit::PendingCommit;
 use super::plan::has_state;
 use super::version::Version;
 use super::{Result, rejected};
-use crate::limits::{REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX};
+use crate::limits::{
+    REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX, REPAIR_STALL_MAX,
+};
 use crate::{Error, StateError};
-use state::{LiveStateLoader, StateComparison};
+use lane::{LaneRepair, Round, RoundContext};
+use requests::{RequestIndex, RequestSteps};
+use state::LiveStateLoader;
 
 /// When a confirmed repair stops the deployment's lanes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopLanes {
-    /// Only for the final round, which is short.
+    /// Only for the final round.
     ForFinalRound,
     /// For the whole computation. This is the fallback if running lanes have repeatedly outdated the result.
     OnConfirmation,
-}
-
-/// The kind of a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Round {
-    /// Another round follows, so the differences of state are only counted and remembered.
-    Intermediate,
-    /// The lanes are stopped, and the differences of state become the steps of the swap.
-    Final,
 }
 
 /// The uncommitted result of a repair, as of its latest round.
@@ -74,18 +71,22 @@ struct Repair<'a> {
     version: Version,
     /// The lanes that have attempts in the repair's range.
     lanes: Vec<LaneRepair<'a>>,
+    last_values: Arc<Mutex<LastValues>>,
+    requests: RequestIndex,
+    /// The [`RepairEntry`]s of the final round that belong to no lane.
+    entries: Pages,
+    /// The [`SwapStep`]s that belong to no lane.
+    swap: Pages,
     summary: RepairSummary,
 }
 
-/// One lane's part of a [`Repair`].
-struct LaneRepair<'a> {
-    replay: LaneReplay<'a>,
-    /// `None` before the first round.
-    comparison: Option<StateComparison>,
-    /// The lane's differences as of the latest round, until they are added to the repair's summary.
-    summary: RepairSummary,
-    /// The IDs of the retractions that keep first effects of this lane from being emitted.
-    blocking_retractions: Pages,
+/// Where the pages of a repair begin in `_repairs`.
+#[derive(Clone, Copy)]
+struct FirstPages {
+    /// The contents of its restart points, which are the first of all.
+    restart_contents: Offset,
+    restart_points: Offset,
+    amendments: Offset,
 }
 
 /// The properties of the deployment whose change outdates a result.
@@ -114,6 +115,10 @@ impl<Lock> Drop for StoppedLanes<'_, Lock> {
 /// Continues a repair from its durable phase to the end.
 pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
     let committed = || job.db.views.replays().repair(job.id);
+    if job.record.state == ReplayState::Paused {
+        job.sleep_until(Instant::now() + REPAIR_STALL_MAX)?;
+        return Err(rejected("it was paused for a day, and has changed nothing"));
+    }
     if committed().is_none() {
         // After a restart, the stored summary may already await its confirmation, or have it.
         let mut previewed = None;
@@ -126,7 +131,7 @@ pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
             previewed = Some(repair);
         }
         let choices = await_confirmation(job)?;
-        apply(job, previewed, choices, stop)?;
+        apply(job, previewed, &choices, stop)?;
     }
 
     // Completes a swap that a restart has interrupted.
@@ -142,13 +147,12 @@ fn await_confirmation(job: &Job) -> Result<RepairChoices> {
     loop {
         // Keeps a confirmation from being acknowledged while the repair gives up.
         let control = job.wait_unless_stopped(job.control.lock())?;
-        if let Some(choices) = job.current_record().choices {
+        if let Some(choices) = job.current_record().choices.clone() {
             return Ok(choices);
         }
         if Instant::now() > deadline {
-            let failure = rejected("it was not confirmed within an hour");
-            job.wait(job.records.end(job.id, Some(&failure)))?;
-            return Err(failure);
+            job.wait(job.records.update(job.id, |record| record.state = ReplayState::Previewed))?;
+            return Err(rejected("it was not confirmed within an hour"));
         }
         drop(control);
 
@@ -161,7 +165,7 @@ fn await_confirmation(job: &Job) -> Result<RepairChoices> {
 fn apply(
     job: &Job,
     previewed: Option<Repair<'_>>,
-    choices: RepairChoices,
+    choices: &RepairChoices,
     stop: StopLanes,
 ) -> Result<()> {
     job.make_urgent();
@@ -174,7 +178,7 @@ fn apply(
         None => Repair::compute(job)?,
     };
 
-    let first_page = repair.next_page();
+    let first_pages = repair.log_restart_points()?;
     repair.catch_up(choices)?;
 
     let _stopped = match already_stopped {
@@ -183,7 +187,7 @@ fn apply(
     };
     repair.next_round(Round::Final)?;
     repair.log_amendments(choices)?;
-    repair.commit(first_page)
+    repair.commit(first_pages)
 }
 
 fn stop_lanes(job: &Job) -> Result<StoppedLanes<'_, impl Sized>> {
@@ -202,18 +206,12 @@ fn check_version_is_active(job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// The error of a repair that has an end position, although its module has state.
-pub(super) fn end_with_state_error() -> Error {
-    rejected(
-        "--to combines with --apply only for a module without state, because later records depend on the state",
-    )
-}
-
 impl Basis {
     /// Reads the current basis. Fails if the repair can no longer be applied at all.
     fn read(job: &Job) -> Result<Self> {
         let Job { db, record, .. } = job;
         check_version_is_active(job)?;
+        downstream::check_unchanged(db, &record.version.version.settings, &record.outputs)?;
 
         let mut inputs = Vec::new();
         for (lane, cursor) in db.views.lanes_of(record.deployment) {
@@ -234,21 +232,32 @@ impl<'a> Repair<'a> {
         let basis = Basis::read(job)?;
         let (analysis, mut versions) = Analysis::new(job)?;
         let version = versions.swap_remove(0);
-        let summary = RepairSummary::default();
-        let mut repair = Self { job, basis, analysis, version, lanes: Vec::new(), summary };
+        let db = &job.db;
+        let mut repair = Self {
+            job,
+            basis,
+            analysis,
+            version,
+            lanes: Vec::new(),
+            last_values: Arc::new(Mutex::new(LastValues::new(db))),
+            requests: RequestIndex::new(db),
+            entries: Pages::new(db),
+            swap: Pages::new(db),
+            summary: RepairSummary::default(),
+        };
         repair.analyze_new_commits()?;
 
         // A lane without a window has no attempt in the range. The active version makes all its later attempts, so
         // these need no repair either, and the set of lanes never changes.
         let selection = if repair.basis.has_state { Selection::All } else { Selection::Ranges };
         for lane in repair.analysis.lanes.values().filter(|lane| lane.window.is_some()) {
-            let versions = std::slice::from_ref(&repair.version);
-            repair.lanes.push(LaneRepair {
-                replay: LaneReplay::new(job, lane, versions, selection)?,
-                comparison: None,
-                summary: RepairSummary::default(),
-                blocking_retractions: Pages::new(&job.db),
-            });
+            repair.lanes.push(LaneRepair::new(
+                job,
+                lane,
+                &repair.version,
+                selection,
+                &repair.last_values,
+            )?);
         }
 
         repair.replay_lanes(Round::Intermediate)?;
@@ -299,10 +308,73 @@ impl<'a> Repair<'a> {
         for lane in &mut self.lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
         }
+        self.compare_last_values(round)?;
+        self.decide_requests(round)?;
+        self.list_affected_stages();
+        self.version.owners.check_watched_keys()?;
         self.version.owners.each_new(|_, _| {
             self.summary.counts.claims += 1;
             Ok(())
         })
+    }
+
+    fn compare_last_values(&mut self, round: Round) -> Result<()> {
+        let coverage =
+            Coverage { end: self.analysis.end, is_from_beginning: self.analysis.is_from_beginning };
+        let swap = (round == Round::Final).then_some(&mut self.swap);
+        self.last_values.lock().compare(self.job, coverage, &mut self.summary, swap)
+    }
+
+    fn decide_requests(&mut self, round: Round) -> Result<()> {
+        let steps = (round == Round::Final)
+            .then_some(RequestSteps { entries: &mut self.entries, swap: &mut self.swap });
+        let changes = Vec::from_iter(self.lanes.iter_mut().map(|lane| &lane.findings().requests));
+        self.requests.decide(
+            self.job,
+            &changes,
+            &self.analysis.arrived_requests,
+            &mut self.summary,
+            steps,
+        )
+    }
+
+    /// The output topics in which this repair has found differences.
+    fn corrected_topics(&mut self) -> BTreeSet<TopicName> {
+        let mut topics = self.summary.rewritten_topics.clone();
+        for lane in &mut self.lanes {
+            topics.extend(lane.findings().corrected_topics.iter().cloned());
+        }
+        topics
+    }
+
+    fn topics_with_delays(&mut self) -> BTreeSet<TopicName> {
+        self.lanes.iter_mut().flat_map(|lane| lane.findings().topics_with_delays.clone()).collect()
+    }
+
+    /// Adds the readers of corrected outputs to the summary, and the sources that have been corrected. Those of earlier
+    /// repairs count too, since repeating a repair does not put their readers right.
+    fn list_affected_stages(&mut self) {
+        let record = &self.job.record;
+        let settings = &record.version.version.settings;
+        let mut corrected = self.corrected_topics();
+
+        let replays = self.job.db.views.replays();
+        for (_, repair) in
+            replays.repairs().filter(|(_, repair)| repair.applied_ts >= record.order.since)
+        {
+            if repair.deployment == record.deployment {
+                corrected.extend(repair.corrected_topics.iter().cloned());
+            } else {
+                let inputs = settings.on.iter().chain(settings.tables());
+                let corrected_inputs =
+                    inputs.filter(|topic| repair.corrected_topics.contains(*topic));
+                self.summary.corrected_sources.extend(corrected_inputs.cloned());
+            }
+        }
+
+        let readers =
+            record.outputs.downstream.iter().filter(|reader| corrected.contains(&reader.topic));
+        self.summary.readers = readers.cloned().collect();
     }
 
     /// The number of records and timers that all rounds have replayed.
@@ -327,7 +399,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Makes rounds while the lanes run, until little remains for the final one.
-    fn catch_up(&mut self, choices: RepairChoices) -> Result<()> {
+    fn catch_up(&mut self, choices: &RepairChoices) -> Result<()> {
         for _ in 0..REPAIR_ROUNDS_MAX {
             let records_before = self.replayed_records();
             self.next_round(Round::Intermediate)?;
@@ -351,35 +423,50 @@ impl<'a> Repair<'a> {
         self.job.db.pages_end(self.job.record.deployment)
     }
 
-    /// Logs the amendments that were found since the last call. Fails if the result now needs a choice that the user
-    /// has not made.
-    fn log_amendments(&mut self, choices: RepairChoices) -> Result<()> {
-        if let Some(why) = self.summary.objection(choices) {
-            return Err(rejected(why));
+    /// Logs the restart points of the first round, while the lanes run.
+    fn log_restart_points(&mut self) -> Result<FirstPages> {
+        let restart_contents = self.next_page();
+        let mut list = Pages::new(&self.job.db);
+        for lane in &mut self.lanes {
+            lane.log_restart_points(self.job, &mut list)?;
         }
+        let restart_points = self.next_page();
+        list.write(self.job)?;
+        Ok(FirstPages { restart_contents, restart_points, amendments: self.next_page() })
+    }
+
+    /// Logs the amendments that were found since the last call. Fails if the result now has an impact that the user
+    /// has not accepted.
+    fn log_amendments(&mut self, choices: &RepairChoices) -> Result<()> {
+        self.summary.check_accepted(choices).map_err(rejected)?;
         for lane in &mut self.lanes {
             lane.findings().entries.write(self.job)?;
         }
         Ok(())
     }
 
-    /// Commits the result of the final round, and swaps it in. Its amendments begin at `first_page`.
-    fn commit(mut self, first_page: Offset) -> Result<()> {
+    /// Commits the result of the final round, and swaps it in.
+    fn commit(mut self, first: FirstPages) -> Result<()> {
         let Job { db, id, record, store, .. } = self.job;
-        let (amendments, swap) = self.log_remaining_pages(first_page)?;
+        let swap_start = self.log_remaining_pages()?;
+        let end = self.next_page();
 
         let mut replay = Box::new(ReplayRecord::clone(&self.job.current_record()));
-        replay.repair = Some(std::mem::take(&mut self.summary));
+        replay.repair = Some(self.summary.clone());
         let mut records = vec![ReplaysRecord::Replay(*id, Some(replay))];
-        let has_changes = first_page < swap.end;
+        let has_changes = first.amendments < end;
         if has_changes {
             let repair = RepairRecord {
                 deployment: record.deployment,
                 ranges: self.covered_ranges(),
                 applied_ts: db.entry_time(),
                 swapped_ts: None,
-                amendments,
-                swap,
+                corrected_topics: self.corrected_topics(),
+                topics_with_delays: self.topics_with_delays(),
+                first_page: first.restart_contents,
+                restart_points: first.restart_points..first.amendments,
+                amendments: first.amendments..swap_start,
+                swap: swap_start..end,
                 phase: RepairPhase::Swapping,
             };
             records.push(ReplaysRecord::Repair(*id, Some(repair)));
@@ -389,40 +476,29 @@ impl<'a> Repair<'a> {
         Ok(self.job.wait(store.recover(db))?)
     }
 
-    /// Logs what only the final round knows, and returns the pages of the amendments and of the swap. The pages between
-    /// the two hold the blocking retractions.
-    fn log_remaining_pages(
-        &mut self,
-        first_page: Offset,
-    ) -> Result<(Range<Offset>, Range<Offset>)> {
+    /// Logs what only the final round knows: the last amendments, and then the swap. Returns the swap's first page.
+    fn log_remaining_pages(&mut self) -> Result<Offset> {
         let job = self.job;
 
         // Later replays need every new claim. The lanes need only the claims that are still within the window.
-        let mut claim_entries = Pages::new(&job.db);
-        let mut claim_steps = Pages::new(&job.db);
         let owners = &self.version.owners;
         let window_start = job.db.clock.now().minus_ms(owners.window_ms);
         owners.each_new(|key, (record, time)| {
             let hash = Fingerprint::from_key(&key).hash();
-            claim_entries.push(&RepairEntry::Claim(hash, (record, time)))?;
+            self.entries.push(&RepairEntry::Claim(hash, (record, time)))?;
             if time > window_start {
-                claim_steps.push(&SwapStep::Claim(key, record, time))?;
+                self.swap.push(&SwapStep::Claim(key, record, time))?;
             }
             Ok(())
         })?;
-        claim_entries.write(job)?;
-        let amendments = first_page..self.next_page();
-
-        for lane in &mut self.lanes {
-            lane.blocking_retractions.write(job)?;
-        }
+        self.entries.write(job)?;
 
         let swap_start = self.next_page();
         for lane in &mut self.lanes {
             lane.findings().swap.write(job)?;
         }
-        claim_steps.write(job)?;
-        Ok((amendments, swap_start..self.next_page()))
+        self.swap.write(job)?;
+        Ok(swap_start)
     }
 
     /// The offsets that the repair covers, in each partition in which its lanes have attempts.
@@ -470,109 +546,10 @@ fn covered_range(
     }
 }
 
-/// What all lanes share in one round.
-struct RoundContext<'a> {
-    job: &'a Job,
-    round: Round,
-    /// The last commit that the round covers.
-    end: Csn,
-    /// See [`has_state`].
-    has_state: bool,
-    live_state: LiveStateLoader,
-}
-
-impl LaneRepair<'_> {
-    fn findings(&mut self) -> &mut Findings {
-        self.replay.findings.as_mut().expect("the replay of a repair has findings")
-    }
-
-    /// Replays the lane's new commits, and compares the resulting state with the live one.
-    fn run_round(&mut self, context: &RoundContext<'_>, analysis: &LaneAnalysis) -> Result<()> {
-        let job = context.job;
-        let previous = self.comparison.take();
-        if previous.is_none()
-            && let Some(window) = &analysis.window
-        {
-            self.replay.enter(window)?;
-        }
-        let lane = self.replay.id;
-        let mut comparison =
-            StateComparison::advance(job, previous, lane, context.end, &context.live_state)?;
-
-        self.replay.play(analysis, ReplayPeriod::Recorded)?;
-        self.follow_cursor(context)?;
-        self.replay.complete()?;
-        if context.has_state || self.replay.runner.state().has_changed {
-            self.check_state_is_complete(job)?;
-        }
-
-        let findings = self.replay.findings.as_mut().expect("the replay of a repair has findings");
-        self.blocking_retractions = Pages::new(&job.db);
-        self.summary =
-            findings.summarize(&job.db.views.catalog(), &mut self.blocking_retractions)?;
-        let swap = match context.round {
-            Round::Intermediate => None,
-            Round::Final => Some(&mut findings.swap),
-        };
-        comparison.compare(job, lane, &mut self.replay.runner, &mut self.summary, swap)?;
-        self.comparison = Some(comparison);
-        Ok(())
-    }
-
-    /// Applies the changes of state that the lane's cursor shows, but none of its decisions do.
-    fn follow_cursor(&mut self, context: &RoundContext<'_>) -> Result<()> {
-        let db = &context.job.db;
-        let Some(cursor) = db.views.cursor(self.replay.id) else {
-            return Err(rejected("a source was removed during the repair"));
-        };
-
-        let replayed_history = self.replay.events.epoch.map(|epoch| epoch.history_ts);
-        if replayed_history.is_some_and(|history_ts| history_ts != cursor.record.history_ts()) {
-            // A reset has forgotten the state since the lane's last commit.
-            self.replay.runner.restart_with(scratch_state(db));
-        }
-        if context.round == Round::Final && self.replay.runner.consumer.stream.is_some() {
-            self.remove_unattempted_timers(&cursor)?;
-        }
-        Ok(())
-    }
-
-    /// A crash may have parked a timer without an attempt. The lane will run it from its record, so it must leave the
-    /// repaired state too, or it would fire twice.
-    fn remove_unattempted_timers(&mut self, cursor: &LaneCursor) -> Result<()> {
-        for (offset, parked) in cursor.parked_records.range(..) {
-            if parked.failed.is_some() || parked.place.is_some() {
-                continue;
-            }
-            let position = RecordPosition { partition: self.replay.id.source, offset };
-            if let Some(stored) = self.replay.events.history.record(position)?
-                && let Ok(timer) = Timer::try_from(&stored.record.to_record())
-            {
-                self.replay.runner.state().remove_timer(&timer)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails unless the repaired state has the effects of all records up to now. Otherwise the swap would lose some.
-    fn check_state_is_complete(&mut self, job: &Job) -> Result<()> {
-        if let Some((RecordPosition { partition, offset }, time)) = self.findings().omitted {
-            let topic = job.db.views.catalog().display_topic(partition.topic);
-            let why = format!(
-                "the record at {topic}/{} offset {offset} was removed, or may not be read",
-                partition.index
-            );
-            return Err(Error::history_gone(why, time.plus_ms(1)));
-        }
-        if !job.record.order.is_open_ended {
-            return Err(end_with_state_error());
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use logmill_model::TopicId;
 
     use super::*;

@@ -10,21 +10,22 @@ use logmill_catalog::settings::placement::shards_for;
 use logmill_catalog::settings::{ResolvedSettings, unknown_version};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
-    DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName,
+    DeploymentId, DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName,
 };
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
 use logmill_state::internal::{
-    RecordedOrder, ReplayRange, ReplayRecord, ReplayedVersion, VersionRecord,
+    RecordedOrder, RepairHold, ReplayOutputs, ReplayRange, ReplayRecord, ReplayedVersion,
+    VersionRecord,
 };
 use logmill_wire::{
-    DeployRequest, ReplayBaseline, ReplayMode, ReplayRemoval, ReplayRequest, ReplayState,
+    DeployRequest, RepairImpact, ReplayBaseline, ReplayMode, ReplayRemoval, ReplayRequest,
+    ReplayState,
 };
 
-use super::plan::{MoveStart, has_state};
-use super::repair::end_with_state_error;
+use super::plan::{MoveStart, end_with_state_error, has_state};
 use super::stateless::{checks, is_stateless};
-use super::{Result, module_of, placement, plan, rejected};
+use super::{Result, downstream, module_of, placement, plan, rejected};
 use crate::{CatalogError, Error, StateError};
 
 /// A request, and what is needed to resolve it.
@@ -56,6 +57,15 @@ impl Resolver<'_> {
             return Err(rejected("rate must be at least 1/s"));
         }
         let is_repair = request.mode == ReplayMode::Repair;
+        if !request.accept.is_empty() && !is_repair {
+            return Err(rejected("only a repair can accept an impact"));
+        }
+        if let Some(impact) = request.accept.iter().find(|it| **it != RepairImpact::MissedOutputs) {
+            return Err(rejected(format!("{impact} is accepted when the repair is confirmed")));
+        }
+        if request.part_of.is_none() && !request.downstream.is_empty() {
+            return Err(rejected("only a broker may set `downstream`"));
+        }
         if is_repair && let Some(active) = catalog.settings(name) {
             check_repair_options(request)?;
             if request.to.is_some() && has_state(db, deployment.id, active) {
@@ -88,12 +98,14 @@ impl Resolver<'_> {
 
         let mut order = plan::plan(db, request, deployment.id, settings, &former, &ranges).await?;
         let direction = if version.is_candidate { MoveStart::Forward } else { MoveStart::Back };
-        let moved_by = plan::move_starts(db, deployment.id, settings, &mut order, direction)?;
+        let moved_by =
+            plan::move_starts(db, deployment.id, settings, &mut order, direction).await?;
         for lane in &mut order.lanes {
             lane.inputs.retain(|input| input.from < input.to);
         }
         // A candidate is also tried on the state of the lanes that have no record in the period.
         order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
+        order.since = plan::oldest_time(db, &order.lanes).await?;
 
         let record = ReplayRecord {
             deployment: deployment.id,
@@ -103,6 +115,8 @@ impl Resolver<'_> {
             rate: request.rate,
             rate_shares: placement::rate_shares(request, &deployment.shards),
             shards: placement::parts(&deployment.shards),
+            outputs: self.outputs(settings),
+            hold: self.repair_hold(deployment.id, settings, order.since),
             moved_by,
             earliest_start: None,
             repair: None,
@@ -118,6 +132,38 @@ impl Resolver<'_> {
             ended_ts: None,
         };
         Ok((record, hold))
+    }
+
+    /// The readers and the properties of the outputs of a version with these settings.
+    fn outputs(&self, settings: &DeploymentSpec) -> ReplayOutputs {
+        let Self { db, catalog, principal, request, .. } = *self;
+        let downstream = match request.part_of {
+            Some(_) => request.downstream.clone(),
+            None => downstream::find(db, catalog, principal, &request.name, settings),
+        };
+        let compacted = downstream::compacted_outputs(catalog, settings);
+        let may_be_missed = request.accept.contains(&RepairImpact::MissedOutputs);
+        ReplayOutputs { downstream, compacted, may_be_missed }
+    }
+
+    /// What a repair holds if its attempts were all made `since` a time. `None` for other replays.
+    fn repair_hold(
+        &self,
+        deployment: DeploymentId,
+        settings: &DeploymentSpec,
+        since: Timestamp,
+    ) -> Option<RepairHold> {
+        // The cleaner goes on until the hold is committed, which takes much less than this part of the margin.
+        const MARGIN_PARTS: u64 = 10;
+        if self.request.mode != ReplayMode::Repair {
+            return None;
+        }
+        let slack_ms = self.db.state_margin_ms_of(deployment) / MARGIN_PARTS;
+        Some(RepairHold {
+            // The claims of the window before the first attempt are read too.
+            since: since.minus_ms(settings.consumer()?.idempotency_window_ms),
+            state_known_since: self.db.state_retained_since_of(deployment).plus_ms(slack_ms),
+        })
     }
 
     /// The version to replay and the one to compare it with, once they are authorized and compiled.
@@ -270,6 +316,11 @@ impl Resolver<'_> {
             return Err(self.no_such_partition());
         }
         if partitions.len() > 1 && plan::has_offset(self.request) {
+            if self.request.mode == ReplayMode::Repair {
+                return Err(rejected(
+                    "a repair covers all partitions, and an offset belongs to one; use a time, or `earliest`",
+                ));
+            }
             return Err(rejected(
                 "an offset requires a single partition: choose it with --topic and --partition, or use a time",
             ));

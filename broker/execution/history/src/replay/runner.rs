@@ -7,6 +7,7 @@
 
 mod call_driver;
 mod state;
+mod unread;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -28,8 +29,9 @@ use super::{Result, consumer_of, plan, rejected};
 use crate::Error;
 use call_driver::CallDriver;
 
-pub(super) use call_driver::Purpose;
+pub(super) use call_driver::{EarlierAttempts, Purpose};
 pub(super) use state::{PrivateState, add_keys};
+pub(super) use unread::{NameSampler, UntouchedNames};
 
 /// One module instance and its private state.
 pub(super) struct Runner {
@@ -97,6 +99,16 @@ impl Runner {
     pub(super) fn restart_with(&mut self, state: Arc<LaneState>) {
         self.drop_instance();
         self.state().replace(state);
+    }
+
+    /// What the version has made of the records and timers that have further recorded attempts.
+    pub(super) fn unfinished(&mut self) -> impl Iterator<Item = Result<EarlierAttempts>> {
+        self.driver().unfinished.values(&[])
+    }
+
+    /// Continues with a record or timer that was [unfinished](Self::unfinished) at a restart point.
+    pub(super) fn restore_unfinished(&mut self, attempts: EarlierAttempts) -> Result<()> {
+        self.driver().restore_unfinished(attempts)
     }
 
     /// Lets the records of an input appear as those of another topic.

@@ -560,10 +560,9 @@ impl Consumer {
 
     pub fn call_seed(&self, call: &Call) -> Seed {
         let lane = self.inputs[call.at.input].policy.seed;
-        let attempt = call.attempt();
         // A replay of another version gives timers other offsets.
         let offset = if call.timer().is_some() { 0 } else { call.at.offset.0 };
-        self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default(), attempt)
+        self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default())
     }
 
     /// The time that a call's outputs inherit: its event time if the deployment has one, and otherwise the

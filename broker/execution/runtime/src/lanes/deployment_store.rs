@@ -12,6 +12,7 @@ use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
 use crate::lanes::claims::Claims;
+use crate::outbox::tries::RequestTries;
 use swap::Swaps;
 
 /// The module state and the claims of a deployment.
@@ -20,6 +21,8 @@ pub struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
     pub swaps: Swaps,
+    /// Which of the deployment's unfinished HTTP requests may have arrived.
+    pub request_tries: Arc<RequestTries>,
     claims: OnceLock<Arc<Claims>>,
 }
 
@@ -27,7 +30,13 @@ impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
     pub fn new(deployment: DeploymentId) -> Self {
         let state = DeploymentState::new(deployment);
-        Self { deployment, swaps: Swaps::default(), state, claims: OnceLock::new() }
+        Self {
+            deployment,
+            swaps: Swaps::default(),
+            request_tries: Arc::default(),
+            state,
+            claims: OnceLock::new(),
+        }
     }
 
     pub fn deployment(&self) -> DeploymentId {

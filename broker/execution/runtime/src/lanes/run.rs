@@ -16,8 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchPacker, Correction, CorrectionCause, CorrectionKind, DiskLevel, FailureReason, LogLevel,
-    Offset, PartitionId, RecordView, VerdictRef,
+    BatchPacker, DiskLevel, FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::{
@@ -28,6 +27,8 @@ use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
 use logmill_wire::Decision;
+
+use crate::outbox::withheld::Withheld;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -346,8 +347,9 @@ impl Run {
             self.written.push(self.result.outputs.add_borrowed(topic, write, call.at.offset.0));
         }
         if *were_sent {
-            requests.iter().for_each(|request| self.withhold(call, request));
-        } else if !requests.is_empty() {
+            self.withhold(call, requests);
+        }
+        if !requests.is_empty() {
             let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
             self.context.origin(call, reset_ts).attach(requests);
             let source = call.record.to_record();
@@ -361,28 +363,15 @@ impl Run {
         hash
     }
 
-    /// Appends an HTTP request as a correction, in place of the one that a repair has retracted.
-    fn withhold(&mut self, call: &Call, request: &RecordWrite) {
-        let text = "withheld an HTTP request, because this timer has sent one before a repair armed it again";
-        self.context.log(call, LogLevel::Warn, text);
-        let spec = self.context.spec();
-        let Some(topic) = self.catalog.corrections_of(&spec.deployment) else { return };
-        let correction = Correction {
-            kind: CorrectionKind::Add,
-            destination: request.topic.to_string(),
-            cause: CorrectionCause {
-                topic: spec.topic.to_string(),
-                partition: spec.source.index,
-                offset: Some(call.at.offset),
-                key: call.timer().map(|timer| timer.key.clone()),
-                timer: call.timer().map(|timer| (timer.entry.name.clone(), timer.at)),
-            },
-            repair: None,
-            is_emitted: false,
-            deliver_at: None,
-            content: Some(request.record.clone()),
-        };
-        self.write(call, &RecordWrite::new(topic.clone(), correction.to_record(), request.hops));
+    /// Marks the HTTP requests of a timer that had sent some before a repair armed it again, so that they become dead
+    /// letters.
+    fn withhold(&mut self, call: &Call, requests: &mut [RecordWrite]) {
+        let detail = "this timer had already made an HTTP request before a repair armed it again";
+        self.context.log(call, LogLevel::Warn, &format!("withheld an HTTP request: {detail}"));
+        let withheld = Withheld { reason: FailureReason::Conflicting, detail: detail.to_owned() };
+        for request in requests {
+            withheld.attach(&mut request.record);
+        }
     }
 
     /// Appends a dead letter or an HTTP request.

@@ -72,8 +72,7 @@ impl Filter {
         };
         let mut log = |level, text: &str| guest.log.write(now, level, Some(message), text);
         let lane = seed(&self.deployment, &message.topic, message.partition);
-        let seed =
-            guest.seed_key.for_call(lane, offset.0, message.append_ts.unwrap_or_default(), 1);
+        let seed = guest.seed_key.for_call(lane, offset.0, message.append_ts.unwrap_or_default());
         let result = instance.as_mut().map_err(|failure| failure.clone()).and_then(|instance| {
             instance.matches(message, CallContext { now, seed, log: &mut log, state: None })
         });

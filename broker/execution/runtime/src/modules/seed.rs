@@ -20,13 +20,14 @@ impl SeedKey {
     /// For calls whose results are never stored: module tests, and the trial `init` of a deploy.
     pub const FIXED: Self = Self([0; 32]);
 
-    /// The seed of an attempt, from 1, at a record. `lane` is the `seed` of its partition.
-    pub fn for_call(self, lane: u64, offset: u64, appended: Timestamp, attempt: u32) -> Seed {
-        Seed { key: self.0, nonce: [lane, offset, appended.0, attempt.into()] }
+    /// The seed of a record. All its attempts and redrives share it, so they draw the same IDs. `lane` is the `seed`
+    /// of its partition.
+    pub fn for_call(self, lane: u64, offset: u64, appended: Timestamp) -> Seed {
+        Seed { key: self.0, nonce: [lane, offset, appended.0, 1] }
     }
 
     /// The seed of `init`, which is given this time.
     pub(crate) fn for_init(self, now: Timestamp) -> Seed {
-        self.for_call(0, 0, now, 0)
+        Seed { key: self.0, nonce: [0, 0, now.0, 0] }
     }
 }

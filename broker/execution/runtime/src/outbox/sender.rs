@@ -9,10 +9,11 @@ use std::time::Duration;
 use http::HeaderValue;
 use http::header::HeaderName;
 use logmill_catalog::egress::access::Rejected;
-use logmill_model::FailureReason;
+use logmill_model::{FailureReason, LaneId, PartitionId};
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
+use logmill_state::internal::RepairPhase;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -24,8 +25,10 @@ use super::gate::Gate;
 use super::masking::mask;
 use super::module_requests::{ModuleRequests, reply};
 use super::outcome::Outcome;
+use super::tries::{RequestTries, had_no_effect};
 use super::webhook::Webhook;
-use super::{HttpClient, HttpRequest, Outbox, SetupError};
+use super::withheld::Withheld;
+use super::{HttpClient, HttpError, HttpRequest, HttpResponse, Outbox, SetupError};
 use crate::lanes::status::SharedStatus;
 use crate::limits::{
     LANE_RETRY_WAIT, SEND_BYTES_PER_SECOND_MIN, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX,
@@ -34,6 +37,7 @@ use crate::outbox::request_key::KeyScope;
 use crate::queues::{
     Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
 };
+use crate::request_origin::ORIGIN_HEADER;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum sleep before rechecking the clock, which may have been adjusted.
@@ -44,6 +48,8 @@ const NO_SLOT_MS: u64 = 100;
 const NOT_ADMITTED_MS_MIN: u64 = 500;
 /// Retry delay for a record that the broker has failed to sign, in milliseconds.
 const NOT_RENDERED_MS: u64 = 10_000;
+/// Retry delay for a module's request while `_discards` is quarantined, in milliseconds.
+const QUARANTINED_MS: u64 = 10_000;
 
 /// Sends the records of a deployment.
 pub(crate) struct Sender {
@@ -59,7 +65,7 @@ pub(crate) struct Sender {
 /// How a sender converts records to requests.
 pub(crate) enum Requests {
     Webhook(Box<Webhook>),
-    Module(ModuleRequests),
+    Module(ModuleRequests, Arc<RequestTries>),
 }
 
 /// A sender's connection to its lane.
@@ -109,11 +115,29 @@ impl Sender {
     /// Sends the lane's records until the deployment is stopped.
     pub(crate) async fn run(self: Arc<Self>, lane: SenderLane, stop: CancellationToken) {
         let (report, reports) = mpsc::channel(SENDS_MAX);
+        let send_all = async {
+            self.wait_for_swap(lane.keys.lane).await;
+            self.take(&lane, report).await;
+        };
         tokio::select! {
-            () = self.take(&lane, report) => {}
+            () = send_all => {}
             () = settle(&lane.requests, reports) => {}
             () = stop.cancelled() => {}
         }
+    }
+
+    /// Waits while a restart has left the swap of a repair unfinished, since that may have requests to withdraw.
+    async fn wait_for_swap(&self, lane: LaneId) {
+        let is_swapping = || {
+            let replays = self.db.views.replays();
+            let last = replays.repairs_of(lane.deployment).next_back();
+            last.is_some_and(|(_, repair)| repair.phase == RepairPhase::Swapping)
+        };
+        if !is_swapping() {
+            return;
+        }
+        let mut changes = self.db.views.watch(PartitionId::REPLAYS);
+        while is_swapping() && changes.changed().await.is_ok() {}
     }
 
     /// Leases records and sends them.
@@ -247,7 +271,11 @@ impl Sender {
         let offset = record.offset;
         let id = keys.key(&self.key, &record);
         let delivery = WebhookDelivery { id: &id, topic: keys.lane.source.topic, queued: &record };
-        let mut settled = self.send(delivery).await.unwrap_or_else(|(reason, detail)| {
+        let sent = match self.decided_by_repair(keys.lane, delivery) {
+            Some(settled) => Ok(settled),
+            None => self.send(keys.lane, delivery).await,
+        };
+        let mut settled = sent.unwrap_or_else(|(reason, detail)| {
             // A retry would fail the same way.
             let detail = format!("{reason}: {detail}");
             let reason = FailureReason::Rejected;
@@ -255,10 +283,73 @@ impl Sender {
             SettledRecord::new(result, detail)
         });
         (settled.lease, settled.offset) = (lease, offset);
+        if let Requests::Module(_, tries) = &self.requests {
+            let is_withheld = matches!(settled.result, AttemptResult::Failed { reason, .. } if reason.is_undelivered());
+            settled.may_have_arrived = !is_withheld && tries.may_have_arrived(offset);
+        }
         settled
     }
 
-    async fn send(&self, delivery: WebhookDelivery<'_>) -> Result<SettledRecord, Rejected> {
+    /// The result for a module's request that a repair has withdrawn or withheld; `None` if it is to be sent.
+    fn decided_by_repair(
+        &self,
+        lane: LaneId,
+        delivery: WebhookDelivery<'_>,
+    ) -> Option<SettledRecord> {
+        let WebhookDelivery { id, queued, .. } = delivery;
+        if !matches!(self.requests, Requests::Module(..)) {
+            return None;
+        }
+        // Without the discards, any request may be a withdrawn one.
+        if self.db.quarantine.require_discards().is_err() {
+            let result =
+                AttemptResult::Postponed { at: self.clock.now(), after_ms: QUARANTINED_MS };
+            return Some(SettledRecord::new(result, String::new()));
+        }
+        // The discarded offsets include all that retention has removed, whose dead letters may still be redriven.
+        if self.db.views.discards().of(lane.source).contains(queued.offset)
+            && queued.offset >= self.db.log.start_offset(lane.source)
+        {
+            return Some(SettledRecord::new(AttemptResult::Dropped, String::new()));
+        }
+
+        let Withheld { reason, mut detail } = Withheld::from_request(&queued.record)?;
+        if reason == FailureReason::Retracted {
+            // Without its origin, the key of the original is unknown.
+            if queued.record.control(ORIGIN_HEADER).is_some() {
+                detail = format!("{detail}; its idempotency key was {id}");
+            }
+        } else if queued.redriven_from.is_some() {
+            return None;
+        }
+        let result = AttemptResult::Failed { reason, at: self.clock.now(), after_ms: None };
+        Some(SettledRecord::new(result, detail))
+    }
+
+    /// Makes one try, and keeps track of whether a module's request may have arrived.
+    async fn try_request(
+        &self,
+        lane: LaneId,
+        record: &QueuedRecord,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
+        let Requests::Module(_, tries) = &self.requests else {
+            return self.client.send(request).await;
+        };
+        let was_uncertain = tries.may_have_arrived(record.offset);
+        tries.begin(record.offset, || self.db.views.cursor(lane));
+        let result = self.client.send(request).await;
+        if had_no_effect(&result) && !was_uncertain {
+            tries.undo(record.offset);
+        }
+        result
+    }
+
+    async fn send(
+        &self,
+        lane: LaneId,
+        delivery: WebhookDelivery<'_>,
+    ) -> Result<SettledRecord, Rejected> {
         let WebhookDelivery { id, queued: record, .. } = delivery;
         let postponed = |after_ms| {
             let result = AttemptResult::Postponed { at: self.clock.now(), after_ms };
@@ -266,11 +357,11 @@ impl Sender {
         };
         let gate: &Gate = match &self.requests {
             Requests::Webhook(webhook) => &webhook.gate,
-            Requests::Module(requests) => requests.request(&record.record)?.1,
+            Requests::Module(requests, _) => requests.request(&record.record)?.1,
         };
         let _slot = match &self.requests {
             Requests::Webhook(_) => None,
-            Requests::Module(_) => match gate.slots.try_acquire() {
+            Requests::Module(..) => match gate.slots.try_acquire() {
                 Ok(slot) => Some(slot),
                 Err(_) => return postponed(NO_SLOT_MS),
             },
@@ -298,16 +389,18 @@ impl Sender {
             Requests::Webhook(webhook) => {
                 rendered.unwrap_or_else(|| webhook.request(id, &record.record, now))
             }
-            Requests::Module(requests) => requests.request(&record.record)?.0,
+            Requests::Module(requests, _) => requests.request(&record.record)?.0,
         };
         let key = HeaderValue::from_str(id).expect("an id is plain text");
         request.headers.insert(IDEMPOTENCY_KEY, key);
         request.time_max += upload_time(request.body.len());
-        let mut result = self.client.send(request).await;
+        let mut result = self.try_request(lane, record, request).await;
         if let Ok(response) = &mut result {
             match &self.requests {
                 Requests::Webhook(hook) => hook.secrets().for_each(|text| mask(response, text)),
-                Requests::Module(module) => module.secrets().for_each(|text| mask(response, text)),
+                Requests::Module(module, _) => {
+                    module.secrets().for_each(|text| mask(response, text))
+                }
             }
         }
         let now = self.clock.now();
@@ -321,7 +414,7 @@ impl Sender {
         gate.report(&outcome, now);
         let is_done = matches!(outcome.result, AttemptResult::Done { .. });
         let reply = match (&self.requests, &result) {
-            (Requests::Module(_), Ok(response)) if is_done => {
+            (Requests::Module(..), Ok(response)) if is_done => {
                 let topic_name = |topic| self.db.views.catalog().topic_name(topic).cloned();
                 reply(&record.record, record.hops, id, response, now, topic_name)
             }

@@ -216,7 +216,9 @@ impl<'a> Launcher<'a> {
             max_parked: DeliverySpec::UNLIMITED,
         };
         let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
-        match requests.and_then(|requests| self.sender(Requests::Module(requests))) {
+        let tries = Arc::clone(&self.deployment.deployment_store(self.record.id).request_tries);
+        tries.start_sender(&lane.cursor, db.log.end_offset(id.source));
+        match requests.and_then(|requests| self.sender(Requests::Module(requests, tries))) {
             Ok(sender) => self.start_sending(&lane, &sender, None),
             Err(error) => {
                 let why = error.to_string();

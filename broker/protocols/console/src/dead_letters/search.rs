@@ -166,6 +166,8 @@ pub(super) async fn mark(
                         offsets,
                         mode: Mode::default(),
                         force: false,
+                        reason: None,
+                        accept: Default::default(),
                     };
                     broker.call(redrive).await
                 }

@@ -70,7 +70,11 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         FailureReason::Rejected
         | FailureReason::Retry
         | FailureReason::Expired
-        | FailureReason::Overflow => {}
+        | FailureReason::Overflow
+        | FailureReason::Unsent
+        | FailureReason::Conflicting
+        | FailureReason::Retracted
+        | FailureReason::ProbableDuplicate => {}
         FailureReason::Error | FailureReason::MissingKey | FailureReason::InvalidRecord => {
             counts.errors += 1;
         }

@@ -88,6 +88,12 @@ impl Delivery {
         self.cursor.removed_ts = Some(now);
     }
 
+    /// Drops a record if it is parked or leased, so that it no longer holds back the later records of its key.
+    pub fn withdraw(&mut self, offset: Offset) {
+        let was_open = self.unpark(offset).is_some() || self.take_leased(offset).is_some();
+        self.cursor.counts.dropped += u64::from(was_open);
+    }
+
     /// Continues at `next`, before or after the cursor. All parked records and leases become orphans.
     pub fn reset_to(&mut self, next: Offset) {
         let empty = ParkedQueue::new(self.policy.order, ParkedRecords::default());

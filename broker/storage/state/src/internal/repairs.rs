@@ -6,10 +6,11 @@
 
 use bytes::Bytes;
 use logmill_model::limits::VALUE_BYTES_DEFAULT;
-use logmill_model::{PartitionId, Record, Timestamp};
+use logmill_model::{Offset, PartitionId, Record, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, RecordPosition};
+use crate::delivery::RecordWrite;
 
 /// The type of a page.
 pub const REPAIR_PAGE: Kind = Kind(30, "page of a repair");
@@ -23,6 +24,12 @@ pub enum SwapStep {
     Claim(Bytes, RecordPosition, Timestamp),
     /// Closes a dead letter.
     Close(RecordPosition),
+    /// Replaces a dead letter with this one, if it is still open.
+    ReplaceLetter(RecordPosition, RecordWrite),
+    /// Keeps the HTTP request at this offset of `_requests` from being sent, and purges its open dead letter.
+    Withdraw(Offset, Option<RecordPosition>),
+    /// Writes the last value of a key to a compacted topic.
+    Output(RecordWrite),
 }
 
 /// The records of an encoded page.

@@ -3,15 +3,16 @@
 //! A replay commits its progress together with its outputs. Each commit is conditional on the
 //! revision of the previous one, so outputs are never duplicated.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use logmill_model::{
     DeploymentId, DeploymentName, Error, ModuleLimits, Offset, PartitionId, Record, RecordBatch,
-    ShardId, Timestamp, TopicId, serialize_as_array,
+    ShardId, Timestamp, TopicId, TopicName, serialize_as_array,
 };
 use logmill_wire::{
-    RepairChoices, RepairSummary, ReplayBaseline, ReplayCounts, ReplayDifference, ReplayId,
-    ReplayMode, ReplayRemoval, ReplayState,
+    Downstream, RepairChoices, RepairSummary, ReplayBaseline, ReplayCounts, ReplayDifference,
+    ReplayId, ReplayMode, ReplayRemoval, ReplayState,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -54,6 +55,10 @@ pub struct ReplayRecord {
     pub removed: Vec<ReplayRemoval>,
     /// The history that it follows.
     pub order: RecordedOrder,
+    /// What was known about the deployment's outputs when it was started.
+    pub outputs: ReplayOutputs,
+    /// Set for a repair.
+    pub hold: Option<RepairHold>,
     /// The earlier repair that has moved its start.
     pub moved_by: Option<ReplayId>,
     /// The earliest possible start, if it has failed because history is gone.
@@ -72,24 +77,68 @@ pub struct ReplayRecord {
     pub ended_ts: Option<Timestamp>,
 }
 
+/// The properties of a deployment's output topics that decide what a repair does with their records.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ReplayOutputs {
+    /// Their known readers.
+    pub downstream: BTreeSet<Downstream>,
+    /// The compacted ones, which get new last values instead of corrections.
+    pub compacted: BTreeSet<TopicName>,
+    /// Whether failed records are repaired even if a reader misses their outputs.
+    pub may_be_missed: bool,
+}
+
+/// The history that a repair keeps from retention and compaction until it is committed or has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairHold {
+    /// No record, decision or change of state from this time on is removed.
+    pub since: Timestamp,
+    /// The time from which `_state` had every change when the hold began.
+    pub state_known_since: Timestamp,
+}
+
 /// A repair that is committed: from here on it cannot fail. It is kept as long as its pages in `_repairs`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairRecord {
     /// The deployment.
     pub deployment: DeploymentId,
     /// The offsets that it covers, including those of timers. The logged state within them is that of the faulty
-    /// version, so no replay can start there.
+    /// version, so a replay can start there only at a [`RestartPoint`].
     pub ranges: Vec<ReplayRange>,
     /// When it was committed.
     pub applied_ts: Timestamp,
     /// When its swap ended.
     pub swapped_ts: Option<Timestamp>,
-    /// The pages with its changes of recorded outcomes. Those from here to the swap say which outputs are not emitted.
+    /// The output topics in which it has found wrong or missing records.
+    pub corrected_topics: BTreeSet<TopicName>,
+    /// The output topics with delayed records that it retracts. No delayed record is delivered to them until the repair
+    /// is complete, and has canceled those.
+    pub topics_with_delays: BTreeSet<TopicName>,
+    /// Its first page. The pages from here to `restart_points` have the contents of those points.
+    pub first_page: Offset,
+    /// The pages that list its [`RestartPoint`]s.
+    pub restart_points: Range<Offset>,
+    /// The pages with its changes of recorded outcomes.
     pub amendments: Range<Offset>,
     /// The pages with its [`SwapStep`](super::SwapStep)s.
     pub swap: Range<Offset>,
     /// What remains to be done.
     pub phase: RepairPhase,
+}
+
+/// A place within the range of a repair at which a later replay of one lane can start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartPoint {
+    /// The source of the lane.
+    pub lane: PartitionId,
+    /// The append time of the lane's first commit after the point.
+    pub time: Timestamp,
+    /// The hash of that commit's decisions. Unlike its number, this survives a restore and a split.
+    pub commit_hash: u64,
+    /// For each input of the lane, the first offset that had had no attempt.
+    pub next: Vec<(PartitionId, Offset)>,
+    /// The pages of `_repairs` that say how the repaired lane differs from the recorded one at the point.
+    pub pages: Range<Offset>,
 }
 
 /// The progress of a committed repair.
@@ -108,6 +157,8 @@ pub enum RepairPhase {
 pub struct RecordedOrder {
     /// The end of the deployment's `_decisions`.
     pub decisions_end: Offset,
+    /// No attempt in the replay is older than this.
+    pub since: Timestamp,
     /// Whether the replay has no end position, so that it includes the timers after the last record.
     pub is_open_ended: bool,
     /// The lanes that are replayed.
@@ -127,9 +178,11 @@ pub struct ReplayLane {
     pub selects_timers: bool,
     /// The ranges of its inputs. Only those in [`ReplayRecord::ranges`] are compared and written.
     pub inputs: Vec<ReplayInput>,
+    /// Set if it starts within an earlier repair.
+    pub restart: Option<RestartPoint>,
 }
 
-serialize_as_array!(ReplayLane [source, selects_timers, inputs]);
+serialize_as_array!(ReplayLane [source, selects_timers, inputs, restart]);
 
 /// The offsets of a lane's input that are replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

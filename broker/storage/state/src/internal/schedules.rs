@@ -119,6 +119,12 @@ impl ScheduleRecord {
         Record { key: Some(key_of(id)), value: Some(SCHEDULE.value(&body)), headers, create_ts }
     }
 
+    /// The ID in the key of a delayed record's record in `_schedules`.
+    pub fn id_of(stored: &Record) -> Option<ScheduleId> {
+        let bytes = stored.key.as_ref()?.strip_prefix(SCHEDULE_PREFIX)?;
+        Some(ScheduleId::from_bytes(bytes.try_into().ok()?))
+    }
+
     fn split(value: &[u8]) -> Result<(Self, u8, usize), Error> {
         let mut body = SCHEDULE.body(value)?;
         if body.len() < FIXED_BYTES {

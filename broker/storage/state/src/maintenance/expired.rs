@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch};
+use logmill_model::{CommitClass, DeploymentId, Offset, PartitionId, RecordBatch, TopicId};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
@@ -43,6 +43,11 @@ pub async fn pass(db: &Database) -> Result<usize, Error> {
     db.clear_remaining_orphans().await?;
     let catalog = db.views.catalog();
     let start_of = |partition: PartitionId| {
+        if partition.topic == TopicId::REQUESTS {
+            // It has the HTTP requests that repairs have withdrawn.
+            catalog.deployment_name(DeploymentId(partition.index.into()))?;
+            return Some(db.log.start_offset(partition));
+        }
         let topic = catalog.topic_name(partition.topic)?;
         if catalog.forwarded_to(partition).is_some() {
             // It is in another shard.

@@ -1,12 +1,17 @@
 //! Provides commits, times and policies to the log's maintenance tasks.
 
+use std::collections::BTreeMap;
+
 use logmill_log::{CompactionRules, CompactionTimes, LogHost, NotCommitted, TaskFuture};
-use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp};
+use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp, TopicId};
 use tokio::sync::watch;
 
 use crate::database::{CatalogChange, Database};
 use crate::internal::SegmentsRecord;
 use crate::{Error, Outcome};
+
+/// How much older than its hold the records are that a repair keeps from compaction, in milliseconds.
+const HOLD_SLACK_MS: u64 = 60_000;
 
 impl LogHost for Database {
     fn commit(&self, segments: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>> {
@@ -54,7 +59,17 @@ impl LogHost for Database {
             };
             (times != CompactionTimes::default()).then_some((topic.id, times))
         });
-        let topics = topics.collect();
+        let mut topics: BTreeMap<TopicId, CompactionTimes> = topics.collect();
+        let now = self.clock.confirmed_now();
+        for hold in self.history_holds() {
+            // The cleaner reads its own clock a moment later, which the slack allows for.
+            let held_ms = hold.since.ms_until(now).saturating_add(HOLD_SLACK_MS);
+            for source in hold.sources {
+                let times = topics.entry(source).or_default();
+                times.min_lag_ms = times.min_lag_ms.max(held_ms);
+            }
+        }
+
         let (csn, transactions) = self.views.transaction_index();
         // After a loss, the index may lack a transaction of any entry.
         let transactions_csn = self.quarantine.require_transactions().map_or(Csn::ZERO, |()| csn);

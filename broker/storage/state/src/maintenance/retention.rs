@@ -4,7 +4,8 @@
 //! trim the log when these are durable. Idempotency keys that are older than their window expire the same
 //! way. A start is never computed again: a restart or a new policy continues from the committed one.
 //! **Retention removes whole batches, and never a record that is younger than the time limit or within the
-//! size limit.** It stops at the first open transaction, since no reader can get past that yet.
+//! size limit.** It stops at the first open transaction, since no reader can get past that yet, and at the
+//! records that an unfinished repair [holds](Database::history_holds).
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::Pass;
 use super::processed::{self, Subscriptions};
 use crate::database::Database;
+use crate::database::repairs::HeldHistory;
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
 use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
 use crate::{Append, Commit, Error, Rejection};
@@ -200,7 +202,7 @@ impl Retention {
         let id = catalog.deployment(name)?.id;
         let timers = catalog.topic(catalog.settings(name)?.timers()?)?;
         let first = PartitionId::new(timers.id, 0);
-        self.cutoff(first, Some(db.state_since_of(id).ms_until(now)), now)?;
+        self.cutoff(first, Some(db.state_retained_since_of(id).ms_until(now)), now)?;
         let rule = Self::history_rule(db, catalog, name, first)?;
         Some(RetentionRule { partitions: 0..timers.partitions, reader: Some(id), ..rule })
     }
@@ -223,7 +225,7 @@ impl Retention {
             .filter_map(|topic| catalog.topic(topic))
             .filter(|topic| topic.id != history.topic);
         let stream = catalog.settings(name)?.stream();
-        let since = stream.map(|_| db.state_since_of(deployment.id));
+        let since = stream.map(|_| db.state_retained_since_of(deployment.id));
         let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {
             topic: history.topic,
@@ -235,7 +237,8 @@ impl Retention {
         })
     }
 
-    /// HTTP requests are kept until they complete, and recent ones for traces and replays.
+    /// HTTP requests are kept until they complete. The newest ones are kept for traces and replays as long as the
+    /// deployment's state history, so that a repair can show which request it retracts.
     fn requests_rule(
         &mut self,
         db: &Database,
@@ -243,7 +246,8 @@ impl Retention {
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let (lane, _) = db.views.requests_lane(deployment.id)?;
-        let cutoff = self.cutoff(lane.source, Some(db.state_since().ms_until(now)), now)?;
+        let keep_ms = db.state_retained_since_of(deployment.id).ms_until(now);
+        let cutoff = self.cutoff(lane.source, Some(keep_ms), now)?;
         Some(RetentionRule {
             topic: lane.source.topic,
             partitions: lane.source.index..lane.source.index.saturating_add(1),
@@ -297,6 +301,7 @@ async fn starts(
     rules: &[RetentionRule],
 ) -> Vec<(PartitionId, Offset)> {
     let log = &*db.log;
+    let holds = db.history_holds();
     let mut starts = Vec::new();
     for rule in rules {
         let Ok(oldest) = rule.oldest_source(log).await else { continue };
@@ -310,8 +315,9 @@ async fn starts(
             // A forwarding queue is trimmed only once its records have arrived.
             if catalog.forwarded_to(partition).is_none()
                 && let Some(start) = rule.start(db, partition, oldest).await
+                && let Ok(first_held) = first_held(log, &holds, partition).await
             {
-                let start = start.min(db.views.stable_end(partition));
+                let start = start.min(first_held).min(db.views.stable_end(partition));
                 if start > log.start_offset(partition) {
                     starts.push((partition, start));
                 }
@@ -322,6 +328,18 @@ async fn starts(
         }
     }
     starts
+}
+
+/// The first offset of a partition that a repair holds; its end if none does.
+async fn first_held(
+    log: &dyn Log,
+    holds: &[HeldHistory],
+    partition: PartitionId,
+) -> Result<Offset, logmill_log::Error> {
+    match holds.iter().filter(|hold| hold.includes(partition)).map(|hold| hold.since).min() {
+        Some(since) => log.retained_since(partition, since).await.inspect_err(report(partition)),
+        None => Ok(log.end_offset(partition)),
+    }
 }
 
 /// The number of records that the topic's current policy keeps and `policy` would remove now.
@@ -431,7 +449,7 @@ fn first_needed_page(db: &Database, pages: PartitionId, from: Offset) -> Option<
     let repairs = replays.repairs_of(id).map(|(_, repair)| repair);
     let needed =
         repairs.filter(|repair| repair.swap.end > from || repair.phase != RepairPhase::Complete);
-    (!is_repairing).then(|| needed.map(|repair| repair.amendments.start).fold(end, Offset::min))
+    (!is_repairing).then(|| needed.map(|repair| repair.first_page).fold(end, Offset::min))
 }
 
 /// Tombstones for the repairs whose deployment is gone, or whose pages are once partitions have these starts.
@@ -441,9 +459,7 @@ fn repairs_without_pages(db: &Database, starts: &[(PartitionId, Offset)]) -> Vec
     let gone = replays.repairs().filter(|(_, repair)| {
         let pages = PartitionId::repairs_of(repair.deployment);
         catalog.deployment_name(repair.deployment).is_none()
-            || starts
-                .iter()
-                .any(|(id, start)| Some(*id) == pages && *start > repair.amendments.start)
+            || starts.iter().any(|(id, start)| Some(*id) == pages && *start > repair.first_page)
     });
     gone.map(|(id, _)| ReplaysRecord::Repair(id, None).encode()).collect()
 }

@@ -194,7 +194,7 @@ impl StateTask {
         let consumers = self.consumers();
         objects.retain(|partition, _| only.is_none_or(|only| only == *partition));
         for (partition, objects) in objects {
-            let since = consumers.get(&partition).map(|(_, id)| self.db.state_since_of(*id));
+            let since = consumers.get(&partition).map(|(_, id)| self.db.state_needed_since_of(*id));
             checkpoint::prune(&self.cache, partition, objects, since).await?;
         }
         Ok(())

@@ -1,10 +1,11 @@
 //! Starts, awaits and confirms replays.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logmill_client::{
-    Admin, DeploymentName, RepairChoices, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
-    StartPosition,
+    Admin, DeploymentName, RepairChoices, RepairImpact, ReplayDescription, ReplayId, ReplayMode,
+    ReplayRequest, StartPosition,
 };
 use serde::Deserialize;
 
@@ -23,24 +24,26 @@ pub(crate) struct Start {
     mode: ReplayMode,
     version: Option<u32>,
     rate: Option<u64>,
+    #[serde(default)]
+    accept: BTreeSet<RepairImpact>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Confirm {
     id: ReplayId,
-    emit: Option<bool>,
     #[serde(default)]
-    accept_failures: bool,
+    accept: BTreeSet<RepairImpact>,
 }
 
 impl From<Start> for ReplayRequest {
-    fn from(Start { name, start, end, mode, version, rate }: Start) -> Self {
+    fn from(Start { name, start, end, mode, version, rate, accept }: Start) -> Self {
         Self {
             to: end,
             mode,
             version,
             rate,
+            accept,
             ..Self::new(name, start.unwrap_or(StartPosition::Earliest))
         }
     }
@@ -48,8 +51,8 @@ impl From<Start> for ReplayRequest {
 
 impl Confirm {
     pub(super) async fn run(self, admin: &Admin) -> Result {
-        let Self { id, emit, accept_failures } = self;
-        Ok(describe(admin.confirm_repair(id, RepairChoices { emit, accept_failures }).await?))
+        let Self { id, accept } = self;
+        Ok(describe(admin.confirm_repair(id, RepairChoices { accept }).await?))
     }
 }
 
@@ -66,6 +69,9 @@ pub(super) async fn wait(admin: &Admin, id: ReplayId) -> Result {
 }
 
 pub(super) fn describe(replay: ReplayDescription) -> Value {
+    let summary = replay.repair.clone().unwrap_or_default();
+    let impacts = summary.impacts();
+    let incomplete = summary.incomplete_reasons(replay.name.as_str());
     let repair = replay.repair.map(|summary| summary.counts).map(|counts| {
         map! {
             keys_added: counts.keys_added,
@@ -90,5 +96,7 @@ pub(super) fn describe(replay: ReplayDescription) -> Value {
         differences: replay.counts.differences,
         topics: Value::list(replay.topics.iter().map(|topic| topic.as_str())),
         repair: repair,
+        impacts: Value::list(impacts.iter().map(|(impact, _)| impact.as_str())),
+        incomplete: Value::list(incomplete.iter().map(String::as_str)),
     }
 }

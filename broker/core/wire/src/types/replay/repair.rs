@@ -1,5 +1,6 @@
 //! The preview and the confirmation of a repair, which is a replay whose result is applied.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use logmill_model::{Offset, TopicName, named_enum};
@@ -8,16 +9,27 @@ use serde_with::skip_serializing_none;
 
 use crate::StateValue;
 
-/// What a repair would change, or has changed.
+/// What a repair would change, or has changed, and what it leaves as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RepairSummary {
     /// The numbers of changes.
     #[serde(flatten)]
     pub counts: RepairCounts,
+    /// The numbers of records, requests and keys that the repair does not put right.
+    pub remaining: RepairRemainder,
     /// The first of the [new failures](RepairCounts::new_failures), with its cause.
     pub first_failure: Option<String>,
-    /// A compacted topic among the destinations of the [unsent](RepairCounts::unsent) outputs.
-    pub compacted: Option<TopicName>,
+    /// The current causes of the records and timers that still fail; at most [`CAUSES_MAX`](Self::CAUSES_MAX).
+    pub still_failing: Vec<StillFailing>,
+    /// The kinds of state whose earlier names the lanes have updated, but the active version never touches. A kind is the first
+    /// word of a key or of an entry's name, and is empty if that does not begin with a letter.
+    pub unread_state: BTreeSet<String>,
+    /// The readers of the output topics that this repair or an earlier one in its range has corrected.
+    pub readers: BTreeSet<Downstream>,
+    /// The compacted topics that get new last values.
+    pub rewritten_topics: BTreeSet<TopicName>,
+    /// The sources in which a repair of an earlier stage has found wrong or missing records.
+    pub corrected_sources: BTreeSet<TopicName>,
     /// The first keys that differ, by shard, lane and key.
     pub state_examples: Vec<StateDifference>,
     /// The records and timers that it leaves as they are.
@@ -29,67 +41,208 @@ pub struct RepairSummary {
 pub struct RepairCounts {
     /// Keys and entries that only the repaired state has.
     pub keys_added: u64,
-    /// Those with another value or due time.
+    /// Keys and entries with another value or due time.
     pub keys_changed: u64,
-    /// Those that only the current state has.
+    /// Keys and entries that only the current state has.
     pub keys_removed: u64,
-    /// Outputs that were missing.
+    /// Outputs that were missing, except in compacted topics.
     pub outputs_added: u64,
-    /// Outputs that were wrong.
+    /// Outputs that were wrong, except in compacted topics.
     pub outputs_retracted: u64,
-    /// HTTP requests that were missing.
+    /// The outputs of timers that have fired only in the repair, and that a reader which [acts](Downstream::acts) misses.
+    pub missed_timer_outputs: u64,
+    /// Keys of compacted output topics that get a new last value or a tombstone.
+    pub last_values: u64,
+    /// HTTP requests that were missing. Each becomes a dead letter.
     pub requests_added: u64,
+    /// The added requests that have the record key of a retracted request which may have succeeded.
+    pub requests_conflicting: u64,
     /// HTTP requests that were wrong.
     pub requests_retracted: u64,
+    /// The retracted requests that have certainly not arrived, and never will.
+    pub requests_withdrawn: u64,
     /// The retractions whose content is no longer retained.
     pub without_content: u64,
-    /// The added outputs and requests that [`RepairChoices::emit`] applies to.
-    pub unsent: u64,
-    /// Those of them that are only corrections after all, because their topic or its bindings cannot accept them.
-    pub not_accepted: u64,
     /// Dead letters whose records and timers no longer fail.
     pub dead_letters_closed: u64,
+    /// Dead letters that stay open, and get another value or the reason `probable-duplicate`.
+    pub dead_letters_updated: u64,
     /// Records and timers that fail now, and did not before.
     pub new_failures: u64,
     /// Idempotency keys that are claimed now.
     pub claims: u64,
 }
 
-/// The decisions with which a repair is confirmed.
+/// What is left after a repair. See [`RepairSummary::incomplete_reasons`] for the counts that need attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RepairRemainder {
+    /// Failed records and timers that stay dead letters, because they would now make an HTTP request.
+    pub withheld_for_requests: u64,
+    /// Failed records and timers that stay dead letters, because a reader would miss their outputs.
+    pub withheld_for_readers: u64,
+    /// Failed records that stay dead letters, because another record took their idempotency key outside the window.
+    pub probable_duplicates: u64,
+    /// Records and timers that another version has failed on, and that await a retry or a redrive.
+    pub awaiting_retry: u64,
+    /// Open dead letters with the reason `unsent` or `conflicting`, including those that this repair adds.
+    pub withheld_requests: u64,
+    /// The withheld requests that have the reason `conflicting`.
+    pub conflicting_requests: u64,
+    /// Open dead letters with the reason `retracted`, including those that this repair adds.
+    pub arrived_requests: u64,
+    /// Wrong delayed outputs that are not due yet, and that the repair has not found. After a split, the original shard has them.
+    pub uncanceled_outputs: u64,
+    /// Keys of compacted output topics whose last value is wrong, and whose right value precedes the range.
+    pub unresolved_keys: u64,
+    /// Keys of compacted output topics that differ, but that another writer has since written or deleted.
+    pub overwritten_keys: u64,
+    /// Records that were behind the watermark when they arrived.
+    pub late_records: u64,
+}
+
+/// The records and timers that still fail for one cause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StillFailing {
+    /// The reason, and the first line of the details.
+    pub cause: String,
+    /// The number of records and timers.
+    pub records: u64,
+    /// The position of the first one.
+    pub example: String,
+}
+
+/// A known reader of one of a deployment's output topics.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Downstream {
+    /// The output topic.
+    pub topic: TopicName,
+    /// How it reads the topic.
+    pub kind: ReaderKind,
+    /// The name of the deployment or consumer group; None if the token that started the replay may not see it.
+    pub name: Option<String>,
+    /// Whether the records that it reads leave the broker, directly or through later stages. A record that it misses
+    /// is then an action that never happens. False if only other versions write the topic.
+    pub acts: bool,
+}
+
+named_enum! {
+    /// The kinds of [`Downstream`] readers.
+    ReaderKind {
+        /// A consumer that has the topic as a source.
+        Module = "module",
+        /// A stream module that has the topic as a table.
+        Table = "table",
+        /// A binding.
+        Binding = "binding",
+        /// A queue.
+        Queue = "queue",
+        /// A webhook.
+        Webhook = "webhook",
+        /// A consumer group.
+        Group = "group",
+    }
+}
+
+impl ReaderKind {
+    /// Whether it is a later stage: a reader inside the broker, whose own results depend on the topic.
+    pub fn is_stage(self) -> bool {
+        matches!(self, Self::Module | Self::Table | Self::Binding)
+    }
+}
+
+named_enum! {
+    /// A risk of a repair, or of redriving a dead letter that a repair has left. Each must be accepted by name.
+    RepairImpact as "impact" {
+        /// Records and timers that were done become dead letters.
+        NewFailures = "new-failures",
+        /// The active version ignores state from before the range, as it would after a rename.
+        UnreadState = "unread-state",
+        /// Readers of a compacted output, other than tables, get its new last values as new records.
+        NewLastValues = "new-last-values",
+        /// Failed records are repaired although readers miss their outputs, which become only corrections.
+        MissedOutputs = "missed-outputs",
+        /// A redrive sends a request although a wrong one with the same record key may have succeeded.
+        ConflictingRequests = "conflicting-requests",
+        /// A redrive processes a record although it, or another with its idempotency key, has had effects.
+        ProbableDuplicates = "probable-duplicates",
+    }
+}
+
+impl RepairImpact {
+    /// The impacts that a repair can have. The others are those of a redrive.
+    pub const OF_REPAIR: [Self; 4] =
+        [Self::NewFailures, Self::UnreadState, Self::NewLastValues, Self::MissedOutputs];
+    /// The impacts that a redrive can have.
+    pub const OF_REDRIVE: [Self; 2] = [Self::ConflictingRequests, Self::ProbableDuplicates];
+}
+
+/// The decisions with which a repair is confirmed.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepairChoices {
-    /// Whether to send the outputs and requests of records and timers that never had any. Required if there are some.
-    pub emit: Option<bool>,
-    /// Whether records and timers that were done may become dead letters.
-    pub accept_failures: bool,
+    /// Must include all [impacts](RepairSummary::impacts) of the repair.
+    pub accept: BTreeSet<RepairImpact>,
+}
+
+impl RepairCounts {
+    fn add(&mut self, more: Self) {
+        self.keys_added += more.keys_added;
+        self.keys_changed += more.keys_changed;
+        self.keys_removed += more.keys_removed;
+        self.outputs_added += more.outputs_added;
+        self.outputs_retracted += more.outputs_retracted;
+        self.missed_timer_outputs += more.missed_timer_outputs;
+        self.last_values += more.last_values;
+        self.requests_added += more.requests_added;
+        self.requests_conflicting += more.requests_conflicting;
+        self.requests_retracted += more.requests_retracted;
+        self.requests_withdrawn += more.requests_withdrawn;
+        self.without_content += more.without_content;
+        self.dead_letters_closed += more.dead_letters_closed;
+        self.dead_letters_updated += more.dead_letters_updated;
+        self.new_failures += more.new_failures;
+        self.claims += more.claims;
+    }
+}
+
+impl RepairRemainder {
+    fn add(&mut self, more: Self) {
+        self.withheld_for_requests += more.withheld_for_requests;
+        self.withheld_for_readers += more.withheld_for_readers;
+        self.probable_duplicates += more.probable_duplicates;
+        self.awaiting_retry += more.awaiting_retry;
+        self.withheld_requests += more.withheld_requests;
+        self.conflicting_requests += more.conflicting_requests;
+        self.uncanceled_outputs += more.uncanceled_outputs;
+        self.arrived_requests += more.arrived_requests;
+        self.unresolved_keys += more.unresolved_keys;
+        self.overwritten_keys += more.overwritten_keys;
+        self.late_records += more.late_records;
+    }
 }
 
 impl RepairSummary {
     /// The most [state examples](Self::state_examples).
     pub const EXAMPLES_MAX: usize = 20;
+    /// The most items in [`still_failing`](Self::still_failing) and in [`unread_state`](Self::unread_state).
+    pub const CAUSES_MAX: usize = 10;
     /// The most ranges of offsets in [`skipped`](Self::skipped). The replay's own count is always exact.
     pub const SKIPPED_RANGES_MAX: usize = 20_000;
 
     /// Adds the summary of another lane or shard.
     pub fn add(&mut self, other: Self) {
-        let (counts, more) = (&mut self.counts, other.counts);
-        counts.keys_added += more.keys_added;
-        counts.keys_changed += more.keys_changed;
-        counts.keys_removed += more.keys_removed;
-        counts.outputs_added += more.outputs_added;
-        counts.outputs_retracted += more.outputs_retracted;
-        counts.requests_added += more.requests_added;
-        counts.requests_retracted += more.requests_retracted;
-        counts.without_content += more.without_content;
-        counts.unsent += more.unsent;
-        counts.not_accepted += more.not_accepted;
-        counts.dead_letters_closed += more.dead_letters_closed;
-        counts.new_failures += more.new_failures;
-        counts.claims += more.claims;
-
+        self.counts.add(other.counts);
+        self.remaining.add(other.remaining);
         self.first_failure = self.first_failure.take().or(other.first_failure);
-        self.compacted = self.compacted.take().or(other.compacted);
+        for failing in other.still_failing {
+            self.add_still_failing(failing);
+        }
+        let unread = std::mem::take(&mut self.unread_state).into_iter().chain(other.unread_state);
+        self.unread_state = unread.take(Self::CAUSES_MAX).collect();
+        self.readers.extend(other.readers);
+        self.rewritten_topics.extend(other.rewritten_topics);
+        self.corrected_sources.extend(other.corrected_sources);
+
         self.state_examples.extend(other.state_examples);
         self.state_examples.truncate(Self::EXAMPLES_MAX);
         self.skipped.extend(other.skipped);
@@ -101,20 +254,12 @@ impl RepairSummary {
         });
     }
 
-    /// Why the repair cannot be applied with these choices, if it cannot.
-    pub fn objection(&self, choices: RepairChoices) -> Option<String> {
-        let RepairCounts { unsent, new_failures, .. } = self.counts;
-        match (&self.first_failure, choices.emit, &self.compacted) {
-            (Some(first), ..) if !choices.accept_failures => Some(format!(
-                "the active version fails on records or timers that did not fail before ({new_failures}), such as {first}; fix it, or pass --accept-failures"
-            )),
-            (_, None, _) if unsent > 0 => Some(format!(
-                "records or timers that never had an effect now have outputs or HTTP requests ({unsent}); pass --emit to send them now, or --no-emit to write them only as corrections"
-            )),
-            (_, Some(true), Some(topic)) => Some(format!(
-                "topic {topic} is compacted, so old values would replace newer ones; pass --no-emit"
-            )),
-            _ => None,
+    /// Adds records that still fail to those with the same cause.
+    pub fn add_still_failing(&mut self, failing: StillFailing) {
+        if let Some(same) = self.still_failing.iter_mut().find(|same| same.cause == failing.cause) {
+            same.records += failing.records;
+        } else if self.still_failing.len() < Self::CAUSES_MAX {
+            self.still_failing.push(failing);
         }
     }
 }
@@ -158,5 +303,7 @@ named_enum! {
         Expired = "expired",
         /// Retention or compaction has removed it, or its dead letter.
         Removed = "removed",
+        /// It failed, and repairing it would need an action in the past. Its dead letter stays open.
+        Withheld = "withheld",
     }
 }

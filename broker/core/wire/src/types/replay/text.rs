@@ -4,19 +4,22 @@ use std::fmt;
 
 use logmill_model::TopicName;
 
-use super::{ReplayDescription, SkippedRecords};
+use super::{
+    Downstream, ReaderKind, RepairChoices, RepairImpact, RepairSummary, ReplayDescription,
+    ReplayState, SkippedRecords, StillFailing,
+};
 
 impl ReplayDescription {
     /// How the replayed range differs from the requested one, and what it has left out.
     pub fn notes(&self) -> Vec<String> {
         let moved = self.moved_by.map(|repair| match self.is_candidate {
             true => format!("the start was moved forward to the end of repair {repair}"),
-            false => format!("the start was moved back to that of repair {repair}"),
+            false => format!("the start was moved back, because it was within repair {repair}"),
         });
         let counts = [
             (
                 self.counts.skipped,
-                "skipped: purged, superseded, expired, removed, not settled, or hidden from a router",
+                "skipped: purged, superseded, expired, removed, withheld, not settled, or hidden from a router",
             ),
             (self.counts.not_compared, "not compared: no outcome is recorded"),
             (
@@ -36,7 +39,7 @@ impl ReplayDescription {
 
     /// The topic with the corrections of a confirmed repair, if it has any.
     pub fn corrections_topic(&self) -> Option<&TopicName> {
-        let counts = self.choices.and(self.repair.as_ref())?.counts;
+        let counts = self.choices.as_ref().and(self.repair.as_ref())?.counts;
         let outputs = counts.outputs_added + counts.outputs_retracted;
         self.topics
             .first()
@@ -66,17 +69,216 @@ impl ReplayDescription {
                 counts.dead_letters_closed, counts.new_failures
             ),
         ];
-        lines
-            .extend(repair.first_failure.iter().map(|first| format!("first new failure: {first}")));
+        let left = repair.remaining;
+        let standing =
+            left.withheld_for_requests + left.withheld_for_readers + left.probable_duplicates;
         let others = [
+            ("dead letters that stay open, although they no longer fail", standing),
+            ("new last values in compacted topics", counts.last_values),
             ("idempotency keys claimed", counts.claims),
             ("retractions whose content is unavailable", counts.without_content),
-            ("additions of records and timers that never had an effect", counts.unsent),
-            ("of these, not sent because their topic rejects them", counts.not_accepted),
+            ("retracted requests that are withdrawn before they arrive", counts.requests_withdrawn),
+            ("dead letters with a new value or reason", counts.dead_letters_updated),
+            ("keys that keep a later record of another writer", repair.remaining.overwritten_keys),
+            ("late records, which stay late", repair.remaining.late_records),
         ];
         let others = others.into_iter().filter(|(_, count)| *count > 0);
         lines.extend(others.map(|(what, count)| format!("{what}: {count}")));
+
+        for StillFailing { cause, records, example } in &repair.still_failing {
+            lines.push(format!("still failing: {records}, such as {example}: {cause}"));
+        }
+        lines.extend(self.reader_lines(repair));
+        for (impact, text) in repair.impacts() {
+            lines.push(format!("impact {impact}: {text}"));
+        }
+        for reason in repair.incomplete_reasons(self.name.as_str()) {
+            lines.push(format!("incomplete: {reason}"));
+        }
         lines
+    }
+
+    /// Names the readers that act on the outputs of a repair's deployment, and says what they miss.
+    fn reader_lines(&self, repair: &RepairSummary) -> Vec<String> {
+        let mut lines = Vec::new();
+        for reader in &self.downstream {
+            let topic = &reader.topic;
+            let misses_corrections = !reader.kind.is_stage()
+                && repair.readers.contains(reader)
+                && !repair.rewritten_topics.contains(topic);
+            if misses_corrections {
+                lines.push(format!(
+                    "{reader} does not get the corrections of {topic}; to undo or complete what it has done, read {}.corrections",
+                    self.name
+                ));
+            } else if reader.acts {
+                lines.push(format!("{reader} acts on the records of {topic}"));
+            }
+        }
+
+        let adds_outputs_of_failures =
+            repair.counts.dead_letters_closed > 0 && repair.counts.outputs_added > 0;
+        if adds_outputs_of_failures && self.state == ReplayState::Ready {
+            lines.push(format!(
+                "added outputs are only corrections; if a reader needs those of failed records, run `logmill dlq redrive {}` first",
+                self.name
+            ));
+        }
+        lines
+    }
+}
+
+impl RepairSummary {
+    /// The impacts that a confirmation must accept, each with its explanation.
+    pub fn impacts(&self) -> Vec<(RepairImpact, String)> {
+        let mut impacts = Vec::new();
+        if let Some(first) = &self.first_failure {
+            let count = self.counts.new_failures;
+            let text = format!(
+                "the active version fails on records or timers that did not fail before ({count}), such as {first}"
+            );
+            impacts.push((RepairImpact::NewFailures, text));
+        }
+
+        if !self.unread_state.is_empty() {
+            let describe = |kind: &String| match kind.as_str() {
+                "" => "names that begin with no letter".to_owned(),
+                kind => format!("names that begin with {kind:?}"),
+            };
+            let kinds = Vec::from_iter(self.unread_state.iter().map(describe)).join(", ");
+            let text = format!(
+                "the active version never reads state that the range starts with ({kinds}); if it has renamed that state, its results lack everything before the range, so let it read the old names, or start at the deployment's beginning"
+            );
+            impacts.push((RepairImpact::UnreadState, text));
+        }
+
+        // A failure stands for the outputs of its own attempt, but its timers fire only later in the replay.
+        let missed = self.counts.missed_timer_outputs;
+        if missed > 0 {
+            let text = format!(
+                "timers that fire only in the repair have outputs that their readers will not get ({missed}); if open dead letters would set those timers, a redrive delivers them"
+            );
+            impacts.push((RepairImpact::MissedOutputs, text));
+        }
+
+        let gets_last_values = |reader: &&Downstream| {
+            reader.kind != ReaderKind::Table
+                && reader.kind != ReaderKind::Binding
+                && self.rewritten_topics.contains(&reader.topic)
+        };
+        let readers = self.readers.iter().filter(gets_last_values).map(ToString::to_string);
+        let readers = Vec::from_iter(readers).join(", ");
+        if !readers.is_empty() {
+            let text = format!("the new last values are new records for {readers}");
+            impacts.push((RepairImpact::NewLastValues, text));
+        }
+        impacts
+    }
+
+    /// Checks that these choices accept all its impacts.
+    ///
+    /// # Errors
+    ///
+    /// A message that explains the first other impact, and how to accept it.
+    pub fn check_accepted(&self, choices: &RepairChoices) -> Result<(), String> {
+        match self.impacts().into_iter().find(|(impact, _)| !choices.accept.contains(impact)) {
+            Some((impact, text)) => {
+                Err(format!("{text}; to repair anyway, pass --accept {impact}"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// What remains wrong or undecided after the repair of the deployment `name`, and what the user can do about it.
+    /// Empty if the repair is complete.
+    pub fn incomplete_reasons(&self, name: &str) -> Vec<String> {
+        let remaining = self.remaining;
+        let redrive = format!("`logmill dlq redrive {name}` processes them now");
+        let conflicting = remaining.conflicting_requests;
+        let counted = [
+            (
+                remaining.withheld_for_requests,
+                "records that stay dead letters because they would make HTTP requests",
+                redrive.clone(),
+            ),
+            (
+                remaining.withheld_for_readers,
+                "records that stay dead letters because readers would miss their outputs",
+                format!(
+                    "{redrive}, or --accept {} repairs them with corrections only",
+                    RepairImpact::MissedOutputs
+                ),
+            ),
+            (
+                remaining.probable_duplicates,
+                "records that stay dead letters because another record took their idempotency key",
+                format!(
+                    "check them with `logmill dlq show {name}`, and purge those that were sent again"
+                ),
+            ),
+            (
+                remaining.awaiting_retry,
+                "records that await a retry or a redrive",
+                "repair again once they have an outcome".to_owned(),
+            ),
+            (
+                remaining.withheld_requests,
+                "HTTP requests that become dead letters instead of being sent",
+                match conflicting {
+                    0 => format!("`logmill dlq redrive {name} --reason unsent` sends them"),
+                    _ => format!(
+                        "{conflicting} have the record key of a wrong request that may have succeeded, so read each in `logmill dlq show {name}`; `logmill dlq redrive {name}` sends those with --reason conflicting --accept conflicting-requests, and any others with --reason unsent"
+                    ),
+                },
+            ),
+            (
+                remaining.arrived_requests,
+                "wrong HTTP requests that may have arrived",
+                format!(
+                    "reconcile them with their receiver, then run `logmill dlq purge {name} --reason retracted`"
+                ),
+            ),
+            (
+                remaining.uncanceled_outputs,
+                "wrong delayed outputs that may still be pending",
+                "look for them with `logmill schedule ls`, and cancel them".to_owned(),
+            ),
+            (
+                remaining.unresolved_keys,
+                "keys of compacted topics that keep a wrong last value",
+                "their right value precedes the range, so repair from the deployment's beginning"
+                    .to_owned(),
+            ),
+        ];
+
+        let mut reasons = Vec::new();
+        for (count, what, advice) in counted {
+            if count > 0 {
+                reasons.push(format!("{what}: {count}; {advice}"));
+            }
+        }
+        for stage in self.readers.iter().filter(|reader| reader.kind.is_stage()) {
+            let topic = &stage.topic;
+            reasons
+                .push(format!("the later stage {stage} has read {topic} without its corrections"));
+        }
+        for topic in &self.corrected_sources {
+            reasons.push(format!(
+                "{name} has read {topic} without the corrections that a repair of its writer has found"
+            ));
+        }
+        reasons
+    }
+}
+
+/// `queue shipping`, or `a queue` if its name is hidden.
+impl fmt::Display for Downstream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.kind == ReaderKind::Table { ReaderKind::Module } else { self.kind };
+        match &self.name {
+            Some(name) => write!(f, "{kind} {name}"),
+            None => write!(f, "a {kind}"),
+        }
     }
 }
 

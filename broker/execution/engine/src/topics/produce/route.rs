@@ -140,7 +140,7 @@ impl Route<'_> {
         let message = router_message(self.topic.clone(), self.partition, record);
         // The record has no offset yet, so a counter makes its random numbers unique.
         let number = active.calls.fetch_add(1, Ordering::Relaxed);
-        let seed = active.guest.seed_key.for_call(seed, number, now, 1);
+        let seed = active.guest.seed_key.for_call(seed, number, now);
 
         let reject = |failure: Failure| failed(router, now, index, Some(&message), &failure);
         let writes = match route_record(active, instance, &message, now, seed) {

@@ -25,10 +25,9 @@ pub(in crate::replay) struct FailureHistory {
     is_superseded: bool,
     /// Whether a repair has closed its dead letter, and used the record's original value.
     is_repaired_unedited: bool,
-    /// If the last redrive has succeeded, the commit of that redrive's first attempt.
-    pub(in crate::replay) successful_redrive: Option<Csn>,
-    /// Whether the record had outputs before a repair made it a dead letter.
-    pub(in crate::replay) had_outputs: bool,
+    /// If the last redrive has not failed, the commit of that redrive's first attempt. It has succeeded, or has found the
+    /// record to be a duplicate.
+    pub(in crate::replay) final_redrive: Option<Csn>,
     /// `None` if retention has removed its dead letters.
     pub(in crate::replay) dead_letter: Option<LatestDeadLetter>,
 }
@@ -91,6 +90,11 @@ impl FailureHistory {
         self.settled_in.iter().any(|settled| csn < *settled && *settled <= end)
     }
 
+    /// Whether the attempts that include the commit `csn` have ended in a dead letter that no repair has closed.
+    pub(in crate::replay) fn has_failed_at(&self, csn: Csn) -> bool {
+        self.is_dead_letter || self.final_redrive.is_some_and(|start| csn < start)
+    }
+
     /// Whether retention has removed its dead letter, so that an operator may have purged or edited it unseen.
     pub(in crate::replay) fn is_forgotten(&self) -> bool {
         !self.settled_in.is_empty() && self.dead_letter.is_none() && !self.is_repaired_unedited
@@ -131,11 +135,9 @@ pub(super) fn add_settlement(all: &mut Vec<FailureHistory>, settlement: &Settlem
         continued.unwrap_or_else(|| FailureHistory { first_attempt, ..FailureHistory::default() });
     history.settled_in.push(last_attempt);
     history.is_dead_letter = settlement.ends_as_dead_letter();
-    history.successful_redrive =
-        (is_redriven && decision == Decision::Done).then_some(first_attempt);
+    history.final_redrive = (is_redriven && !is_dead_letter(decision)).then_some(first_attempt);
     history.is_repaired_unedited =
         !history.is_dead_letter && amendment.is_some_and(|amendment| !amendment.is_edited);
-    history.had_outputs |= amendment.is_some_and(|amendment| !amendment.is_first_effect);
     all.push(history);
 }
 
@@ -199,10 +201,17 @@ mod tests {
             [9, 10, 30, 31].map(|csn| history.includes(Csn(csn))),
             [false, true, true, false]
         );
-        assert_eq!(history.successful_redrive, Some(Csn(30)));
+        assert_eq!(history.final_redrive, Some(Csn(30)));
+        assert_eq!([10, 20, 30].map(|csn| history.has_failed_at(Csn(csn))), [true, true, false]);
         assert!(history.is_settled_again(Csn(20), Csn(30)));
         assert!(!history.is_settled_again(Csn(20), Csn(29)));
         assert_eq!(history.skip_reason(ReplayMode::Repair), None);
+    }
+
+    #[test]
+    fn the_attempts_before_a_redrive_have_failed_even_if_it_finds_a_duplicate() {
+        let all = histories(&[outcome(10, DEAD_LETTERED), redrive(20, Decision::Duplicate)]);
+        assert_eq!([10, 20].map(|csn| all[0].has_failed_at(Csn(csn))), [true, false]);
     }
 
     #[test]

@@ -31,11 +31,11 @@ pub(super) struct AttemptFacts {
     pub(super) parked_since: Option<Csn>,
     /// Set if the record was purged, processed again after a reset, or awaits a redrive.
     pub(super) skip_reason: Option<SkipReason>,
-    /// If an operator has edited the record's dead letter and its redrive has succeeded, the commit in which that
+    /// If an operator has edited the record's dead letter and its redrive has not failed, the commit in which that
     /// redrive began.
     pub(super) edited_redrive: Option<Csn>,
-    /// Whether an earlier repair has left this failed attempt to the lane's retries.
-    pub(super) is_deferred_by_repair: bool,
+    /// Whether the attempt has failed, and a retry has succeeded.
+    pub(super) is_retried_successfully: bool,
 }
 
 impl Action {
@@ -56,9 +56,9 @@ impl Action {
             return Self::Skip(SkipReason::Removed);
         }
 
-        // The edited value would succeed in these earlier attempts, and move the record's effect although nothing has changed.
+        // The record has had its effect, and readers have seen it. Succeeding earlier would only move that effect.
         let precedes_edited_redrive = facts.edited_redrive.is_some_and(|start| facts.csn < start);
-        if precedes_edited_redrive || (is_retried && facts.is_deferred_by_repair) {
+        if precedes_edited_redrive || facts.is_retried_successfully {
             return Self::Defer;
         }
         Self::Call
@@ -77,7 +77,7 @@ mod tests {
         parked_since: None,
         skip_reason: None,
         edited_redrive: None,
-        is_deferred_by_repair: false,
+        is_retried_successfully: false,
     };
     const RETRIED: AttemptFacts =
         AttemptFacts { decision: Decision::Retried(FailureReason::Trap), ..DONE };
@@ -90,7 +90,7 @@ mod tests {
         let expired_to_dead_letter = Decision::DeadLettered(FailureReason::Expired);
         let cases = [
             ("done", DONE, Call),
-            ("retried, and settled later", RETRIED, Call),
+            ("retried, and failed for good", RETRIED, Call),
             ("a dead letter", DEAD, Call),
             (
                 "still parked",
@@ -121,8 +121,8 @@ mod tests {
                 Call,
             ),
             (
-                "left to the lane by a repair",
-                AttemptFacts { is_deferred_by_repair: true, ..RETRIED },
+                "a retry has succeeded",
+                AttemptFacts { is_retried_successfully: true, ..RETRIED },
                 Defer,
             ),
         ];

@@ -13,6 +13,8 @@ use crate::replay::compare::{
     EffectiveOutcome, OriginalAttempt, Outcome, ReplayedOutcome, compare, count, count_difference,
 };
 use crate::replay::events::{Attempt, input_of};
+use crate::replay::history::takes_effect;
+use crate::replay::last_values::Presence;
 use crate::replay::outputs::RecordedOutput;
 
 /// The record or timer whose outcomes are compared.
@@ -61,6 +63,16 @@ impl Subject<'_> {
         }
     }
 
+    /// The failed attempts before a successful retry. A replay keeps these as they were, instead of repeating them.
+    fn kept_retries(&self) -> u64 {
+        match self.attempt().zip(self.original()) {
+            Some((attempt, original)) if takes_effect(original.decision) => {
+                u64::from(attempt.number.saturating_sub(1))
+            }
+            _ => 0,
+        }
+    }
+
     fn is_timer(&self) -> bool {
         self.attempt().is_none_or(|attempt| attempt.timer.is_some())
     }
@@ -94,7 +106,11 @@ impl LaneReplay<'_> {
         let replayed = outcomes.replayed.as_ref();
         if let Some(replayed) = replayed {
             let retries = replayed.failures.len() - usize::from(replayed.dead_letter.is_some());
-            count(&mut self.progress.counts, replayed.decision, retries as u64);
+            count(
+                &mut self.progress.counts,
+                replayed.decision,
+                retries as u64 + subject.kept_retries(),
+            );
         }
 
         let before = match (&self.baseline, &outcomes.baseline) {
@@ -108,13 +124,12 @@ impl LaneReplay<'_> {
             return Ok(());
         };
 
-        // An earlier repair has retracted all outputs of this record. That still blocks first effects of its key.
-        if let (Some(findings), Before::Current(Current { effective, .. })) =
-            (&self.findings, before)
-            && effective.had_outputs
-            && effective.outcome.outputs == 0
-        {
-            findings.first_effects.add_retraction(subject.key())?;
+        if let (Some(findings), Some(replayed)) = (&mut self.findings, replayed) {
+            findings.summary.remaining.late_records += u64::from(replayed.is_late);
+            if findings.has_last_values() {
+                let is_unchanged = compare(&before.outcome(), &replayed.into()).is_none();
+                findings.add_last_values(replayed, is_unchanged.then_some(Presence::Kept))?;
+            }
         }
         self.report_if_different(subject, before, replayed)
     }
@@ -249,11 +264,12 @@ impl LaneReplay<'_> {
         let OutputsDiff { kept, retracted, added } = OutputsDiff::new(old_outputs, new_outputs);
 
         let were_requests_sent = replayed.is_some_and(|replayed| replayed.were_requests_sent);
-        // A later pass of the lane over the same record may have had the effects that this one lacked.
         let cursor = self.job.db.views.cursor(self.job.lane(partition));
         let was_processed_again = cursor.is_some_and(|cursor| {
             cursor.record.is_reset_since(key.commit_time(), subject.offset())
         });
+        let delayed = added.iter().filter(|write| write.deliver_at.is_some());
+        let schedule_ids = delayed.map(|_| self.job.db.schedule_ids.next()).collect();
 
         let amendment = Amendment {
             key,
@@ -265,12 +281,13 @@ impl LaneReplay<'_> {
             },
             replaced: effective.outcome.decision,
             outcome: replayed.map_or(Outcome::NOT_FIRED, Outcome::from),
-            is_first_effect: !effective.had_outputs && !were_requests_sent && !was_processed_again,
             had_requests: effective.had_requests || were_requests_sent,
+            was_processed_again,
             is_edited: subject.attempt().is_some_and(|attempt| attempt.is_edited),
             retracted,
             kept,
             added,
+            schedule_ids,
             dead_letter: replayed.and_then(|replayed| replayed.dead_letter.clone()),
         };
         let open_letter = subject.original().and_then(|original| original.open_letter);

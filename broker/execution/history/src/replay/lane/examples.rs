@@ -102,6 +102,7 @@ mod tests {
             deliver_at: None,
             hash: 0,
             is_duplicate: false,
+            schedule_id: None,
         }
     }
 

@@ -1,40 +1,51 @@
-//! Writes the corrections, emitted outputs and new dead letters of a committed repair, while the lanes run.
+//! Writes the corrections, new dead letters and withheld requests of a committed repair, while the lanes run.
 //!
 //! They are derived from the repair's pages of amendments. Each commit also stores how far publication has come, as a
 //! page and an item in it, so everything is written once through any crash.
+//!
+//! A delayed output that is still pending needs no correction: it is canceled, or replaced. That is decided here and not
+//! in the swap, because the decision, its effect and the progress must be in one commit. After a crash, a canceled output
+//! could not be told from a delivered one. From the repair's commit on, the broker holds back the delayed records of
+//! [those topics](RepairRecord::topics_with_delays).
 
-use logmill_model::{Correction, CorrectionKind, Offset, PartitionId, Timestamp, TopicName};
+use std::time::{Duration, Instant};
+
+use logmill_model::{
+    Correction, CorrectionKind, DeadLetter, FailureReason, Offset, Record, ScheduleId, Timestamp,
+    TopicName,
+};
 use logmill_runtime::rules::OnFailure;
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord};
+use logmill_state::internal::{
+    DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord, ScheduleRecord, SchedulesRecord,
+};
 
 use crate::replay::amendments::{Amendment, RepairEntry};
-use crate::replay::first_effects::RetractionId;
+use crate::replay::downstream::is_last_value;
 use crate::replay::history::is_dead_letter;
-use crate::replay::job::Job;
+use crate::replay::job::{Job, POLL_INTERVAL};
 use crate::replay::outputs::RecordedOutput;
 use crate::replay::pages::read_page;
 use crate::replay::pending_commit::PendingCommit;
-use crate::replay::spill::SpillMap;
 use crate::replay::{Result, rejected};
 use crate::{Error, StateError};
 
-/// The smallest part of an amendment that is published in one commit.
-enum Item<'a> {
-    Retract(&'a RecordedOutput),
-    Add(&'a RecordWrite),
-    /// The new verdict, for traces, and the dead letter of a record that fails now.
-    Verdict,
-}
+/// How long a repair waits for a sender that makes no progress with its withheld requests.
+const SENDER_WAIT: Duration = Duration::from_secs(2);
 
-/// Where an output goes that a repair has added.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Additions {
-    /// It becomes only a correction.
-    CorrectOnly,
-    /// A first effect is also written to its destination (`--emit`).
-    EmitFirstEffects,
+/// The smallest part of an entry that is published in one commit.
+enum Item<'a> {
+    /// An output or request that was wrong, and was not delayed.
+    Retract(&'a Amendment, &'a RecordedOutput),
+    /// An output or request that was missing, and is not delayed.
+    Add(&'a Amendment, &'a RecordWrite),
+    /// All delayed outputs of an amendment, since they may replace each other.
+    Delayed(&'a Amendment),
+    /// The new verdict, for traces, and the dead letter of a record that fails now.
+    Verdict(&'a Amendment),
+    /// A request that the sender will turn into a dead letter.
+    Request(&'a RecordWrite),
 }
 
 /// A page of amendments that is being published.
@@ -51,8 +62,6 @@ struct Publisher<'a> {
     job: &'a Job,
     repair: RepairRecord,
     corrections_topic: TopicName,
-    /// The retractions that keep first effects from being emitted. Empty unless the repair emits.
-    blocking_retractions: SpillMap<()>,
 }
 
 /// Publishes what remains of a committed repair, whose swap is complete.
@@ -61,33 +70,45 @@ pub(super) fn publish(job: &Job, repair: RepairRecord) -> Result<()> {
     else {
         return Err(rejected("its corrections topic is missing"));
     };
-    let blocking_retractions = SpillMap::new(&job.db);
-    let mut publisher = Publisher { job, repair, corrections_topic, blocking_retractions };
+    let mut publisher = Publisher { job, repair, corrections_topic };
 
-    let mut additions = Additions::CorrectOnly;
-    if job.current_record().choices.is_some_and(|choices| choices.emit == Some(true)) {
-        additions = Additions::EmitFirstEffects;
-        publisher.load_blocking_retractions()?;
-    }
-
+    let mut has_requests = false;
     while let RepairPhase::Publishing(offset, first_item) = publisher.repair.phase {
         let page = publisher.read_page(offset, first_item)?;
-        publisher.repair.phase = publisher.publish_next(&page, additions)?;
+        has_requests |= page.entries.iter().any(|entry| matches!(entry, RepairEntry::Request(_)));
+        publisher.repair.phase = publisher.publish_next(&page)?;
+    }
+    if has_requests {
+        wait_for_sender(job)?;
+    }
+    Ok(())
+}
+
+/// Waits until the withheld requests are dead letters, so that the user finds them when the repair ends. Gives up on
+/// those that wait behind a failing request, or for a paused deployment.
+fn wait_for_sender(job: &Job) -> Result<()> {
+    let sender = || job.db.views.requests_lane(job.record.deployment);
+    let Some((lane, _)) = sender() else { return Ok(()) };
+    let end = job.db.log.end_offset(lane.source);
+
+    let mut last_progress = (None, Instant::now());
+    while let Some((_, cursor)) = sender()
+        && cursor.low_watermark() < end
+    {
+        let unfinished = cursor.record.next.distance_to(end)
+            + (cursor.parked_records.in_source(..end).count()
+                + cursor.leases.in_source(..end).count()) as u64;
+        if last_progress.0.is_none_or(|before| unfinished < before) {
+            last_progress = (Some(unfinished), Instant::now());
+        } else if last_progress.1.elapsed() > SENDER_WAIT {
+            break;
+        }
+        job.sleep_until(Instant::now() + POLL_INTERVAL)?;
     }
     Ok(())
 }
 
 impl Publisher<'_> {
-    fn load_blocking_retractions(&self) -> Result<()> {
-        let mut next = self.repair.amendments.end;
-        while next < self.repair.swap.start {
-            for key in read_page::<[u64; 3]>(self.job, &mut next)? {
-                self.blocking_retractions.insert(&key, &())?;
-            }
-        }
-        Ok(())
-    }
-
     fn read_page(&self, offset: Offset, first_item: usize) -> Result<Page> {
         let end = self.repair.amendments.end;
         let mut next = offset;
@@ -99,47 +120,34 @@ impl Publisher<'_> {
     }
 
     /// Makes the next commit for a page, and returns the new phase.
-    fn publish_next(&self, page: &Page, additions: Additions) -> Result<RepairPhase> {
-        let job = self.job;
-        match self.commit_items(page, additions, OnFailure::Reject) {
-            // The commit had a single item, so no smaller one helps. Its correction says that it was not emitted.
+    fn publish_next(&self, page: &Page) -> Result<RepairPhase> {
+        match self.commit_items(page, OnFailure::Reject) {
+            // The commit had a single item, so no smaller one helps.
             Err(Error::State(StateError::Rejected(rejection))) if is_permanent(&rejection) => {
-                tracing::warn!(replay = %job.id, %rejection, "an output of a repair is only a correction");
-                job.wait(job.records.update(job.id, |record| {
-                    let counts = &mut record.repair.get_or_insert_default().counts;
-                    counts.not_accepted += u64::from(additions == Additions::EmitFirstEffects);
-                }))?;
-                job.commit_limit.rejected(1);
-                self.commit_items(page, Additions::CorrectOnly, OnFailure::Store)
+                tracing::warn!(replay = %self.job.id, %rejection, "a binding has rejected a record of a repair");
+                self.job.commit_limit.rejected(1);
+                self.commit_items(page, OnFailure::Store)
             }
             result => result,
         }
     }
 
     /// Commits as many of a page's remaining items as fit, together with the new phase, which it returns.
-    fn commit_items(
-        &self,
-        page: &Page,
-        additions: Additions,
-        on_failure: OnFailure,
-    ) -> Result<RepairPhase> {
+    fn commit_items(&self, page: &Page, on_failure: OnFailure) -> Result<RepairPhase> {
         let now = self.job.db.clock.now();
+        let topics = &self.job.record.outputs;
         let mut pending = PendingCommit::default();
         let mut phase = page.phase_after;
-        for (index, (lane, amendment, item)) in
-            items(&page.entries).enumerate().skip(page.first_item)
-        {
+        for (index, item) in page.entries.iter().flat_map(items).enumerate().skip(page.first_item) {
             match item {
-                Item::Retract(output) => self.retract(&mut pending, amendment, output),
-                Item::Add(write) => {
-                    let is_emitted = additions == Additions::EmitFirstEffects
-                        && self.may_emit(lane, amendment, write)?;
-                    self.add(&mut pending, amendment, write, is_emitted);
-                    if is_emitted {
-                        emit(&mut pending, amendment, write, now);
-                    }
-                }
-                Item::Verdict => self.change_verdict(&mut pending, amendment, now),
+                // The swap has written the last values.
+                Item::Retract(_, output) if output.is_last_value(topics) => {}
+                Item::Add(_, write) if is_last_value(topics, write) => {}
+                Item::Retract(amendment, output) => self.retract(&mut pending, amendment, output),
+                Item::Add(amendment, write) => self.add(&mut pending, amendment, write),
+                Item::Delayed(amendment) => self.change_delayed(&mut pending, amendment, now),
+                Item::Verdict(amendment) => self.change_verdict(&mut pending, amendment, now),
+                Item::Request(request) => pending.push(request.clone(), 0),
             }
             pending.end_outcome();
             if pending.is_full(self.job) {
@@ -154,20 +162,53 @@ impl Publisher<'_> {
         Ok(phase)
     }
 
-    /// Whether an added output is a first effect that no retraction blocks.
-    fn may_emit(
-        &self,
-        lane: PartitionId,
-        amendment: &Amendment,
-        write: &RecordWrite,
-    ) -> Result<bool> {
-        if !amendment.is_first_effect {
-            return Ok(false);
+    /// Cancels the retracted delayed outputs that are pending, and schedules the added ones that can still take their
+    /// place. The others become corrections.
+    fn change_delayed(&self, pending: &mut PendingCommit, amendment: &Amendment, now: Timestamp) {
+        let mut predecessors = Vec::new();
+        for output in &amendment.retracted {
+            let is_canceled = self.cancel(pending, output);
+            if !is_canceled && output.deliver_at.is_some() {
+                self.retract(pending, amendment, output);
+            }
+            let fate = if is_canceled { Predecessor::Canceled } else { Predecessor::Delivered };
+            predecessors.push((output.destination.as_str(), fate));
         }
-        match RetractionId::blocking(amendment, write) {
-            Some(id) => Ok(self.blocking_retractions.get(&id.in_lane(lane))?.is_none()),
-            None => Ok(true),
+
+        let catalog = self.job.db.views.catalog();
+        let delayed = amendment.added.iter().filter_map(|write| Some((write, write.deliver_at?)));
+        for ((write, due), id) in delayed.zip(&amendment.schedule_ids) {
+            let same_topic =
+                predecessors.iter().filter(|(topic, _)| *topic == write.topic.as_str());
+            let predecessor = same_topic.map(|(_, fate)| *fate).max();
+            match catalog.topic(&write.topic) {
+                Some(topic) if may_schedule(predecessor, due, now) => {
+                    let keyless = partition_seed(amendment) % u64::from(topic.partitions.max(1));
+                    let partition =
+                        if write.record.key.is_none() { u32::try_from(keyless).ok() } else { None };
+                    let schedule =
+                        ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
+                    pending.push_schedule(schedule.encode(*id, &write.record), None);
+                }
+                _ => self.add(pending, amendment, write),
+            }
         }
+    }
+
+    /// Cancels a delayed output if it is still pending, and returns whether it was.
+    fn cancel(&self, pending: &mut PendingCommit, output: &RecordedOutput) -> bool {
+        let db = &self.job.db;
+        let is_pending = |id: ScheduleId| {
+            // After a restore, another record may have the ID.
+            db.views.schedules().get(id).is_some_and(|found| Some(found.due) == output.deliver_at)
+        };
+        let Some(id) = output.schedule_id.filter(|id| is_pending(*id)) else { return false };
+        let lock = self.job.wait(db.schedule_ids.locks.lock(id));
+        if !is_pending(id) {
+            return false;
+        }
+        pending.push_schedule(SchedulesRecord::Deleted(id).encode(), Some(lock));
+        true
     }
 
     fn retract(&self, pending: &mut PendingCommit, amendment: &Amendment, output: &RecordedOutput) {
@@ -175,27 +216,19 @@ impl Publisher<'_> {
             kind: CorrectionKind::Retract,
             destination: output.destination.clone(),
             cause: amendment.cause.clone(),
-            repair: Some(self.job.id.0),
-            is_emitted: false,
+            repair: self.job.id.0,
             deliver_at: output.deliver_at,
             content: output.record.clone(),
         };
         self.push_correction(pending, amendment, &correction);
     }
 
-    fn add(
-        &self,
-        pending: &mut PendingCommit,
-        amendment: &Amendment,
-        write: &RecordWrite,
-        is_emitted: bool,
-    ) {
+    fn add(&self, pending: &mut PendingCommit, amendment: &Amendment, write: &RecordWrite) {
         let correction = Correction {
             kind: CorrectionKind::Add,
             destination: write.topic.to_string(),
             cause: amendment.cause.clone(),
-            repair: Some(self.job.id.0),
-            is_emitted,
+            repair: self.job.id.0,
             deliver_at: write.deliver_at,
             content: Some(write.record.clone()),
         };
@@ -227,7 +260,12 @@ impl Publisher<'_> {
         if let Some(dead_letter) = &amendment.dead_letter
             && !amendment.replaced.is_some_and(is_dead_letter)
         {
-            pending.push(RecordWrite::clone(dead_letter), partition_seed(amendment));
+            let mut dead_letter = RecordWrite::clone(dead_letter);
+            let topics = &self.job.record.outputs;
+            if amendment.retracted.iter().any(|output| !output.is_last_value(topics)) {
+                dead_letter.record = as_probable_duplicate(&dead_letter.record);
+            }
+            pending.push(dead_letter, partition_seed(amendment));
         }
 
         let all = &mut pending.decisions;
@@ -242,27 +280,72 @@ impl Publisher<'_> {
     }
 }
 
-/// The items of a page in the order of their publication, each with its lane and amendment.
-fn items(entries: &[RepairEntry]) -> impl Iterator<Item = (PartitionId, &Amendment, Item<'_>)> {
-    let amendments = entries.iter().filter_map(|entry| match entry {
-        RepairEntry::Outcome(lane, amendment) => Some((*lane, &**amendment)),
-        RepairEntry::Deferred(..) | RepairEntry::Claim(..) => None,
-    });
-    amendments.flat_map(|(lane, amendment)| {
-        let retractions = amendment.retracted.iter().map(Item::Retract);
-        let additions = amendment.added.iter().map(Item::Add);
-        let items = retractions.chain(additions).chain([Item::Verdict]);
-        items.map(move |item| (lane, amendment, item))
-    })
+/// Makes the redrive of a dead letter need consent, because readers have got the outputs of its record once already.
+fn as_probable_duplicate(letter: &Record) -> Record {
+    let Some(failure) = DeadLetter::from_record(letter) else { return letter.clone() };
+    let reason = FailureReason::ProbableDuplicate.as_str().to_owned();
+    let detail = "it had outputs or requests before a repair made it fail, and a redrive would repeat them; repair again instead";
+    DeadLetter { reason, detail: detail.to_owned(), ..failure }.attach_to(letter)
 }
 
-/// Writes an added output to its destination. A delayed one that is already due is written at once.
-fn emit(pending: &mut PendingCommit, amendment: &Amendment, write: &RecordWrite, now: Timestamp) {
-    let deliver_at = write.deliver_at.filter(|due| *due > now);
-    pending.push(RecordWrite { deliver_at, ..write.clone() }, partition_seed(amendment));
+/// The items of an entry, in the order of their publication.
+fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
+    let amendment = match entry {
+        RepairEntry::Outcome(_, amendment) => &**amendment,
+        RepairEntry::Request(request) => return vec![Item::Request(request)],
+        RepairEntry::Claim(..) | RepairEntry::MayHaveArrived(..) => return Vec::new(),
+    };
+    let retracted = amendment.retracted.iter().filter(|output| output.deliver_at.is_none());
+    let added = amendment.added.iter().filter(|write| write.deliver_at.is_none());
+
+    let mut items = Vec::from_iter(retracted.map(|output| Item::Retract(amendment, output)));
+    items.extend(added.map(|write| Item::Add(amendment, write)));
+    if items.len() < amendment.retracted.len() + amendment.added.len() {
+        items.push(Item::Delayed(amendment));
+    }
+    items.push(Item::Verdict(amendment));
+    items
+}
+
+/// What has become of a retracted output that an added delayed one replaces. Of several, the greatest counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Predecessor {
+    Canceled,
+    Delivered,
+}
+
+/// Whether an added delayed output is scheduled, so that readers get it. Otherwise it is only a correction.
+fn may_schedule(predecessor: Option<Predecessor>, due: Timestamp, now: Timestamp) -> bool {
+    match predecessor {
+        Some(Predecessor::Canceled) => true,
+        // Readers would act twice.
+        Some(Predecessor::Delivered) => false,
+        None => due > now,
+    }
 }
 
 /// Chooses the partition of an amendment's writes that have no key. As in a lane, it is the offset of their cause.
 fn partition_seed(amendment: &Amendment) -> u64 {
     amendment.cause.offset.unwrap_or_default().0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Predecessor::{Canceled, Delivered};
+    use super::*;
+
+    #[test]
+    fn a_delayed_output_is_scheduled_if_it_replaces_a_pending_one_or_is_new_and_not_yet_due() {
+        let now = Timestamp(10);
+        for (predecessor, if_due, if_not_due) in
+            [(Some(Canceled), true, true), (Some(Delivered), false, false), (None, false, true)]
+        {
+            assert_eq!(may_schedule(predecessor, Timestamp(9), now), if_due, "{predecessor:?}");
+            assert_eq!(
+                may_schedule(predecessor, Timestamp(11), now),
+                if_not_due,
+                "{predecessor:?}"
+            );
+        }
+    }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use itertools::{Either, Itertools as _};
 use logmill_model::{Clocks, Csn, LaneId, Offset, Timestamp};
-use logmill_state::internal::{StateKey, SwapStep};
+use logmill_state::internal::StateKey;
 use logmill_state::store::{
     DeploymentState, DiskReads, LaneState, copy_before, cost, scratch_state,
 };
@@ -18,9 +18,8 @@ use parking_lot::Mutex;
 
 use crate::limits::{REPAIR_EXAMPLE_BYTES, REPAIR_PAGE_BYTES};
 use crate::replay::Result;
-use crate::replay::history::HistoryReader;
+use crate::replay::history::{Change, HistoryReader};
 use crate::replay::job::Job;
-use crate::replay::pages::Pages;
 use crate::replay::runner::{Runner, add_keys};
 use crate::replay::spill::entries;
 use crate::state_value::{decode_value, lane_label};
@@ -51,7 +50,12 @@ struct KeyValues {
 
 impl LiveStateLoader {
     /// A lane's state after the commit `end`, and the offset of the first change in `_state` that it lacks.
-    fn load(&self, job: &Job, lane: LaneId, end: Csn) -> Result<(Arc<LaneState>, Offset)> {
+    pub(super) fn load(
+        &self,
+        job: &Job,
+        lane: LaneId,
+        end: Csn,
+    ) -> Result<(Arc<LaneState>, Offset)> {
         let mut loaded = self.loaded.lock();
         let (state, next_change) = match &mut *loaded {
             Some(copy) => copy,
@@ -67,17 +71,17 @@ impl LiveStateLoader {
 }
 
 impl StateComparison {
-    /// Brings the copy of the live state up to the commit `end`. Makes a new copy in the first round, or if compaction
-    /// has removed changes since the `previous` one.
+    /// Brings the copy of the live state up to the commit `end`. Gets a new copy from `load` in the first comparison, or
+    /// if compaction has removed changes since the `previous` one.
     pub(super) fn advance(
         job: &Job,
         previous: Option<Self>,
         lane: LaneId,
         end: Csn,
-        loader: &LiveStateLoader,
+        load: impl FnOnce() -> Result<(Arc<LaneState>, Offset)>,
     ) -> Result<Self> {
         if let Some(Self { live, mut history, candidates: Some(candidates) }) = previous {
-            let is_complete = history.changes(lane.source, Csn::ZERO..=end, |changes| {
+            let is_complete = history.changes(lane.source, Csn::ZERO..=end, |_, changes| {
                 job.check()?;
                 add_keys(&candidates, changes.iter().map(|(key, _)| &key[..]))?;
                 Ok(live.restore(changes)?)
@@ -88,20 +92,20 @@ impl StateComparison {
             }
         }
 
-        let (live, next_change) = loader.load(job, lane, end)?;
+        let (live, next_change) = load()?;
         let history = HistoryReader::new(job, Offset::ZERO, next_change);
         Ok(Self { live, history, candidates: None })
     }
 
     /// Compares the live state with the state of a runner that has replayed the same commits, and counts the differences
-    /// in `summary`. The final round passes a `swap`, which gets the repaired value of each key that differs.
+    /// in `summary`. Passes the repaired values of the keys that differ to `visit`, page by page.
     pub(super) fn compare(
         &mut self,
         job: &Job,
         lane: LaneId,
         runner: &mut Runner,
         summary: &mut RepairSummary,
-        mut swap: Option<&mut Pages>,
+        mut visit: impl FnMut(Vec<Change>) -> Result<()>,
     ) -> Result<()> {
         let repaired = runner.state().flush()?;
         let stream = runner.consumer.stream.as_ref().map(|stream| &stream.spec);
@@ -129,10 +133,8 @@ impl StateComparison {
                 page.push((values.key, values.repaired));
             }
 
-            match &mut swap {
-                Some(swap) => swap.push(&SwapStep::State(lane.source, page))?,
-                None => add_keys(&next_candidates, page.iter().map(|(key, _)| &key[..]))?,
-            }
+            add_keys(&next_candidates, page.iter().map(|(key, _)| &key[..]))?;
+            visit(page)?;
         }
 
         // The keys that the runner changes from now on are candidates too.

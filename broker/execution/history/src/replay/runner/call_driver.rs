@@ -1,7 +1,8 @@
 //! Turns steps into calls of a module, and the results of those calls into outcomes.
 //!
-//! **Retries.** A record takes effect in the first attempt in which the replayed version succeeds, and its later recorded
-//! attempts are not repeated. If the version fails where the lane did not retry, it is retried at once.
+//! **Retries.** A record takes effect in the first repeated attempt in which the replayed version succeeds, and its later
+//! recorded attempts are not repeated. If the version fails where the lane did not retry, it is retried at once. If a
+//! recorded failure [stands](crate::replay::downstream), the version's success is discarded.
 //!
 //! **Timers.** The version sets its own timers, which need not be the recorded ones. One that has the key, name and time
 //! of a recorded timer fires in its place. Any other is *new*, and fires once the recorded clocks have passed it: before
@@ -11,15 +12,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Clocks, LaneId, LogLevel, Offset, Record, Timer, Timestamp, VerdictRef,
+    BatchBuilder, Clocks, FailureReason, LaneId, LogLevel, Offset, Record, RecordView as _, Timer,
+    Timestamp, VerdictRef,
 };
 use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
 use logmill_runtime::modules::outputs::Writes;
 use logmill_state::database::Database;
 use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_state::internal::{FailedAttempts, ParkedRecord, ReplayRecord, ReplaysRecord};
+use logmill_state::internal::{
+    FailedAttempts, ParkedRecord, RecordPosition, ReplayRecord, ReplaysRecord,
+};
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
 use logmill_wire::{Decision, ReplayMode};
@@ -33,6 +38,7 @@ use crate::replay::claims::{ClaimLookup, ReplayClaims};
 use crate::replay::compare::{
     OriginalAttempt, Outcome, ReplayedOutcome, timer_hash, timer_identity,
 };
+use crate::replay::downstream::{Standing, standing_for};
 use crate::replay::events::{Action, Attempt, Event, Step};
 use crate::replay::history::{is_dead_letter, is_retried};
 use crate::replay::job::Job;
@@ -50,7 +56,9 @@ pub(super) struct CallDriver {
     /// The call that is next, or in progress.
     current: Option<CurrentCall>,
     /// By position, the records and timers that have further recorded attempts.
-    unfinished: SpillMap<EarlierAttempts>,
+    pub(super) unfinished: SpillMap<EarlierAttempts>,
+    /// The number of attempts that have ended.
+    attempts: u64,
     /// The final outcomes that the runner has not taken yet.
     pub(super) outcomes: VecDeque<StepOutcome>,
     /// The size of the outputs of the current batch call, in bytes.
@@ -78,7 +86,9 @@ pub(super) struct StepOutcome {
 
 /// What the replayed version has made of the attempts at a record or timer so far.
 #[derive(Default, Serialize, Deserialize)]
-struct EarlierAttempts {
+pub(in crate::replay) struct EarlierAttempts {
+    /// The position of the record or timer, once it has had an attempt.
+    position: Option<RecordPosition>,
     /// `None` if the module has not been called.
     outcome: Option<ReplayedOutcome>,
     /// The time of the first attempt, or of the first attempt of the latest redrive.
@@ -127,7 +137,11 @@ impl BatchDriver for CallDriver {
     }
 
     fn state(&mut self) -> Option<&mut dyn StateBackend> {
-        Some(&mut self.state.store)
+        if self.state.untouched.is_empty() {
+            Some(&mut self.state.store)
+        } else {
+            Some(&mut self.state)
+        }
     }
 
     fn log(&mut self, level: LogLevel, text: &str) {
@@ -169,6 +183,7 @@ impl CallDriver {
             next_step: 0,
             current: None,
             unfinished,
+            attempts: 0,
             outcomes: VecDeque::new(),
             batch_bytes: 0,
             batch_ms: 0,
@@ -180,6 +195,17 @@ impl CallDriver {
     pub(super) fn feed(&mut self, steps: Arc<Vec<Step>>) {
         self.steps = steps;
         self.next_step = 0;
+    }
+
+    /// Adds a record or timer whose earlier attempts precede the replay's start.
+    pub(super) fn restore_unfinished(&mut self, mut attempts: EarlierAttempts) -> Result<()> {
+        if let Some(outcome) = &mut attempts.outcome {
+            outcome.sequence = None;
+        }
+        match attempts.position {
+            Some(position) => self.unfinished.insert(&key_of(position), &attempts),
+            None => Ok(()),
+        }
     }
 
     /// Whether the step with this index will have no further outcome.
@@ -268,7 +294,10 @@ impl CallDriver {
     /// Starts the next call that an event needs, or completes its step if it needs no more.
     fn begin_event(&mut self, event: &Event) -> Result<()> {
         match event {
-            Event::Reset => self.state.replace(empty_state(self.replay.as_ref())),
+            Event::Reset => {
+                self.state.replace(empty_state(self.replay.as_ref()));
+                self.state.untouched.clear();
+            }
             Event::Rows(rows) => {
                 for (key, value) in rows {
                     self.state.change(key, value.as_deref())?;
@@ -409,8 +438,9 @@ impl CallDriver {
     }
 
     /// Yields the outcome after the last recorded attempt at a record or timer, and keeps it until then.
-    fn end_step_attempt(&mut self, attempt: &Attempt, attempts: EarlierAttempts) -> Result<()> {
+    fn end_step_attempt(&mut self, attempt: &Attempt, mut attempts: EarlierAttempts) -> Result<()> {
         if attempt.continues {
+            attempts.position = Some(attempt.position);
             return self.unfinished.insert(&key_of(attempt.position), &attempts);
         }
         if let Some(outcome) = attempts.outcome.filter(ReplayedOutcome::is_final) {
@@ -455,10 +485,26 @@ impl CallDriver {
         };
 
         let lookup = self.claim_lookup(&result, compared);
-        if self.state.store.claims.is_contested(lookup)? {
+        let may_stand = lookup == ClaimLookup::Acquire
+            && attempt.is_some_and(|attempt| attempt.failure_may_stand);
+        // The keys are acquired only once it is certain that the attempt takes effect.
+        if self.state.store.claims.is_contested(if may_stand {
+            ClaimLookup::AllKeys
+        } else {
+            lookup
+        })? {
             return Ok(());
         }
-        let outcome = self.describe(result, compared);
+        let mut outcome = self.describe(result, compared);
+        if may_stand {
+            match self.standing(&outcome)? {
+                Some(standing) => outcome = self.standing_outcome(standing),
+                None if self.state.store.claims.is_contested(ClaimLookup::Acquire)? => {
+                    return Ok(());
+                }
+                None => {}
+            }
+        }
         if purpose != Purpose::Trial {
             self.state.settle(outcome.decision)?;
         }
@@ -476,6 +522,43 @@ impl CallDriver {
             self.push_outcome(current.call.timer().cloned().map(Box::new), outcome);
         }
         Ok(())
+    }
+
+    /// Why the recorded failure of the current call's record stands, although the version has had this outcome.
+    fn standing(&self, outcome: &ReplayedOutcome) -> Result<Option<Standing>> {
+        if self.state.store.claims.is_probable_duplicate()? {
+            return Ok(Some(Standing::ProbableDuplicate));
+        }
+        Ok(self
+            .replay
+            .as_ref()
+            .and_then(|replay| standing_for(&replay.record.outputs, &outcome.outputs)))
+    }
+
+    /// The outcome of the current call if its record's failure stands. Like any dead letter, it has no effect.
+    fn standing_outcome(&self, standing: Standing) -> ReplayedOutcome {
+        ReplayedOutcome {
+            standing: Some(standing),
+            timer_value: self.timer_value(),
+            ..ReplayedOutcome::new(Decision::DeadLettered(FailureReason::Rejected))
+        }
+    }
+
+    /// The value of the current call's timer, as its dead letter would have it.
+    fn timer_value(&self) -> Option<Bytes> {
+        let call = self.call();
+        call.timer()?;
+        call.record.value().map(Bytes::copy_from_slice)
+    }
+
+    /// Whether the current call is for a record that was behind the watermark when it arrived.
+    fn is_late(&self) -> bool {
+        let call = self.call();
+        let has_event_time =
+            self.consumer.stream.as_ref().is_some_and(|stream| !stream.spec.event_time.is_none());
+        has_event_time
+            && call.timer().is_none()
+            && call.stream.as_ref().is_some_and(|stream| stream.event_ts < stream.clocks.watermark)
     }
 
     /// Which of the current call's idempotency keys are looked up.
@@ -511,6 +594,10 @@ impl CallDriver {
         if let Some(earlier) = earlier.outcome.take() {
             outcome.failures = earlier.failures;
         }
+        self.attempts += 1;
+        outcome.sequence = Some(self.attempts);
+        outcome.is_late = self.is_late();
+
         match result {
             CallOutcome::Done(writes) => self.add_outputs(&mut outcome, writes, compared),
             CallOutcome::Dropped(why) => {
@@ -546,13 +633,22 @@ impl CallDriver {
             outcome.outputs = writes.into_owned();
             return;
         }
-        if compared.is_some_and(|original| original.effective.outcome == Outcome::from(&*outcome)) {
+        let Some(ReplayContext { record, .. }) = &self.replay else { return };
+        let needs_last_values =
+            record.mode == ReplayMode::Repair && !record.outputs.compacted.is_empty();
+        let is_unchanged =
+            compared.is_some_and(|original| original.effective.outcome == Outcome::from(&*outcome));
+        if is_unchanged && !needs_last_values {
             return;
         }
+
         outcome.outputs = writes.into_owned();
-        // A repair may send the requests, which follow the other outputs. Their origin determines their idempotency keys.
+        // A redrive may send the requests, which follow the other outputs. They need new idempotency keys, since a receiver
+        // would answer the old ones from its cache. So they count as edited by this repair.
         if outcome.outputs.last().is_some_and(RecordWrite::is_request) {
-            self.consumer.origin(self.call(), self.reset_ts()).attach(&mut outcome.outputs);
+            let mut origin = self.consumer.origin(self.call(), self.reset_ts());
+            origin.edited_ts = Some(record.created_ts);
+            origin.attach(&mut outcome.outputs);
         }
     }
 
@@ -574,6 +670,7 @@ impl CallDriver {
         if is_last {
             let dead_letter = self.consumer.dead_letter(call, &failure, &failed, self.reset_ts());
             outcome.decision = Decision::DeadLettered(reason);
+            outcome.timer_value = self.timer_value();
             outcome.dead_letter = Some(Box::new(dead_letter));
             outcome.failures.push((failure, None));
         } else {

@@ -9,6 +9,7 @@ use logmill_state::internal::StateKey;
 use logmill_state::store::LaneState;
 use logmill_wire::Decision;
 
+use super::unread::UntouchedNames;
 use crate::Error;
 use crate::limits::REPLAY_CHANGES_BYTES;
 use crate::replay::Result;
@@ -27,6 +28,8 @@ pub(in crate::replay) struct PrivateState {
     pub(in crate::replay) has_changed: bool,
     /// If set, a set that gets the key of each change when it is flushed.
     pub(in crate::replay) changed_keys: Option<Arc<LaneState>>,
+    /// The names whose use is [watched](super::unread). Empty except in the first round of a repair.
+    pub(in crate::replay) untouched: UntouchedNames,
     /// The keys that were held in the last search for a timer.
     held: HeldKeys,
 }
@@ -39,6 +42,7 @@ impl PrivateState {
             buffered_bytes: 0,
             has_changed: false,
             changed_keys: None,
+            untouched: UntouchedNames::new(),
             held: HeldKeys::default(),
         }
     }

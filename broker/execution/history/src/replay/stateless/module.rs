@@ -152,7 +152,7 @@ impl Router {
         append_ts: Timestamp,
     ) -> Result<Vec<RecordWrite>, Failure> {
         let version = &*self.version;
-        let seed = version.guest.seed_key.for_call(self.partition_seed, offset.0, append_ts, 1);
+        let seed = version.guest.seed_key.for_call(self.partition_seed, offset.0, append_ts);
         let mut taken = version.take_instance(append_ts)?;
         let routing = route_record(version, &mut taken.instance, message, append_ts, seed);
         version.put_instance(taken);

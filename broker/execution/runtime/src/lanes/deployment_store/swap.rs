@@ -8,8 +8,10 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
-use logmill_model::{PartitionId, RecordBatch, Timestamp};
+use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::database::Discard;
+use logmill_state::delivery::{Delivery, DeliveryPolicy, RecordWrite};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
     KeyPage, RecordPosition, RepairPhase, RepairRecord, ReplaysRecord, StoredKey, SwapStep,
@@ -19,7 +21,11 @@ use logmill_wire::DeadLetterStatus;
 use tokio::sync::Mutex;
 
 use super::DeploymentStore;
+use crate::modules::outputs::BatchAccumulator;
 use crate::{Error, StateError};
+
+/// The requests that one commit removes from the sender's lane.
+const WITHDRAWN_PER_COMMIT: usize = 1000;
 
 /// The swaps of one deployment.
 #[derive(Debug, Default)]
@@ -74,16 +80,8 @@ impl DeploymentStore {
         {
             let mut next = repair.swap.start;
             while next < repair.swap.end {
-                let (mut claims, mut closed) = (Vec::new(), Vec::new());
-                for step in db.read_page(self.deployment(), &mut next).await? {
-                    match step {
-                        SwapStep::State(lane, changes) => self.write(db, lane, changes).await?,
-                        SwapStep::Claim(key, record, time) => claims.push((key, record, time)),
-                        SwapStep::Close(dead_letter) => closed.push(dead_letter),
-                    }
-                }
-                self.claim(db, &claims).await?;
-                close(db, &closed).await?;
+                let steps = db.read_page(self.deployment(), &mut next).await?;
+                self.apply_steps(db, steps).await?;
             }
             let phase = RepairPhase::Publishing(repair.amendments.start, 0);
             commit(
@@ -96,6 +94,65 @@ impl DeploymentStore {
             .await?;
         }
         self.swaps.is_settled.store(true, SeqCst);
+        Ok(())
+    }
+
+    /// Applies the steps of one page, with one commit for most kinds of step.
+    async fn apply_steps(&self, db: &Database, steps: Vec<SwapStep>) -> Result<(), Error> {
+        let mut claims = Vec::new();
+        let mut letters = Vec::new();
+        let mut withdrawn = Vec::new();
+        let mut outputs = Vec::new();
+        let mut change_letter = |position, status, replacement| {
+            letters.push(LetterChange { position, status, replacement });
+        };
+        for step in steps {
+            match step {
+                SwapStep::State(lane, changes) => self.write(db, lane, changes).await?,
+                SwapStep::Claim(key, record, time) => claims.push((key, record, time)),
+                SwapStep::Close(letter) => change_letter(letter, DeadLetterStatus::Redriven, None),
+                SwapStep::ReplaceLetter(letter, replacement) => {
+                    change_letter(letter, DeadLetterStatus::Purged, Some(replacement));
+                }
+                SwapStep::Withdraw(request, letter) => {
+                    withdrawn.push(request);
+                    if let Some(letter) = letter {
+                        change_letter(letter, DeadLetterStatus::Purged, None);
+                    }
+                }
+                SwapStep::Output(output) => outputs.push(output),
+            }
+        }
+
+        self.claim(db, &claims).await?;
+        self.withdraw(db, withdrawn).await?;
+        change_letters(db, &letters).await?;
+        write_outputs(db, &outputs).await
+    }
+
+    /// Discards requests, so that the sender drops them. Those that await a retry leave its lane at once, since they
+    /// would hold back the later requests of their keys until then.
+    async fn withdraw(&self, db: &Database, requests: Vec<Offset>) -> Result<(), Error> {
+        let Some(partition) = PartitionId::requests_of(self.deployment()) else { return Ok(()) };
+        if requests.is_empty() {
+            return Ok(());
+        }
+        db.discard(partition, vec![Discard::Offsets(requests.clone())]).await?;
+
+        for offsets in requests.chunks(WITHDRAWN_PER_COMMIT) {
+            let Some((lane, cursor)) = db.views.requests_lane(self.deployment()) else { break };
+            let mut delivery = Delivery::stopped(DeliveryPolicy::default(), &cursor);
+            offsets.iter().for_each(|offset| delivery.withdraw(*offset));
+            if !delivery.has_changes() {
+                continue;
+            }
+            let changes = delivery.commit();
+            let batches = RecordBatch::pack(changes.records(lane).map(|record| record.encode()))?;
+            let appends = batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch));
+            let preconditions = vec![changes.precondition(lane)];
+            db.commit(Commit { appends: appends.collect(), preconditions, ..Commit::default() })
+                .await?;
+        }
         Ok(())
     }
 
@@ -120,20 +177,57 @@ impl DeploymentStore {
     }
 }
 
-async fn close(db: &Database, dead_letters: &[RecordPosition]) -> Result<(), Error> {
-    if dead_letters.is_empty() {
-        return Ok(());
+/// Writes the last values of keys, except to topics that were deleted since.
+async fn write_outputs(db: &Database, outputs: &[RecordWrite]) -> Result<(), Error> {
+    let mut batches = BatchAccumulator::default();
+    let catalog = db.views.catalog();
+    for output in outputs.iter().filter(|output| catalog.topic(&output.topic).is_some()) {
+        batches.add(&catalog, output, 0).expect("the topic is in this catalog");
     }
+    let appends = Vec::from_iter(batches.into_appends(&db.schedule_ids));
+    if !appends.is_empty() {
+        db.commit(Commit { appends, ..Commit::default() }).await?;
+    }
+    Ok(())
+}
+
+/// A change of an open dead letter.
+struct LetterChange {
+    position: RecordPosition,
+    status: DeadLetterStatus,
+    /// The dead letter that replaces it.
+    replacement: Option<RecordWrite>,
+}
+
+/// Makes these changes in one commit, except to the dead letters that are no longer open.
+async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), Error> {
     loop {
-        let marking = db
-            .views
-            .dead_letters()
-            .mark(dead_letters.iter().copied(), DeadLetterStatus::Redriven)?;
+        let (marking, mut appends) = {
+            let letters = db.views.dead_letters();
+            let is_open =
+                |change: &&LetterChange| letters.status(change.position) == DeadLetterStatus::Open;
+            let open = Vec::from_iter(changes.iter().filter(is_open));
+            if open.is_empty() {
+                return Ok(());
+            }
+            let marking =
+                letters.mark_each(open.iter().map(|change| (change.position, change.status)))?;
+
+            let catalog = db.views.catalog();
+            let mut replacements = BatchAccumulator::default();
+            for LetterChange { position, replacement, .. } in open {
+                if let Some(letter) = replacement
+                    && catalog.topic_name(position.partition.topic).is_some()
+                {
+                    replacements.add_to(position.partition, &letter.record, letter.hops);
+                }
+            }
+            (marking, Vec::from_iter(replacements.into_appends(&db.schedule_ids)))
+        };
+
+        appends.extend(marking.appends);
         let preconditions = vec![marking.precondition];
-        match db
-            .commit(Commit { appends: marking.appends, preconditions, ..Commit::default() })
-            .await
-        {
+        match db.commit(Commit { appends, preconditions, ..Commit::default() }).await {
             // Dead letters of another deployment were marked first.
             Err(error) if error.is_conflict() => {}
             result => return Ok(result.map(drop)?),

@@ -16,6 +16,7 @@ use super::routed::Routing;
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::limits::{LANE_RETRY_WAIT, QUEUE_RECORDS_BEFORE_RETRY_MAX, QUEUE_WRITES_BYTES};
+use crate::outbox::withheld::note_may_have_arrived;
 use crate::queues::{RetryPosition, SettleOutcome, SettledRecord, Settling};
 use crate::rules::table::RoutingTable;
 use crate::rules::to_rejection;
@@ -30,6 +31,27 @@ enum PreparedLetter {
     Stored(StoredRecord),
     /// For the queue's route; `None` if it leads nowhere.
     Routed(Option<RecordWrite>),
+}
+
+/// Where the result of an attempt comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResultOf {
+    /// The holder of the lease, or the lane itself.
+    Lessee,
+    /// A worker whose own lease has ended. Only its ack finds a lease.
+    LateWorker,
+    /// The sender of a module's request that may have arrived, whatever the result says.
+    UncertainRequest,
+}
+
+impl PreparedLetter {
+    /// Adds what a later repair must know about the attempts.
+    fn noting(mut self, source: ResultOf) -> Self {
+        if let (Self::Stored(stored), ResultOf::UncertainRequest) = (&mut self, source) {
+            note_may_have_arrived(&mut stored.record);
+        }
+        self
+    }
 }
 
 impl QueueLane {
@@ -76,7 +98,8 @@ impl QueueLane {
                 }
                 Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
-            let outcome = self.settle_as(lease, offset, result, detail, is_late).await;
+            let source = if is_late { ResultOf::LateWorker } else { ResultOf::Lessee };
+            let outcome = self.settle_as(lease, offset, result, detail, source).await;
             if outcome == SettleOutcome::Done && is_retry && moves_back {
                 let mut end = self.driver.source.end();
                 if position == RetryPosition::BehindNext {
@@ -93,7 +116,7 @@ impl QueueLane {
     /// Settles the attempts of the broker's own sender.
     pub(super) async fn settle_sent(&mut self, sent: Vec<SettledRecord>) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(sent.len());
-        for SettledRecord { lease, offset, result, detail, reply } in sent {
+        for SettledRecord { lease, offset, result, detail, reply, may_have_arrived } in sent {
             let result = self.enforce_backoff(lease, offset, result);
             if let Some(Err(why)) = reply.as_ref().map(|reply| self.check_topic(&reply.topic)) {
                 let why = why.context("cannot write responses");
@@ -101,7 +124,9 @@ impl QueueLane {
                 outcomes.push(SettleOutcome::Failed(why));
                 continue;
             }
-            let outcome = self.settle(lease, offset, result, detail).await;
+            let source =
+                if may_have_arrived { ResultOf::UncertainRequest } else { ResultOf::Lessee };
+            let outcome = self.settle_as(lease, offset, result, detail, source).await;
             if let (SettleOutcome::Done, Some(reply)) = (&outcome, &reply) {
                 self.write(reply, offset);
                 self.commit_if_full().await;
@@ -229,31 +254,34 @@ impl QueueLane {
         result: AttemptResult,
         detail: String,
     ) -> SettleOutcome {
-        self.settle_as(lease, offset, result, detail, false).await
+        self.settle_as(lease, offset, result, detail, ResultOf::Lessee).await
     }
 
-    /// Like [`settle`](Self::settle). `is_late` if the worker's own lease had ended; then only an ack
-    /// finds a lease.
+    /// Like [`settle`](Self::settle), for a result from any source.
     async fn settle_as(
         &mut self,
         lease: u64,
         offset: Offset,
         mut result: AttemptResult,
         detail: String,
-        is_late: bool,
+        source: ResultOf,
     ) -> SettleOutcome {
         let Some(leased) = self.driver.delivery.leased_record(lease, offset) else {
             return SettleOutcome::LeaseLost;
         };
         let place = leased.dead_letter();
-        let mut attempt = if is_late { TracedAttempt::LATE_ACK } else { leased.next_attempt() };
+        let mut attempt = if source == ResultOf::LateWorker {
+            TracedAttempt::LATE_ACK
+        } else {
+            leased.next_attempt()
+        };
         let mut prepared = None;
         let mut failure = None;
         if let AttemptResult::Failed { reason, .. } = result
             && self.driver.delivery.is_last_leased(lease, offset, result)
         {
             match self.prepare_dead_letter(lease, offset, place, reason).await {
-                Continue(Some(letter)) => prepared = Some(letter),
+                Continue(Some(letter)) => prepared = Some(letter.noting(source)),
                 Continue(None) => {
                     result = AttemptResult::Dropped;
                     self.last_failures.take(offset);

@@ -38,7 +38,14 @@ fn only_a_failure_costs_an_attempt() {
 #[test]
 fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() {
     for reason in FailureReason::ALL {
-        let is_expired = matches!(reason, FailureReason::Expired | FailureReason::Overflow);
+        let is_expired = matches!(
+            reason,
+            FailureReason::Expired
+                | FailureReason::Overflow
+                | FailureReason::Unsent
+                | FailureReason::Conflicting
+                | FailureReason::Retracted
+        );
         let is_permanent =
             is_expired || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
         for (before, max_attempts, is_last) in

@@ -387,7 +387,8 @@ fn timers_are_kept_until_their_outcome_and_for_the_state_history_and_so_are_deci
         let name: DeploymentName = "s".parse().unwrap();
         let mut settings = DeploymentSpec::new_stream(&name, 1);
         settings.stream_mut().unwrap().timers = "t".parse().unwrap();
-        settings.consumer_mut().unwrap().state_history_ms = Some(10_000);
+        // With its margin, the history is kept for ten seconds.
+        settings.consumer_mut().unwrap().state_history_ms = Some(5_000);
         bench.set(TopicPolicy::default()).await;
         bench.append(PartitionId::CATALOG, &deployment(name, settings)).await;
         let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };

@@ -1,0 +1,460 @@
+//! Decides what becomes of the HTTP requests that a repair retracts or adds. **A repair never sends one.**
+//!
+//! | Request | Result |
+//! |---|---|
+//! | Retracted, and has certainly not arrived | It is withdrawn, and any dead letter of it is purged |
+//! | Retracted, and may have arrived | The same, and it gets a dead letter with the reason `retracted` |
+//! | Added | A dead letter with the reason `unsent` |
+//! | Added, and a retracted request of its record key may have arrived, or a reset may have sent it | A dead letter with the reason `conflicting` |
+//!
+//! The sender keeps working during a repair, so each round decides anew, and only the final one counts. To find a retracted
+//! request, the repair indexes the unfinished requests and the dead letters of requests by their source record and hash.
+//! A request that is in neither counts as delivered.
+
+use std::collections::BTreeMap;
+
+use logmill_model::{
+    Csn, DeadLetter, FailureReason, HttpOutput, Offset, PartitionId, Record, TopicName,
+};
+use logmill_runtime::outbox::tries::is_unfinished;
+use logmill_runtime::outbox::withheld::{self, Withheld};
+use logmill_runtime::request_origin::RequestSource;
+use logmill_state::database::Database;
+use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::{RecordPosition, SwapStep};
+use logmill_state::views::cursors::LaneCursor;
+use logmill_wire::{DeadLetterStatus, RepairSummary};
+use serde::{Deserialize, Serialize};
+
+use crate::replay::Result;
+use crate::replay::amendments::RepairEntry;
+use crate::replay::findings::{AddedRequest, RequestChanges, RetractedRequest};
+use crate::replay::history::HistoryReader;
+use crate::replay::job::Job;
+use crate::replay::outputs::possible_hashes;
+use crate::replay::pages::Pages;
+use crate::replay::spill::{SpillMap, key_of};
+
+/// The characters of an earlier request's body that the dead letter of a conflicting one shows.
+const QUOTED_BODY_MAX: usize = 300;
+
+/// The deployment's unfinished and failed requests.
+pub(super) struct RequestIndex {
+    /// By their offset in `_requests`.
+    requests: SpillMap<IndexedRequest>,
+    /// By source record: the offsets of its requests, each with the hashes that its decision may have for it.
+    by_source: SpillMap<Vec<(Offset, Vec<u32>)>>,
+    /// The offsets of the requests that a repair has withheld.
+    withheld: SpillMap<Offset>,
+    /// The next offset to read in `_requests` and in each partition of the dead-letter topic.
+    next: BTreeMap<PartitionId, Offset>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct IndexedRequest {
+    /// The reason for which a repair has withheld it.
+    withheld: Option<FailureReason>,
+    /// Its latest dead letter.
+    letter: Option<IndexedLetter>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct IndexedLetter {
+    position: RecordPosition,
+    csn: Csn,
+    may_have_arrived: bool,
+}
+
+/// How far the sender has come with a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// It has no final outcome, and none of its tries since it was appended or redriven can have arrived.
+    Waiting,
+    /// It has no final outcome, and such a try may have arrived.
+    Uncertain,
+    /// It was delivered, or has become a dead letter.
+    Finished,
+}
+
+/// Where the final round puts its decisions.
+pub(super) struct RequestSteps<'a> {
+    pub(super) entries: &'a mut Pages,
+    pub(super) swap: &'a mut Pages,
+}
+
+/// One round's decisions about the requests of all lanes.
+struct Decider<'a> {
+    job: &'a Job,
+    index: &'a RequestIndex,
+    /// The cursor of the sender; `None` if the deployment may no longer make requests.
+    cursor: Option<LaneCursor>,
+    /// Reads the dead letters of requests.
+    letters: HistoryReader,
+    /// The offsets of the requests that this repair retracts.
+    retracted: SpillMap<()>,
+    /// By conflict key, the retracted requests of this repair that may have arrived, as text.
+    arrived: SpillMap<String>,
+    summary: &'a mut RepairSummary,
+    steps: Option<RequestSteps<'a>>,
+}
+
+impl IndexedRequest {
+    /// Whether any try may have arrived. `letter_status` is the current status of its dead letter.
+    fn may_have_arrived(
+        &self,
+        progress: Progress,
+        letter_status: Option<DeadLetterStatus>,
+    ) -> bool {
+        let before_letter = self.letter.is_some_and(|letter| letter.may_have_arrived);
+        match (progress, letter_status) {
+            (Progress::Waiting, _) => before_letter,
+            // The sender tries a withheld request only after a redrive.
+            (Progress::Uncertain, None) => self.withheld.is_none(),
+            (Progress::Uncertain, Some(_)) => true,
+            (Progress::Finished, Some(DeadLetterStatus::Open | DeadLetterStatus::Purged)) => {
+                before_letter
+            }
+            (Progress::Finished, _) => true,
+        }
+    }
+}
+
+impl RequestIndex {
+    pub(super) fn new(db: &Database) -> Self {
+        Self {
+            requests: SpillMap::new(db),
+            by_source: SpillMap::new(db),
+            withheld: SpillMap::new(db),
+            next: BTreeMap::new(),
+        }
+    }
+
+    /// Decides about the requests of all lanes, and counts them in `summary`. `arrived_earlier` has the retracted requests
+    /// of earlier repairs that may have arrived, by conflict key.
+    pub(super) fn decide<'a>(
+        &'a mut self,
+        job: &'a Job,
+        lanes: &[&RequestChanges],
+        arrived_earlier: &SpillMap<String>,
+        summary: &'a mut RepairSummary,
+        steps: Option<RequestSteps<'a>>,
+    ) -> Result<()> {
+        // The cursor is read first. A request that it shows as finished then has any dead letter in the log.
+        let sender = job.db.views.requests_lane(job.record.deployment);
+        if let Some((lane, cursor)) = &sender {
+            self.read_requests(job, lane.source, cursor)?;
+            self.read_dead_letters(job)?;
+        }
+
+        let mut decider = Decider {
+            job,
+            index: self,
+            cursor: sender.map(|(_, cursor)| cursor),
+            letters: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
+            retracted: SpillMap::new(&job.db),
+            arrived: SpillMap::new(&job.db),
+            summary,
+            steps,
+        };
+        // A retraction conflicts with the additions of its key, whether they precede or follow it.
+        for request in lanes.iter().flat_map(|lane| lane.retracted.values(&[])) {
+            decider.retract(request?)?;
+        }
+        for request in lanes.iter().flat_map(|lane| lane.added.values(&[])) {
+            decider.add(request?, arrived_earlier)?;
+        }
+        decider.count_earlier_withheld()
+    }
+
+    fn read_requests(
+        &mut self,
+        job: &Job,
+        partition: PartitionId,
+        cursor: &LaneCursor,
+    ) -> Result<()> {
+        let start = self.next.get(&partition).copied().unwrap_or_else(|| cursor.low_watermark());
+        self.read(job, partition, start, |index, offset, _, request| {
+            if is_unfinished(cursor, offset) {
+                index.add(offset, request, None)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn read_dead_letters(&mut self, job: &Job) -> Result<()> {
+        let catalog = job.db.views.catalog();
+        let settings = &job.record.version.version.settings;
+        let Some(topic) = settings.dlq().and_then(|name| catalog.topic(name)) else {
+            return Ok(());
+        };
+        for partition in topic.local_partitions() {
+            let start = match self.next.get(&partition) {
+                Some(next) => *next,
+                None => job.wait(job.db.log.offset_at(partition, job.record.order.since))?,
+            };
+            self.read(job, partition, start, |index, offset, csn, record| {
+                let Some(DeadLetter { source, deployment, .. }) = DeadLetter::from_record(record)
+                else {
+                    return Ok(());
+                };
+                if source.topic != HttpOutput::TOPIC || deployment != job.record.name.as_str() {
+                    return Ok(());
+                }
+                let position = RecordPosition { partition, offset };
+                let may_have_arrived = withheld::may_have_arrived(record);
+                index.add(
+                    source.offset,
+                    record,
+                    Some(IndexedLetter { position, csn, may_have_arrived }),
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Passes the records of a partition from `start` up to its current end to `visit`.
+    fn read(
+        &mut self,
+        job: &Job,
+        partition: PartitionId,
+        start: Offset,
+        visit: impl Fn(&Self, Offset, Csn, &Record) -> Result<()>,
+    ) -> Result<()> {
+        let end = job.db.log.end_offset(partition);
+        let mut reader = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+        let mut offset = start;
+        while offset < end
+            && let Some((found, stored)) =
+                reader.first_from(RecordPosition { partition, offset })?
+        {
+            job.check()?;
+            visit(self, found, stored.envelope.csn, &stored.record.to_record())?;
+            offset = found.next();
+        }
+        self.next.insert(partition, offset);
+        Ok(())
+    }
+
+    /// Adds the request at an offset of `_requests`. With a `letter`, the record is that dead letter.
+    fn add(&self, offset: Offset, record: &Record, letter: Option<IndexedLetter>) -> Result<()> {
+        let mut request = self.requests.get(&[offset.0])?.unwrap_or_default();
+        request.withheld = Withheld::from_request(record).map(|withheld| withheld.reason);
+        if letter.map(|new| new.csn) >= request.letter.map(|known| known.csn) {
+            request.letter = letter;
+        }
+        self.requests.insert(&[offset.0], &request)?;
+        if request.withheld.is_some() {
+            self.withheld.insert(&[offset.0], &offset)?;
+        }
+
+        // The copy of a retracted request only stands for the original, which is already withdrawn.
+        if request.withheld != Some(FailureReason::Retracted)
+            && let Some(RequestSource { partition, offset: source, .. }) =
+                RequestSource::from_request(record)
+        {
+            let hashes =
+                possible_hashes(RecordWrite::new(TopicName::requests(), record.clone(), 0));
+            let key = key_of(RecordPosition { partition, offset: source });
+            self.by_source.update(&key, |all| all.push((offset, hashes)))?;
+        }
+        Ok(())
+    }
+}
+
+impl Decider<'_> {
+    fn retract(&mut self, mut request: RetractedRequest) -> Result<()> {
+        self.job.check()?;
+        let mut may_have_arrived = true;
+        if let Some(offset) = self.find(&request)? {
+            self.retracted.insert(&[offset.0], &())?;
+            let indexed = self.index.requests.get(&[offset.0])?.unwrap_or_default();
+            may_have_arrived =
+                indexed.may_have_arrived(self.progress(offset), self.letter_status(&indexed));
+            let letter = indexed.letter.map(|letter| letter.position);
+            // The swap purges the dead letter, which may be the last copy of the request.
+            if request.record.is_none()
+                && let Some(letter) = letter
+                && let Some(stored) = self.letters.record(letter)?
+            {
+                request.record = Some(DeadLetter::original(&stored.record.to_record()));
+            }
+            if let Some(steps) = &mut self.steps {
+                steps.swap.push(&SwapStep::Withdraw(offset, letter))?;
+            }
+        }
+        if !may_have_arrived {
+            self.summary.counts.requests_withdrawn += 1;
+            return Ok(());
+        }
+
+        let RetractedRequest { conflict_key, cause, record, .. } = request;
+        let id = self.job.id;
+        let text = format!("repair {id} has retracted {}", describe(record.as_ref()));
+        self.summary.remaining.arrived_requests += 1;
+        self.arrived.insert(&conflict_key, &text)?;
+        if let Some(steps) = &mut self.steps {
+            steps.entries.push(&RepairEntry::MayHaveArrived(conflict_key, text))?;
+        }
+        let detail = format!(
+            "repair {id} has found that {cause} should not have made this request, which may have arrived"
+        );
+        let copy = RecordWrite::new(TopicName::requests(), record.unwrap_or_default(), 1);
+        self.withhold(copy, &Withheld { reason: FailureReason::Retracted, detail })
+    }
+
+    /// The offset of a retracted request, unless it was delivered. Of equal requests, each retraction takes the newest
+    /// that is left.
+    fn find(&self, request: &RetractedRequest) -> Result<Option<Offset>> {
+        let Some(source) = request.source else { return Ok(None) };
+        let mut newest = None;
+        for (offset, hashes) in self.index.by_source.get(&key_of(source))?.unwrap_or_default() {
+            if hashes.contains(&request.hash) && self.retracted.get(&[offset.0])?.is_none() {
+                newest = newest.max(Some(offset));
+            }
+        }
+        Ok(newest)
+    }
+
+    fn add(&mut self, request: AddedRequest, arrived_earlier: &SpillMap<String>) -> Result<()> {
+        self.job.check()?;
+        let conflict = find_conflict(&request, [&self.arrived, arrived_earlier])?;
+
+        self.summary.remaining.withheld_requests += 1;
+        let withheld = match conflict {
+            Some(detail) => {
+                self.summary.counts.requests_conflicting += 1;
+                self.summary.remaining.conflicting_requests += 1;
+                Withheld { reason: FailureReason::Conflicting, detail }
+            }
+            None => {
+                let detail =
+                    format!("repair {} has found that this request was missing", self.job.id);
+                Withheld { reason: FailureReason::Unsent, detail }
+            }
+        };
+        self.withhold(request.write, &withheld)
+    }
+
+    fn withhold(&mut self, mut write: RecordWrite, withheld: &Withheld) -> Result<()> {
+        if let Some(steps) = &mut self.steps
+            && self.cursor.is_some()
+        {
+            withheld.attach(&mut write.record);
+            steps.entries.push(&RepairEntry::Request(Box::new(write)))?;
+        }
+        Ok(())
+    }
+
+    /// Counts the requests that earlier repairs have withheld, and about which the user has yet to decide.
+    fn count_earlier_withheld(&mut self) -> Result<()> {
+        let partition = PartitionId::requests_of(self.job.record.deployment);
+        let withdrawn = partition.map(|id| self.job.db.views.discards().of(id)).unwrap_or_default();
+        for offset in self.index.withheld.values(&[]) {
+            let offset = offset?;
+            let request = self.index.requests.get(&[offset.0])?.unwrap_or_default();
+            let is_open = match self.letter_status(&request) {
+                Some(status) => status == DeadLetterStatus::Open,
+                None => self.progress(offset) != Progress::Finished && !withdrawn.contains(offset),
+            };
+            if !is_open || self.retracted.get(&[offset.0])?.is_some() {
+                continue;
+            }
+            let remaining = &mut self.summary.remaining;
+            match request.withheld {
+                Some(FailureReason::Retracted) => remaining.arrived_requests += 1,
+                Some(FailureReason::Conflicting) => {
+                    remaining.withheld_requests += 1;
+                    remaining.conflicting_requests += 1;
+                }
+                _ => remaining.withheld_requests += 1,
+            }
+        }
+        Ok(())
+    }
+
+    fn progress(&self, offset: Offset) -> Progress {
+        if !self.cursor.as_ref().is_some_and(|cursor| is_unfinished(cursor, offset)) {
+            Progress::Finished
+        } else if self.job.store.request_tries.may_have_arrived(offset) {
+            Progress::Uncertain
+        } else {
+            Progress::Waiting
+        }
+    }
+
+    fn letter_status(&self, request: &IndexedRequest) -> Option<DeadLetterStatus> {
+        Some(self.job.db.views.dead_letters().status(request.letter?.position))
+    }
+}
+
+/// Explains why an added request may repeat an effect, if it may. `arrived` has the retracted requests that may have arrived.
+fn find_conflict(
+    request: &AddedRequest,
+    arrived: [&SpillMap<String>; 2],
+) -> Result<Option<String>> {
+    for requests in arrived {
+        if let Some(replaced) = requests.get(&request.conflict_key)? {
+            return Ok(Some(format!("it replaces a request that may have succeeded: {replaced}")));
+        }
+    }
+    for requests in arrived {
+        if let Some(other) = requests.values(&request.conflict_key[..1]).next().transpose()? {
+            return Ok(Some(format!(
+                "it is not a replacement, but a wrong request of another record with the same key may have succeeded: {other}"
+            )));
+        }
+    }
+    if request.was_processed_again {
+        return Ok(Some(
+            "its record was processed again after a reset, which may have sent it".to_owned(),
+        ));
+    }
+    Ok(None)
+}
+
+/// The method, the URL and the start of the body of a request.
+fn describe(record: Option<&Record>) -> String {
+    let Some(Ok(HttpOutput { method, url, body, .. })) = record.map(HttpOutput::from_record) else {
+        return "a request that is no longer retained".to_owned();
+    };
+    let url = String::from_iter(url.chars().take(QUOTED_BODY_MAX));
+    let body = String::from_utf8_lossy(&body[..body.len().min(QUOTED_BODY_MAX)]);
+    format!("{method} {url} {body}")
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::TopicId;
+    use logmill_wire::DeadLetterStatus::{Open, Purged, Redriven};
+
+    use super::Progress::{Finished, Uncertain, Waiting};
+    use super::*;
+
+    fn failed(may_have_arrived: bool) -> IndexedRequest {
+        let position =
+            RecordPosition { partition: PartitionId::new(TopicId(40), 0), offset: Offset(0) };
+        let letter = IndexedLetter { position, csn: Csn(1), may_have_arrived };
+        IndexedRequest { withheld: None, letter: Some(letter) }
+    }
+
+    #[test]
+    fn a_request_has_certainly_not_arrived_only_if_none_of_its_tries_can_have() {
+        let new = IndexedRequest::default;
+        let unsent = IndexedRequest { withheld: Some(FailureReason::Unsent), letter: None };
+        for (case, request, progress, status, expected) in [
+            ("refused connections", new(), Waiting, None, false),
+            ("a timeout", new(), Uncertain, None, true),
+            ("delivered", new(), Finished, None, true),
+            ("404", failed(false), Finished, Some(Open), false),
+            ("404, and purged", failed(false), Finished, Some(Purged), false),
+            ("503, and then 404", failed(true), Finished, Some(Open), true),
+            ("404, and a redrive waits", failed(false), Waiting, Some(Redriven), false),
+            ("503, and a redrive waits", failed(true), Waiting, Some(Redriven), true),
+            ("404, and a redrive has timed out", failed(false), Uncertain, Some(Redriven), true),
+            ("404, and delivered by a redrive", failed(false), Finished, Some(Redriven), true),
+            ("withheld before a restart", unsent, Uncertain, None, false),
+        ] {
+            assert_eq!(request.may_have_arrived(progress, status), expected, "{case}");
+        }
+    }
+}

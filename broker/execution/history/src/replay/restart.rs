@@ -1,0 +1,98 @@
+//! Restart points: places within the range of a repair at which a later replay can start.
+//!
+//! Within that range, `_state` has the faulty version's state. Without restart points, a later replay would have to go back
+//! to the start of the repair, which soon leaves the state history. So at each day of its range, a repair logs how its
+//! lane differs from the recorded one. A later replay loads the recorded state at the point, and applies these differences.
+
+use logmill_model::Timestamp;
+use logmill_state::database::Database;
+use logmill_state::internal::{RepairRecord, RestartPoint};
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+use super::history::Change;
+use super::job::Job;
+use super::pages::read_page;
+use super::runner::{EarlierAttempts, Runner};
+
+/// The shortest time between two points, in milliseconds.
+const INTERVAL_MS_MIN: u64 = 1000;
+
+/// An item in the pages of a restart point.
+#[derive(Serialize, Deserialize)]
+pub(super) enum RestartEntry {
+    /// Keys whose repaired value differs from the recorded one.
+    State(Vec<Change>),
+    /// A record or timer that has attempts on both sides of the point.
+    Unfinished(Box<EarlierAttempts>),
+}
+
+/// Chooses the commits of a lane before which a repair logs a restart point: the first one of each interval.
+pub(super) struct RestartSchedule {
+    interval_ms: u64,
+    /// The recorded state is unknown before this time.
+    since: Timestamp,
+    /// The interval of the last point, or of the first commit.
+    last_interval: Option<u64>,
+}
+
+impl RestartSchedule {
+    /// The interval is the margin of the state history, which is a day unless that history is shorter. So a start within
+    /// the configured history has a point within the retained one.
+    pub(super) fn for_repair(job: &Job) -> Option<Self> {
+        let interval_ms = job.db.state_margin_ms_of(job.record.deployment).max(INTERVAL_MS_MIN);
+        Some(Self { interval_ms, since: job.record.hold?.state_known_since, last_interval: None })
+    }
+
+    /// Whether a point precedes the lane's next commit, which has this append time.
+    pub(super) fn is_due(&mut self, time: Timestamp) -> bool {
+        let interval = time.0 / self.interval_ms;
+        let last = self.last_interval.get_or_insert(interval);
+        let is_due = interval > *last && time >= self.since;
+        if is_due {
+            *last = interval;
+        }
+        is_due
+    }
+}
+
+/// The restart points of a repair. Those of one lane are in the order of time.
+pub(super) async fn read_points(db: &Database, repair: &RepairRecord) -> Result<Vec<RestartPoint>> {
+    let mut points = Vec::new();
+    let mut next = repair.restart_points.start;
+    while next < repair.restart_points.end {
+        points.extend(db.read_page::<RestartPoint>(repair.deployment, &mut next).await?);
+    }
+    Ok(points)
+}
+
+/// Gives a runner that has the recorded state at a point what the repair had there.
+pub(super) fn restore(job: &Job, point: &RestartPoint, runner: &mut Runner) -> Result<()> {
+    let state = runner.state().flush()?;
+    let mut next = point.pages.start;
+    while next < point.pages.end {
+        for entry in read_page(job, &mut next)? {
+            match entry {
+                RestartEntry::State(changes) => state.restore(changes)?,
+                RestartEntry::Unfinished(attempts) => runner.restore_unfinished(*attempts)?,
+            }
+        }
+    }
+    runner.restart_with(state);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_commit_of_each_later_interval_gets_a_point_if_its_state_is_known() {
+        let mut schedule =
+            RestartSchedule { interval_ms: 10, since: Timestamp(25), last_interval: None };
+        let times = [3, 9, 12, 21, 26, 29, 30, 31, 75];
+        let points =
+            Vec::from_iter(times.into_iter().filter(|time| schedule.is_due(Timestamp(*time))));
+        assert_eq!(points, [26, 30, 75]);
+    }
+}

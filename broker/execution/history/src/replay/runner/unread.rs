@@ -1,0 +1,171 @@
+//! Detects state that a replayed version ignores, as it would after renaming it.
+//!
+//! A replay starts from the state that the faulty version has left. If the fix keeps its balances under other names, it
+//! starts them at zero, and the repair would replace right results with wrong ones. The broker cannot see a rename, but it
+//! sees its symptom: the lane has updated names that the range starts with, and the replayed version touches none of them.
+//!
+//! A fix may rename only a part of the state, so names are grouped into *kinds* by their first word. Before the replay, a
+//! sample of each kind is drawn from the lane's recorded changes. The kind is read once the module touches any name in it.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use logmill_model::{Clocks, Due, Entry, Timer, Timestamp};
+use logmill_state::internal::StateKey;
+use logmill_state::store::{DiskReads, LaneState};
+use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
+
+use super::PrivateState;
+use crate::replay::Result;
+use crate::replay::spill::entries;
+
+/// The most kinds that are watched in one lane. If each key is a kind of its own, these are a sample.
+const KINDS_MAX: usize = 1000;
+/// The number of changes whose names are the sample of a kind.
+const SAMPLED_CHANGES: usize = 64;
+
+/// By kind, the sampled names of the kinds that the module has not touched yet.
+pub(in crate::replay) type UntouchedNames = BTreeMap<String, HashSet<String>>;
+
+/// Draws the samples from the keys that a lane has set.
+pub(in crate::replay) struct NameSampler<'a> {
+    /// The state with which the range starts.
+    start: &'a LaneState,
+    /// The kinds of that state whose samples are incomplete, each with the number of changes that it lacks.
+    wanted: BTreeMap<String, usize>,
+    pub(in crate::replay) samples: UntouchedNames,
+}
+
+/// The name of a module's key or entry; `None` for the broker's own keys.
+fn name_of(key: &[u8]) -> Option<&str> {
+    match StateKey::decode(key)? {
+        StateKey::Plain(name) | StateKey::Entry { name, .. } => Some(name),
+        StateKey::Row { .. } | StateKey::Index { .. } => None,
+    }
+}
+
+impl<'a> NameSampler<'a> {
+    pub(in crate::replay) fn new(start: &'a LaneState) -> Result<Self> {
+        let plain_end = Bytes::from_static(StateKey::PLAIN_END);
+        let of_entries =
+            entries(start, plain_end.clone(), Bytes::from_static(StateKey::MODULE_END));
+        let of_plain_keys = entries(start, Bytes::new(), plain_end);
+
+        let mut wanted = BTreeMap::new();
+        // Entries are first, since they have few kinds.
+        for entry in of_entries.chain(of_plain_keys) {
+            if let Some(kind) = name_of(&entry?.0).map(Timer::kind_of)
+                && !wanted.contains_key(kind)
+            {
+                wanted.insert(kind.to_owned(), SAMPLED_CHANGES);
+            }
+            if wanted.len() == KINDS_MAX {
+                break;
+            }
+        }
+        Ok(Self { start, wanted, samples: BTreeMap::new() })
+    }
+
+    /// Whether no further key can change the samples.
+    pub(in crate::replay) fn is_complete(&self) -> bool {
+        self.wanted.is_empty()
+    }
+
+    /// Adds a key that the lane has set, if the range starts with it.
+    pub(in crate::replay) fn add(&mut self, key: &Bytes) -> Result<()> {
+        let Some(name) = name_of(key) else { return Ok(()) };
+        let kind = Timer::kind_of(name);
+        let Some(remaining) = self.wanted.get_mut(kind) else { return Ok(()) };
+        if !self.start.read_for_update(key, &mut DiskReads::default(), |value| value.is_some())? {
+            return Ok(());
+        }
+
+        let names = self.samples.entry(kind.to_owned()).or_default();
+        names.insert(name.to_owned());
+        *remaining -= 1;
+        if *remaining == 0 {
+            self.wanted.remove(kind);
+        }
+        Ok(())
+    }
+}
+
+impl PrivateState {
+    fn touch(&mut self, name: &str) {
+        let kind = Timer::kind_of(name);
+        if self.untouched.get(kind).is_some_and(|names| names.contains(name)) {
+            self.untouched.remove(kind);
+        }
+    }
+}
+
+/// Passes each call on to the store, and notes the name that it touches.
+impl StateBackend for PrivateState {
+    fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError> {
+        self.touch(key);
+        self.store.get(key)
+    }
+
+    fn set(&mut self, key: &str, value: &[u8]) -> Result<(), StateError> {
+        self.touch(key);
+        self.store.set(key, value)
+    }
+
+    fn delete(&mut self, key: &str) -> Result<(), StateError> {
+        self.touch(key);
+        self.store.delete(key)
+    }
+
+    fn check_claims(&mut self) -> Result<(), StateError> {
+        self.store.check_claims()
+    }
+
+    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
+        self.store.claim(key)
+    }
+
+    fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError> {
+        self.touch(name);
+        self.store.get_entry(name)
+    }
+
+    fn set_entry(&mut self, name: &str, value: &[u8], due: Option<Due>) -> Result<(), StateError> {
+        self.touch(name);
+        self.store.set_entry(name, value, due)
+    }
+
+    fn delete_entry(&mut self, name: &str) -> Result<(), StateError> {
+        self.touch(name);
+        self.store.delete_entry(name)
+    }
+
+    fn scan_entries(
+        &mut self,
+        prefix: &str,
+        after: Option<&str>,
+        max: u32,
+    ) -> Result<Vec<Entry>, StateError> {
+        let found = self.store.scan_entries(prefix, after, max)?;
+        for entry in &found {
+            self.touch(&entry.name);
+        }
+        Ok(found)
+    }
+
+    fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
+        self.store.table_row(topic, key)
+    }
+
+    fn event_time(&self) -> Timestamp {
+        self.store.event_time()
+    }
+
+    fn clocks(&self) -> Clocks {
+        self.store.clocks()
+    }
+
+    fn disk_time(&self) -> Duration {
+        self.store.disk_time()
+    }
+}
