@@ -136,9 +136,9 @@ impl Checks<'_> {
             );
         }
         for (LaneId { source, .. }, cursor) in parent.views.cursors.snapshot().lanes_of(record.id) {
-            // Those of one key would no longer be sent in order.
+            // Those of one key would no longer be sent in order. Only the parent's shard knows which are withdrawn.
             if source.topic.is_internal()
-                && lanes.heirs.len() > 1
+                && lanes.heirs != [parent.shard]
                 && cursor.lag(cursor.record.next.distance_to(parent.source.log.end_offset(source)))
                     > 0
             {
@@ -180,7 +180,8 @@ impl Checks<'_> {
                             writers.iter().find(|lanes| lanes.name.as_str() == deployment)
                     {
                         let has_lane = match source.topic == HttpOutput::TOPIC {
-                            true => lanes.heirs.contains(&shard),
+                            // A repair must find it in the shard of the record that has made the request.
+                            true => lanes.heirs == [shard],
                             false => {
                                 lanes.shard_of(PartitionId::new(topic.id, source.partition))
                                     == shard
