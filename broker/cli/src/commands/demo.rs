@@ -1,12 +1,13 @@
 //! `logmill demo`: runs the example `github-triage` on a broker that is killed twice.
 //!
 //! The broker is a child process with temporary data. At the end, the topics are read back and
-//! checked against what was sent. The binary embeds the example's compiled modules and its input, so
+//! checked against what was sent, and a repair corrects a setting in all outputs. The binary embeds the example's compiled modules and its input, so
 //! the demo needs no checkout, compiler or network.
 
 mod check;
 mod child;
 mod example;
+mod repair;
 mod unpack;
 
 use std::collections::{BTreeMap, HashSet};
@@ -29,7 +30,8 @@ use crate::project;
 use crate::{Failure, Output, Result, Session, terminal};
 use check::{Outcomes, Wait};
 use child::Broker;
-use example::{Example, FIX, delivery_id};
+use example::{Example, FIX, RIGHT_TEAM, delivery_id};
+use repair::Repaired;
 
 /// Timeout for each phase of the consumer's work.
 const WORK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -99,6 +101,8 @@ struct Report {
     wait: Wait,
     /// The number of records by topic.
     topics: BTreeMap<TopicName, u64>,
+    /// `None` until the repair has ended.
+    repair: Option<Repaired>,
 }
 
 struct Demo<'a> {
@@ -141,7 +145,7 @@ impl Demo<'_> {
         ))?;
         wait_for(&client, &name, total).await?;
 
-        let redriven = self.fix(&client, &name, consumer).await?;
+        let redriven = self.fix(&client, &name, consumer.clone()).await?;
         broker.kill().await?;
         self.print("Killed the broker again immediately and restarted it")?;
         let (broker, client) = Broker::start(self.dir).await?;
@@ -151,8 +155,11 @@ impl Demo<'_> {
         let (outcomes, wait) = check::read_back(&client, &name).await?;
         let topics = topics(&client, &example.input.topic, sent.len()).await?;
         let sent = sent.len();
-        let report = Report { sent, sent_again, outcomes_before_kill, outcomes, wait, topics };
+        let mut report =
+            Report { sent, sent_again, outcomes_before_kill, outcomes, wait, topics, repair: None };
         self.show(&report)?;
+
+        report.repair = Some(self.repair(&client, &name, consumer).await?);
         drop(client);
         broker.stop().await?;
         Ok(report)
@@ -235,6 +242,29 @@ impl Demo<'_> {
             fixed.version
         ))?;
         Ok(redriven)
+    }
+
+    /// Deploys a version for another team, and repairs the whole history with it.
+    async fn repair(
+        &mut self,
+        client: &Client,
+        name: &DeploymentName,
+        component: Built,
+    ) -> Result<Repaired> {
+        let module = self.example.consumer_for_right_team();
+        let version = deploy(&client.admin(), &module, component, &Flags::default()).await?.version;
+        self.print("")?;
+        self.print(format_args!(
+            "All outputs name the wrong team. Version {version} has the right one, {RIGHT_TEAM}"
+        ))?;
+        self.print(format_args!("Running `logmill replay {name} --from earliest --apply`"))?;
+
+        let repaired = repair::repair(client, name, RIGHT_TEAM).await?;
+        let Repaired { records, corrected_outputs, corrections } = &repaired;
+        self.print(format_args!(
+            "Repaired {name}: replayed {records} records, and corrected {corrected_outputs} outputs in {corrections}"
+        ))?;
+        Ok(repaired)
     }
 
     fn show(&mut self, report: &Report) -> Result<()> {

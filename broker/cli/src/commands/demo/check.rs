@@ -199,7 +199,7 @@ impl Found {
     }
 }
 
-async fn read(client: &Client, topic: &TopicName) -> Result<Vec<ConsumedRecord>> {
+pub(super) async fn read(client: &Client, topic: &TopicName) -> Result<Vec<ConsumedRecord>> {
     let mut records = client.subscribe(SubscribeOptions::new(topic.clone()).until_end()).await?;
     let mut all = Vec::new();
     while let Some(record) = records.next().await {

@@ -20,6 +20,8 @@ const DIR: &str = "examples/github-triage";
 const EDGE_CASE_FILES: [&str; 2] = ["malformed.ndjson", "ghosts.ndjson"];
 /// The setting that fixes the consumer's bug.
 pub(super) const FIX: &str = "deleted_author";
+/// The team that the outputs name after the repair.
+pub(super) const RIGHT_TEAM: &str = "platform";
 /// The header that identifies a delivery.
 const DELIVERY: &str = "delivery";
 /// The input is copied for this many repositories.
@@ -61,6 +63,17 @@ impl Example {
     pub(super) fn consumer_with_bug(&self) -> Module {
         let mut module = self.consumer.clone();
         module.deploy.config.iter_mut().for_each(|config| config.retain(|(name, _)| name != FIX));
+        module
+    }
+
+    /// The consumer with [`RIGHT_TEAM`] in place of the example's team.
+    pub(super) fn consumer_for_right_team(&self) -> Module {
+        let mut module = self.consumer.clone();
+        for (name, value) in module.deploy.config.iter_mut().flatten() {
+            if name == "team" {
+                *value = RIGHT_TEAM.into();
+            }
+        }
         module
     }
 
