@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Budgets, Options, SecretsKey, StateBudget};
+use logmill_engine::{Budgets, HttpClient, Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{BudgetKind, ModuleDigest, Record, ShardId, TopicName};
 use logmill_service::{Batches, Caller, Fault, Handler, Service, Stored, hash_token, ops};
@@ -38,6 +38,8 @@ const SPILL_CHECKPOINT_BYTES: u64 = 1 << 10;
 pub(crate) struct Machine {
     pub(crate) clock: MockClock,
     pub(crate) receiver: Receiver,
+    /// Gets the HTTP requests in place of `receiver`, if a scenario has its own.
+    pub(crate) http_client: Option<Arc<dyn HttpClient>>,
     pub(crate) storage: FaultyStorage,
     /// Has the files that are not part of the log, such as compiled modules.
     pub(crate) data_dir: TempDir,
@@ -52,6 +54,7 @@ impl Machine {
         Self {
             clock: MockClock::default(),
             receiver: Receiver::default(),
+            http_client: None,
             storage: FaultyStorage::new(),
             data_dir: tempfile::tempdir().unwrap(),
             spills: false,
@@ -74,6 +77,9 @@ impl Machine {
             http_client: Some(Arc::new(self.receiver.clone())),
             ..Options::new(Arc::new(disk.clone()), self.data_dir.path().to_owned())
         };
+        if let Some(client) = &self.http_client {
+            options.http_client = Some(Arc::clone(client));
+        }
         if self.spills {
             options.state_budget = StateBudget::new(SPILL_MEMORY_BYTES, SPILL_CHECKPOINT_BYTES);
         }

@@ -19,6 +19,7 @@ pub(crate) mod dropping;
 pub(crate) mod equivalence;
 mod events;
 pub(crate) mod growth;
+mod ledger;
 mod model;
 pub(crate) mod processed;
 mod queue_settings;

@@ -19,6 +19,9 @@
 //! Config: `tag` is part of each output's ID. With `state`, the consumer counts the records of each key,
 //! and adds the header `count`. With `fixed`, it stores a count with a leading zero, which gives a repair
 //! something to change. With `claims`, it drops records whose idempotency key it has seen.
+//! With `bank`, it is the ledger of `ledger.rs` instead.
+
+mod ledger;
 
 use logmill_module::prelude::*;
 
@@ -49,6 +52,10 @@ impl Consumer for Simulated {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
+        if self.has("bank") {
+            return ledger::handle(&self.0, &message);
+        }
+
         let inherited = message.header_text(KEY);
         if let Some(key) = inherited.filter(|_| self.has("claims"))
             && let Claim::Seen(_) = idempotency::claim_key(key)
