@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Record, Timestamp};
-use logmill_state::delivery::{AttemptResult, RecordWrite};
-use logmill_state::internal::Lessee;
+use logmill_state::delivery::AttemptResult;
+use logmill_state::internal::{Lessee, RecordWrite};
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use logmill_model::{Header, Offset, PartitionId, Record, Timestamp, TopicId};
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 
 /// The header with the origin of a record of `_requests`, whose own position can change in a restore.
 pub const ORIGIN_HEADER: &str = "logmill-origin";

@@ -27,8 +27,8 @@ use logmill_model::{
     DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, RecordBatch, RecordIndex,
 };
 use logmill_state::database::Database;
-use logmill_state::delivery::RecordWrite;
 use logmill_state::fingerprints;
+use logmill_state::internal::RecordWrite;
 use logmill_state::{Append, Rejection};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::OwnedSemaphorePermit;

@@ -40,7 +40,7 @@ use parked::ParkedQueue;
 
 pub use attempt::{AttemptResult, Settlement};
 pub use changes::DeliveryChanges;
-pub use dead_letter::{DeadLetterOrigin, FailedRecord, RecordWrite};
+pub use dead_letter::{DeadLetterOrigin, FailedRecord};
 pub use expiry::ExpiryPolicy;
 pub use key_runs::NextOfKey;
 pub use lane::{InputOffset, LaneDelivery, align_keys, take_freed_keys};

@@ -63,6 +63,7 @@ mod discards;
 mod groups;
 mod keys;
 mod producers;
+mod record_write;
 pub(crate) mod repairs;
 mod replays;
 mod schedules;
@@ -94,6 +95,7 @@ pub use groups::{
 };
 pub use keys::{KeyPage, StoredKey};
 pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, SequencesRecord};
+pub use record_write::RecordWrite;
 pub use repairs::{REPAIR_PAGE, SwapStep};
 pub use replays::{
     RecordedOrder, RepairHold, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayOutputs,

@@ -9,7 +9,7 @@ use logmill_model::{
     CorrectionCause, PartitionId, ScheduleId, Timer, Timestamp, serialize_as_array,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 use logmill_wire::{Decision, ReplayTimer};
 use serde::{Deserialize, Serialize};
 

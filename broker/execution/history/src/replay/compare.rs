@@ -9,8 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::{RecordSource, Timer, Timestamp, serialize_as_array};
 use logmill_runtime::lanes::stream::fingerprint;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
+use logmill_state::internal::{RecordPosition, RecordWrite, RecordedAttempt, RecordedClaim};
 use logmill_wasm::Failure;
 use logmill_wire::{
     Decision, OutputsChange, ReplayChange, ReplayCounts, ReplayVerdict, ReplayVerdicts,

@@ -11,8 +11,7 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, GroupName, ResourceKind, Right, TopicId, TopicName, World,
 };
 use logmill_state::database::Database;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::ReplayOutputs;
+use logmill_state::internal::{RecordWrite, ReplayOutputs};
 use logmill_wire::{Downstream, ReaderKind};
 use serde::{Deserialize, Serialize};
 

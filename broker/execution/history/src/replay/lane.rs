@@ -17,9 +17,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use logmill_model::{Csn, LaneId, Offset, RecordView as _, Timer, Timestamp};
 use logmill_runtime::rules::OnFailure;
-use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{
-    RecordPosition, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplaysRecord,
+    RecordPosition, RecordWrite, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplaysRecord,
 };
 use logmill_state::store::scratch_state;
 use logmill_state::views::replays::revision_precondition;

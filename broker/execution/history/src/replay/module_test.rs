@@ -13,8 +13,7 @@ use logmill_model::{
 use logmill_runtime::modules::handler::Guest;
 use logmill_runtime::modules::outputs::Grants;
 use logmill_runtime::modules::seed::SeedKey;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::VersionRecord;
+use logmill_state::internal::{RecordWrite, VersionRecord};
 use logmill_state::seed::seed;
 use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};

@@ -21,8 +21,7 @@ use logmill_runtime::request_origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::database::peers::SentBatch;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{ReplayOutputs, ScheduleRecord};
+use logmill_state::internal::{RecordWrite, ReplayOutputs, ScheduleRecord};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 

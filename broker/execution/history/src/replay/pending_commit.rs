@@ -6,8 +6,7 @@ use logmill_runtime::limits::RUN_BYTES_MAX;
 use logmill_runtime::modules::outputs::BatchAccumulator;
 use logmill_runtime::rules::wait::is_permanent;
 use logmill_runtime::rules::{OnFailure, count_duplicates, to_rejection};
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{DecisionsRecord, ReplaysRecord};
+use logmill_state::internal::{DecisionsRecord, RecordWrite, ReplaysRecord};
 use logmill_state::schedule_ids::Lock;
 use logmill_state::{Append, Commit, Precondition, Rejection};
 

@@ -13,8 +13,9 @@ use std::time::Instant;
 
 use logmill_model::{Offset, PartitionId, RecordSource, TopicName, World};
 use logmill_runtime::rules::OnFailure;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{RecordPosition, ReplayProgressRecord, ReplayRange, ReplaysRecord};
+use logmill_state::internal::{
+    RecordPosition, RecordWrite, ReplayProgressRecord, ReplayRange, ReplaysRecord,
+};
 use logmill_state::views::replays::revision_precondition;
 use logmill_wire::{DifferenceKind, ReplayDifference, ReplayMode};
 

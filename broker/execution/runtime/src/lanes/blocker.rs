@@ -3,7 +3,7 @@
 use logmill_catalog::Catalog;
 use logmill_model::{DeploymentName, Offset, TopicId, TopicName};
 use logmill_state::database::Database;
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 use logmill_wasm::Failure;
 
 use super::store::{ClaimWait, ReadError};

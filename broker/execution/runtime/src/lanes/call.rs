@@ -11,9 +11,9 @@ use logmill_model::{
     RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
 };
 use logmill_state::clock::Clock;
-use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset, RecordWrite};
+use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset};
 use logmill_state::fingerprints;
-use logmill_state::internal::{FailedAttempts, RecordPosition, VersionRecord};
+use logmill_state::internal::{FailedAttempts, RecordPosition, RecordWrite, VersionRecord};
 use logmill_wasm::{Attempt, CallContext, Called, Failure, Seed};
 use tokio::sync::Semaphore;
 

@@ -19,10 +19,8 @@ use logmill_model::{
     BatchPacker, DiskLevel, FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
 };
 use logmill_state::database::Database;
-use logmill_state::delivery::{
-    Delivery, ExpiryPolicy, InputOffset, RecordInfo, RecordWrite, Settlement,
-};
-use logmill_state::internal::{DecisionsRecord, TopicRecord};
+use logmill_state::delivery::{Delivery, ExpiryPolicy, InputOffset, RecordInfo, Settlement};
+use logmill_state::internal::{DecisionsRecord, RecordWrite, TopicRecord};
 use logmill_state::seed::key_hash;
 use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;

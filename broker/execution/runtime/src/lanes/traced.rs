@@ -5,7 +5,7 @@ use std::time::Instant;
 use logmill_model::limits::PRODUCED_HEADERS_MAX;
 use logmill_model::{Header, Offset, Record, RecordView, Timestamp};
 use logmill_state::clock::Clock;
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 use logmill_state::seed::mix;
 use logmill_wasm::Failure;
 

@@ -15,8 +15,7 @@ use logmill_model::{
     limits,
 };
 use logmill_state::Append;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::ScheduleRecord;
+use logmill_state::internal::{RecordWrite, ScheduleRecord};
 use logmill_state::schedule_ids::ScheduleIds;
 use logmill_wasm::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -2,7 +2,7 @@
 //! share these rules.
 
 use logmill_model::{FailureReason, LogLevel, Message, Record, Timestamp, TopicName, Unrouted};
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 use logmill_wasm::{CallContext, Failure, Instance, Seed};
 
 use super::active_version::ActiveVersion;

@@ -10,7 +10,7 @@ use logmill_model::{
     FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicId,
     TopicName,
 };
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 
 use super::gate::Gate;
 use super::{HttpRequest, HttpResponse, Outbox, SetupError};

@@ -14,7 +14,7 @@ use logmill_model::{
     RecordIndex, RecordRef, TopicName,
 };
 use logmill_state::Append;
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 
 use super::OnFailure;
 use super::deadline::RouteDeadline;

@@ -1,40 +1,11 @@
 //! Builds dead letters.
 
 use logmill_model::{
-    DeadLetter, DeploymentName, Failure, HttpOutput, ModuleDigest, Offset, Record, RecordSource,
-    Timestamp, TopicName, is_default,
+    DeadLetter, DeploymentName, Failure, ModuleDigest, Offset, Record, RecordSource, Timestamp,
+    TopicName,
 };
-use serde::{Deserialize, Serialize};
 
-use crate::internal::FailedAttempts;
-
-/// A record and its destination.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordWrite {
-    #[serde(deserialize_with = "HttpOutput::deserialize_destination")]
-    pub topic: TopicName,
-    pub record: Record,
-    /// Number of modules that it has passed through.
-    pub hops: u8,
-    /// When to deliver it; `None` means immediately.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub deliver_at: Option<Timestamp>,
-    /// Whether a module has replaced the create time that the record would have had.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub has_custom_time: bool,
-}
-
-impl RecordWrite {
-    /// Creates a write without a delay.
-    pub fn new(topic: TopicName, record: Record, hops: u8) -> Self {
-        Self { topic, record, hops, deliver_at: None, has_custom_time: false }
-    }
-
-    /// Whether it is an HTTP request.
-    pub fn is_request(&self) -> bool {
-        self.topic.as_str() == HttpOutput::TOPIC
-    }
-}
+use crate::internal::{FailedAttempts, RecordWrite};
 
 /// The deployment and source partition that a dead letter comes from.
 #[derive(Debug, Clone, Copy)]

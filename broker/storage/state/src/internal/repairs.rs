@@ -9,8 +9,8 @@ use logmill_model::limits::VALUE_BYTES_DEFAULT;
 use logmill_model::{Offset, PartitionId, Record, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::RecordWrite;
 use super::{Kind, RecordPosition};
-use crate::delivery::RecordWrite;
 
 /// The type of a page.
 pub const REPAIR_PAGE: Kind = Kind(30, "page of a repair");

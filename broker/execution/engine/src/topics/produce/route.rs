@@ -16,7 +16,7 @@ use logmill_runtime::modules::router::{
 use logmill_runtime::rules::deadline::RouteDeadline;
 use logmill_runtime::rules::order::{InputBatch, InputOrder};
 use logmill_state::database::Database;
-use logmill_state::delivery::RecordWrite;
+use logmill_state::internal::RecordWrite;
 use logmill_state::seed::seed;
 use logmill_wasm::{Failure, Instance};
 

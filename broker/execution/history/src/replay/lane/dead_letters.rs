@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::{DeadLetter, FailureReason, Record};
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::{RecordPosition, SwapStep};
+use logmill_state::internal::{RecordPosition, RecordWrite, SwapStep};
 use logmill_wire::{SkipReason, StillFailing};
 
 use super::LaneReplay;

@@ -9,7 +9,8 @@ use logmill_runtime::limits::RESPONSE_BYTES_MAX;
 use logmill_runtime::outbox::HttpResponse;
 use logmill_runtime::outbox::module_requests::reply;
 use logmill_runtime::outbox::outcome::Outcome;
-use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::delivery::AttemptResult;
+use logmill_state::internal::RecordWrite;
 use logmill_wire::TracedVerdict;
 
 use super::{TestedAttempt, TestedRecord, output};

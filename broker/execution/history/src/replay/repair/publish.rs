@@ -16,9 +16,9 @@ use logmill_model::{
 };
 use logmill_runtime::rules::OnFailure;
 use logmill_runtime::rules::wait::is_permanent;
-use logmill_state::delivery::RecordWrite;
 use logmill_state::internal::{
-    DecisionsRecord, RepairPhase, RepairRecord, ReplaysRecord, ScheduleRecord, SchedulesRecord,
+    DecisionsRecord, RecordWrite, RepairPhase, RepairRecord, ReplaysRecord, ScheduleRecord,
+    SchedulesRecord,
 };
 
 use crate::replay::amendments::{Amendment, RepairEntry};

@@ -21,9 +21,9 @@ use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
 use logmill_runtime::modules::outputs::Writes;
 use logmill_state::database::Database;
-use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{
-    FailedAttempts, ParkedRecord, RecordPosition, ReplayRecord, ReplaysRecord,
+    FailedAttempts, ParkedRecord, RecordPosition, RecordWrite, ReplayRecord, ReplaysRecord,
 };
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};

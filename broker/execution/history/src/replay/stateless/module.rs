@@ -15,8 +15,7 @@ use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_runtime::modules::router::{
     Routing, check_deduplicated_output, route_record, router_message,
 };
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::ReplayedVersion;
+use logmill_state::internal::{RecordWrite, ReplayedVersion};
 use logmill_state::seed::seed;
 use logmill_wasm::Failure;
 use logmill_wire::Decision;

@@ -11,10 +11,11 @@ use bytes::Bytes;
 use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::database::Discard;
-use logmill_state::delivery::{Delivery, DeliveryPolicy, RecordWrite};
+use logmill_state::delivery::{Delivery, DeliveryPolicy};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    KeyPage, RecordPosition, RepairPhase, RepairRecord, ReplaysRecord, StoredKey, SwapStep,
+    KeyPage, RecordPosition, RecordWrite, RepairPhase, RepairRecord, ReplaysRecord, StoredKey,
+    SwapStep,
 };
 use logmill_state::{Append, Commit};
 use logmill_wire::DeadLetterStatus;

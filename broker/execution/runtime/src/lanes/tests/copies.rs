@@ -5,8 +5,7 @@ use std::sync::atomic::AtomicU64;
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{DeploymentKind, DeploymentName, DeploymentSpec};
 use logmill_state::Precondition;
-use logmill_state::delivery::RecordWrite;
-use logmill_state::internal::VersionRecord;
+use logmill_state::internal::{RecordWrite, VersionRecord};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 use super::*;

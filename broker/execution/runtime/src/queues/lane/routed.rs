@@ -10,7 +10,8 @@ use logmill_model::{
     PartitionId, RouteEnd, RouteTarget, TopicName, World,
 };
 use logmill_state::Append;
-use logmill_state::delivery::{AttemptResult, RecordWrite};
+use logmill_state::delivery::AttemptResult;
+use logmill_state::internal::RecordWrite;
 
 use super::QueueLane;
 use super::records::StoredRecord;

@@ -4,8 +4,10 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use logmill_catalog::Catalog;
 use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
-use logmill_state::delivery::{AttemptResult, FailedRecord, RecordWrite, Settlement};
-use logmill_state::internal::{DecisionsRecord, FailedAttempts, ParkedRecord, RecordPosition};
+use logmill_state::delivery::{AttemptResult, FailedRecord, Settlement};
+use logmill_state::internal::{
+    DecisionsRecord, FailedAttempts, ParkedRecord, RecordPosition, RecordWrite,
+};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
 use tokio::time::Instant;
