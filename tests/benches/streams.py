@@ -41,9 +41,9 @@ def now_ms():
     return time.time_ns() // 1_000_000
 
 
-def produce(broker, scripts, create_ts=None, is_live=False):
+def produce(broker, scripts, is_live=False):
     """Produces a record for each index of a key and its script."""
-    broker.produce((record(key(index), script, create_ts) for index, script in scripts), is_live=is_live)
+    broker.produce((record(key(index), script) for index, script in scripts), is_live=is_live)
 
 
 def resume(broker, has_cache):
@@ -186,10 +186,11 @@ def repair(program):
 
 def swap(program):
     with serve(program) as broker:
-        # The due time of each entry follows the event time, which the second version takes from the create time.
-        produce(broker, ((index, "set n 0 event +86400000") for index in range(DIFFERING)), create_ts=now_ms() - 60_000)
+        # The second version gives each entry another due time.
+        script = "old set n 0 event +86400000; new set n 0 event +86460000"
+        produce(broker, ((index, script) for index in range(DIFFERING)))
         broker.finish()
-        broker.run("module", "deploy", "s", component(program), "--event-time", "create-time", "--yes")
+        broker.run("module", "deploy", "s", component(program), "--config", "fixed=1")
         produce(broker, [(0, "say before")])
         broker.finish()
         with broker.spawn(*REPAIR, "-o", "json", stdout=subprocess.PIPE) as command:
