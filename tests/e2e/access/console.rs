@@ -44,7 +44,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         get(&replay(""), "replay.show").shows("acme.worker"),
         post(&replay("/cancel"), "", "replay.set").audited(),
         post("/replays", "name=acme.worker&mode=shadow", "replay.start").audited(),
-        post(&format!("/replays/{repair}/confirm"), "emit=false", "replay.confirm").audited(),
+        post(&format!("/replays/{repair}/confirm"), "", "replay.confirm").audited(),
         get("/dead-letters", "module.ls").access(Authenticated).shows("acme.worker"),
         get("/dead-letters/acme.worker", "dlq.ls").denied_as("module.describe"),
         get("/dead-letters/acme.worker/0/3", "dlq.ls")
