@@ -13,7 +13,7 @@ pub mod modules;
 pub mod notifications;
 pub mod outbox;
 pub mod queues;
-pub mod request_origin;
+pub mod requests;
 pub mod rules;
 pub mod spans;
 pub mod supervisor;

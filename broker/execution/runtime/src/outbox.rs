@@ -17,9 +17,7 @@ pub(crate) mod request_key;
 pub(crate) mod sender;
 pub(crate) mod signature;
 mod sns;
-pub mod tries;
 pub mod webhook;
-pub mod withheld;
 
 use std::sync::Arc;
 use std::time::Duration;

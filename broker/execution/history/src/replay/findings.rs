@@ -7,7 +7,7 @@ use std::sync::Arc;
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
 use logmill_model::{Csn, HttpOutput, LaneId, Offset, PartitionId, Record, Timestamp, TopicName};
-use logmill_runtime::request_origin::RequestSource;
+use logmill_runtime::requests::origin::RequestSource;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, ReplayRecord, SwapStep};
 use logmill_state::seed::key_hash;

@@ -17,7 +17,7 @@ use logmill_model::{
     StartPosition, Timestamp, TopicId, TopicName,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
-use logmill_runtime::request_origin::ORIGIN_HEADER;
+use logmill_runtime::requests::origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::database::peers::SentBatch;

@@ -30,7 +30,7 @@ use crate::modules::in_flight::InFlightFile;
 use crate::modules::outputs::{Grants, Writes};
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
-use crate::request_origin::Origin;
+use crate::requests::origin::Origin;
 
 /// A hook that runs on each record before its consumer. A returned verdict replaces the call.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;

@@ -12,7 +12,7 @@ use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
 use crate::lanes::claims::Claims;
-use crate::outbox::tries::RequestTries;
+use crate::requests::tries::RequestTries;
 use swap::Swaps;
 
 /// The module state and the claims of a deployment.

@@ -26,7 +26,7 @@ use logmill_state::views::catalog::CatalogCopy;
 use logmill_wasm::Failure;
 use logmill_wire::Decision;
 
-use crate::outbox::withheld::Withheld;
+use crate::requests::withheld::Withheld;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

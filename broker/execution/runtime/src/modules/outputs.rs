@@ -20,7 +20,7 @@ use logmill_state::schedule_ids::ScheduleIds;
 use logmill_wasm::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::request_origin::key_of;
+use crate::requests::origin::key_of;
 
 /// A borrowed [`RecordWrite`].
 #[derive(Debug, Clone)]

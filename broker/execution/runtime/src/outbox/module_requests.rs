@@ -15,7 +15,7 @@ use logmill_state::internal::RecordWrite;
 use super::gate::Gate;
 use super::{HttpRequest, HttpResponse, Outbox, SetupError};
 use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
-use crate::request_origin::RequestSource;
+use crate::requests::origin::RequestSource;
 use crate::spans::trace_headers;
 
 /// The configuration of a consumer's sender.
@@ -140,7 +140,7 @@ pub fn reply(
 mod tests {
     use super::*;
     use crate::outbox::{BoxError, HttpClient, HttpError};
-    use crate::request_origin::key_of;
+    use crate::requests::origin::key_of;
 
     struct Client;
 

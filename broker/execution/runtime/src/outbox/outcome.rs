@@ -98,6 +98,11 @@ fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     Some(ms.min(Backoff::MS_MAX))
 }
 
+/// Whether a result proves that its try has had no effect: there was no connection, or the receiver rejected it.
+pub(super) fn had_no_effect(result: &Result<HttpResponse, HttpError>) -> bool {
+    matches!(result, Err(HttpError::Unreachable(_)) | Ok(HttpResponse { status: 400..=499, .. }))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,6 +181,17 @@ mod tests {
                 panic!("a 500 is a failure")
             };
             assert_eq!(after_ms, None);
+        }
+    }
+
+    #[test]
+    fn only_a_refused_connection_or_a_client_error_proves_that_a_try_had_no_effect() {
+        let status = |status| Ok(HttpResponse { status, ..HttpResponse::default() });
+        assert!(had_no_effect(&status(404)));
+        assert!(had_no_effect(&Err(HttpError::Unreachable(String::new()))));
+        let reset = Err(HttpError::Failed(String::new()));
+        for result in [status(200), status(303), status(503), Err(HttpError::TimedOut), reset] {
+            assert!(!had_no_effect(&result), "{result:?}");
         }
     }
 }

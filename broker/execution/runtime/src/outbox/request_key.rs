@@ -4,7 +4,7 @@ use logmill_model::{DeadLetter, LaneId, Timestamp};
 use ring::hmac;
 
 use crate::queues::QueuedRecord;
-use crate::request_origin::{ORIGIN_HEADER, Origin};
+use crate::requests::origin::{ORIGIN_HEADER, Origin};
 
 /// Inputs shared by all keys of one sending lane.
 #[derive(Clone, Copy)]

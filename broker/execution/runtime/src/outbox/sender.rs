@@ -24,10 +24,8 @@ use super::format::WebhookDelivery;
 use super::gate::Gate;
 use super::masking::mask;
 use super::module_requests::{ModuleRequests, reply};
-use super::outcome::Outcome;
-use super::tries::{RequestTries, had_no_effect};
+use super::outcome::{Outcome, had_no_effect};
 use super::webhook::Webhook;
-use super::withheld::Withheld;
 use super::{HttpClient, HttpError, HttpRequest, HttpResponse, Outbox, SetupError};
 use crate::lanes::status::SharedStatus;
 use crate::limits::{
@@ -37,7 +35,9 @@ use crate::outbox::request_key::KeyScope;
 use crate::queues::{
     Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
 };
-use crate::request_origin::ORIGIN_HEADER;
+use crate::requests::origin::ORIGIN_HEADER;
+use crate::requests::tries::RequestTries;
+use crate::requests::withheld::Withheld;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum sleep before rechecking the clock, which may have been adjusted.

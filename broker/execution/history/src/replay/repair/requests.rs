@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use logmill_model::{
     Csn, DeadLetter, FailureReason, HttpOutput, Offset, PartitionId, Record, TopicName,
 };
-use logmill_runtime::outbox::tries::is_unfinished;
-use logmill_runtime::outbox::withheld::{self, Withheld};
-use logmill_runtime::request_origin::RequestSource;
+use logmill_runtime::requests::origin::RequestSource;
+use logmill_runtime::requests::tries::is_unfinished;
+use logmill_runtime::requests::withheld::{self, Withheld};
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, SwapStep};
 use logmill_state::views::cursors::LaneCursor;

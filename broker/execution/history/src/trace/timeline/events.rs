@@ -2,7 +2,7 @@
 
 use logmill_log::StoredBatch;
 use logmill_model::{DeadLetter, HttpOutput, Record, Timer};
-use logmill_runtime::request_origin::{ORIGIN_HEADER, RequestSource};
+use logmill_runtime::requests::origin::{ORIGIN_HEADER, RequestSource};
 use logmill_state::internal::{
     DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord, StoredEntry,
 };

@@ -11,8 +11,6 @@ use logmill_model::Offset;
 use logmill_state::views::cursors::LaneCursor;
 use parking_lot::Mutex;
 
-use super::{HttpError, HttpResponse};
-
 /// The number of offsets from which finished requests are forgotten.
 const FORGET_FROM: usize = 4096;
 
@@ -80,11 +78,6 @@ pub fn is_unfinished(cursor: &LaneCursor, offset: Offset) -> bool {
         || cursor.leases.get(offset).is_some()
 }
 
-/// Whether a result proves that its try has had no effect: there was no connection, or the receiver rejected it.
-pub(super) fn had_no_effect(result: &Result<HttpResponse, HttpError>) -> bool {
-    matches!(result, Err(HttpError::Unreachable(_)) | Ok(HttpResponse { status: 400..=499, .. }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,16 +107,5 @@ mod tests {
             tries.begin(Offset(offset), || Some(LaneCursor::new(1, Offset(100))));
         }
         assert!(!tries.may_have_arrived(Offset(99)) && tries.may_have_arrived(Offset(100)));
-    }
-
-    #[test]
-    fn only_a_refused_connection_or_a_client_error_proves_that_a_try_had_no_effect() {
-        let status = |status| Ok(HttpResponse { status, ..HttpResponse::default() });
-        assert!(had_no_effect(&status(404)));
-        assert!(had_no_effect(&Err(HttpError::Unreachable(String::new()))));
-        let reset = Err(HttpError::Failed(String::new()));
-        for result in [status(200), status(303), status(503), Err(HttpError::TimedOut), reset] {
-            assert!(!had_no_effect(&result), "{result:?}");
-        }
     }
 }
