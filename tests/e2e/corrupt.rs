@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use logmill_client::{LaneDescription, LaneState, QueuePoll, World};
-use logmill_tests::{Broker, DataDir, Setup, guest, until};
+use logmill_tests::{Broker, DataDir, Receiver, Reply, Setup, guest, until};
 use serde_json::Value;
 
 use crate::PROGRAM;
@@ -305,24 +305,24 @@ async fn a_corrupt_dead_letter_is_skipped_but_halts_its_lane_if_already_redriven
 enum Hit {
     /// In its header: the whole entry is lost.
     Head,
-    /// In its batch of `_cursors`: the other batches remain.
-    Cursors,
+    /// In its batch of one topic: the other batches remain.
+    Batch,
 }
 
-/// Flips a bit in the newest entry with a record of `_cursors`.
-async fn damage_newest_cursor(data: &DataDir, hit: Hit) {
+/// Flips a bit in the newest entry with a record of this topic.
+async fn damage_newest(data: &DataDir, topic: &str, hit: Hit) {
     let dump = ["inspect", "dump", data.path().to_str().unwrap(), "-o", "json"];
     let entries: Vec<Value> = PROGRAM.run(&dump).await.ok().json();
     let batches = |entry: &Value| entry["batches"].as_array().unwrap().clone();
-    let is_cursors = |batch: &Value| batch["topic"] == "_cursors";
-    let newest = entries.iter().rfind(|entry| batches(entry).iter().any(is_cursors)).unwrap();
+    let is_of_topic = |batch: &Value| batch["topic"] == topic;
+    let newest = entries.iter().rfind(|entry| batches(entry).iter().any(is_of_topic)).unwrap();
     let number = |value: &Value| usize::try_from(value.as_u64().unwrap()).unwrap();
-    let before = batches(newest).into_iter().take_while(|batch| !is_cursors(batch));
+    let before = batches(newest).into_iter().take_while(|batch| !is_of_topic(batch));
     let before: usize = before.map(|batch| number(&batch["bytes"])).sum();
     let in_entry = match hit {
         Hit::Head => 30,
         // After the header, the table and the batches before it.
-        Hit::Cursors => 64 + 80 * batches(newest).len() + before + 30,
+        Hit::Batch => 64 + 80 * batches(newest).len() + before + 30,
     };
     let path = data.path().join(newest["file"].as_str().unwrap());
     let mut file = std::fs::read(&path).unwrap();
@@ -333,7 +333,7 @@ async fn damage_newest_cursor(data: &DataDir, hit: Hit) {
 #[tokio::test]
 async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() {
     let component = guest("scripted").await;
-    for hit in [Hit::Head, Hit::Cursors] {
+    for hit in [Hit::Head, Hit::Batch] {
         let broker = Broker::start(PROGRAM).await;
         broker.create_topic("in", 1).await;
         let flags = "--on in --out out --from earliest";
@@ -347,7 +347,7 @@ async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() 
         broker.logmill(&["produce", "in", "3 done"]).await.ok();
         broker.create_topic("other", 1).await;
         let data = broker.kill().await;
-        damage_newest_cursor(&data, hit).await;
+        damage_newest(&data, "_cursors", hit).await;
 
         let mut end = None;
         for start in 0..2 {
@@ -399,6 +399,37 @@ async fn a_lane_with_a_corrupt_cursor_stays_halted_until_the_loss_is_accepted() 
 }
 
 #[tokio::test]
+async fn no_request_of_a_module_is_sent_while_the_withdrawals_of_a_repair_are_lost() {
+    let receiver = Receiver::start(|_, _| Reply::status(404)).await;
+    let component = guest("stream").await;
+    let broker = Broker::start(PROGRAM).await;
+    let flags = format!("--on in --out out --allow-private --allow-http {}", receiver.address);
+    broker.deploy("m", World::Consumer, &component, &flags).await;
+    let script = format!("old http {}; new http {}", receiver.url("/old"), receiver.url("/new"));
+    let produce = ["produce", "in", script.as_str(), "--key", "ada"];
+    broker.logmill(&produce).await.ok();
+    broker.described("m", |found| found.open_dead_letters == 1).await;
+    broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
+    assert_eq!(broker.incomplete_repair("m --from earliest").await.counts.requests_withdrawn, 1);
+    // A later entry proves that the withdrawal was durable.
+    broker.create_topic("other", 1).await;
+    let data = broker.kill().await;
+    damage_newest(&data, "_discards", Hit::Batch).await;
+
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    broker.logmill(&produce).await.ok();
+    let requests = broker.settled("m").await.requests.unwrap();
+    let reason = requests.reason.unwrap();
+    assert!(reason.contains("_discards/0 is corrupt"), "{reason}");
+    assert_eq!((requests.waiting, receiver.received(1).await.len()), (1, 1));
+    broker.terminate().await;
+
+    PROGRAM.run(&["inspect", "repair", data.path().to_str().unwrap(), "--accept-loss"]).await.ok();
+    let _broker = Broker::start_on(PROGRAM, &data).await;
+    assert_eq!(receiver.received(2).await[1].target, "POST /new");
+}
+
+#[tokio::test]
 async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
     let component = guest("scripted").await;
     let broker = Broker::start(PROGRAM).await;
@@ -408,7 +439,7 @@ async fn a_lane_that_lost_its_only_cursor_is_halted_until_it_is_reset() {
     broker.deploy("m", World::Consumer, &component, flags).await;
     broker.create_topic("other", 1).await;
     let data = broker.kill().await;
-    damage_newest_cursor(&data, Hit::Cursors).await;
+    damage_newest(&data, "_cursors", Hit::Batch).await;
 
     let broker = Broker::start_on(PROGRAM, &data).await;
     broker.run("module resume m").await.ok();

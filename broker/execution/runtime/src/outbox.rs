@@ -132,6 +132,8 @@ pub enum SetupError {
     Format(BoxError),
     #[error("its key is missing; deploy it again")]
     NoKey,
+    #[error("cannot tell which requests a repair has withdrawn: {0}")]
+    WithdrawalsUnknown(logmill_state::Error),
 }
 
 /// State shared by all senders.

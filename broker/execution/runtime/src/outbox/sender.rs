@@ -48,8 +48,6 @@ const NO_SLOT_MS: u64 = 100;
 const NOT_ADMITTED_MS_MIN: u64 = 500;
 /// Retry delay for a record that the broker has failed to sign, in milliseconds.
 const NOT_RENDERED_MS: u64 = 10_000;
-/// Retry delay for a module's request while `_discards` is quarantined, in milliseconds.
-const QUARANTINED_MS: u64 = 10_000;
 
 /// Sends the records of a deployment.
 pub(crate) struct Sender {
@@ -299,12 +297,6 @@ impl Sender {
         let WebhookDelivery { id, queued, .. } = delivery;
         if !matches!(self.requests, Requests::Module(..)) {
             return None;
-        }
-        // Without the discards, any request may be a withdrawn one.
-        if self.db.quarantine.require_discards().is_err() {
-            let result =
-                AttemptResult::Postponed { at: self.clock.now(), after_ms: QUARANTINED_MS };
-            return Some(SettledRecord::new(result, String::new()));
         }
         // The discarded offsets include all that retention has removed, whose dead letters may still be redriven.
         if self.db.views.discards().of(lane.source).contains(queued.offset)

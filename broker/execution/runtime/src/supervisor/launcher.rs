@@ -215,7 +215,10 @@ impl<'a> Launcher<'a> {
             order: Order::Key,
             max_parked: DeliverySpec::UNLIMITED,
         };
-        let requests = ModuleRequests::new(self.version.settings.http(), &lane_services.outbox);
+        let requests = match db.quarantine.require_discards() {
+            Ok(()) => ModuleRequests::new(self.version.settings.http(), &lane_services.outbox),
+            Err(error) => Err(SetupError::WithdrawalsUnknown(error)),
+        };
         let tries = Arc::clone(&self.deployment.deployment_store(self.record.id).request_tries);
         tries.start_sender(&lane.cursor, db.log.end_offset(id.source));
         match requests.and_then(|requests| self.sender(Requests::Module(requests, tries))) {
