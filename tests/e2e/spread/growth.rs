@@ -254,6 +254,19 @@ async fn a_growth_rejects_or_confines_what_cannot_spread() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_growth_is_rejected_while_a_failed_request_could_be_separated_from_its_record() {
+    let receiver = Receiver::start(|_, _| Reply::status(404)).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.create_topic("in", 4).await;
+    let settings = format!("--on in --out out --allow-http {} --allow-private", receiver.address);
+    broker.deploy("m", World::Consumer, &guest("stream").await, &settings).await;
+    produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
+    broker.described("m", |status| status.open_dead_letters == KEYS as u64).await;
+
+    assert_rejected(&back_up(&broker).await, 2, &["m has open dead letters"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_webhook_retries_with_the_same_idempotency_key_after_a_growth() {
     let receiver = Receiver::start(|_, _| Reply::status(503)).await;
     let broker = Broker::start(PROGRAM).await;
