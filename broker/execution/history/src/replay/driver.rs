@@ -24,18 +24,46 @@ enum Recovery {
     StartOver,
     /// It shows the error as its reason for waiting, and starts over after a pause.
     WaitAndStartOver,
+    /// It is rejected, because its result was outdated too often.
+    GiveUp,
     /// Its thread ends with the error.
     End,
 }
 
+/// The kinds of replay that recover differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReplayKind {
+    /// A replay that changes nothing in the deployment. It keeps its progress when it starts over.
+    DryRunOrShadow,
+    /// A repair that has changed nothing yet. It loses its result when it starts over.
+    UncommittedRepair,
+    /// A repair that has begun to change the deployment, so it retries any error while the shard runs.
+    CommittedRepair,
+}
+
+impl ReplayKind {
+    fn of(job: &Job) -> Self {
+        if !job.is_repair() {
+            Self::DryRunOrShadow
+        } else if job.db.views.replays().repair(job.id).is_some() {
+            Self::CommittedRepair
+        } else {
+            Self::UncommittedRepair
+        }
+    }
+}
+
 impl Recovery {
-    /// A committed repair has begun to change the deployment, so it retries any error while the shard runs.
-    fn after(error: &Error, is_committed_repair: bool) -> Self {
+    /// `times_outdated` counts the earlier results of the replay that were outdated.
+    fn after(error: &Error, kind: ReplayKind, times_outdated: u32) -> Self {
+        let has_no_tries_left =
+            kind == ReplayKind::UncommittedRepair && times_outdated >= 2 * REPLAY_TRIES_MAX;
         match error {
+            Error::Outdated if has_no_tries_left => Self::GiveUp,
             Error::Outdated => Self::StartOver,
             Error::State(StateError::ShuttingDown | StateError::Unknown) => Self::End,
             Error::State(error) if is_transient(error) => Self::WaitAndStartOver,
-            _ if is_committed_repair => Self::WaitAndStartOver,
+            _ if kind == ReplayKind::CommittedRepair => Self::WaitAndStartOver,
             _ => Self::End,
         }
     }
@@ -70,16 +98,12 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
         job.clear_failure();
         job.check()?;
 
-        let is_committed_repair = job.db.views.replays().repair(job.id).is_some();
-        match (Recovery::after(&error, is_committed_repair), error) {
-            (Recovery::StartOver, _) => {
-                times_outdated += 1;
-                if job.is_repair() && !is_committed_repair && times_outdated > 2 * REPLAY_TRIES_MAX
-                {
-                    return Err(rejected(
-                        "dead letters or cursors kept changing while it ran, so it has changed nothing; start it again",
-                    ));
-                }
+        match (Recovery::after(&error, ReplayKind::of(job), times_outdated), error) {
+            (Recovery::StartOver, _) => times_outdated += 1,
+            (Recovery::GiveUp, _) => {
+                return Err(rejected(
+                    "dead letters or cursors kept changing while it ran, so it has changed nothing; start it again",
+                ));
             }
             (Recovery::WaitAndStartOver, Error::State(error)) if is_transient(&error) => {
                 job.wait_to_retry(error.into())?;
@@ -150,7 +174,8 @@ fn last_commit_to_replay(job: &Job) -> Result<Csn> {
 mod tests {
     use logmill_model::Timestamp;
 
-    use super::Recovery::{End, StartOver, WaitAndStartOver};
+    use super::Recovery::{End, GiveUp, StartOver, WaitAndStartOver};
+    use super::ReplayKind::{CommittedRepair, DryRunOrShadow, UncommittedRepair};
     use super::*;
 
     #[test]
@@ -164,8 +189,22 @@ mod tests {
             (StateError::ShuttingDown.into(), End, End),
             (StateError::Unknown.into(), End, End),
         ] {
-            assert_eq!(Recovery::after(&error, false), before_commit, "{error}");
-            assert_eq!(Recovery::after(&error, true), after_commit, "{error}");
+            assert_eq!(Recovery::after(&error, UncommittedRepair, 0), before_commit, "{error}");
+            assert_eq!(Recovery::after(&error, CommittedRepair, 0), after_commit, "{error}");
+        }
+    }
+
+    #[test]
+    fn only_an_uncommitted_repair_gives_up_if_its_result_is_always_outdated() {
+        let tries = 2 * REPLAY_TRIES_MAX;
+        for (kind, times_outdated, expected) in [
+            (UncommittedRepair, tries - 1, StartOver),
+            (UncommittedRepair, tries, GiveUp),
+            (CommittedRepair, tries, StartOver),
+            (DryRunOrShadow, tries, StartOver),
+        ] {
+            let recovery = Recovery::after(&Error::Outdated, kind, times_outdated);
+            assert_eq!(recovery, expected, "{kind:?} after {times_outdated}");
         }
     }
 }
