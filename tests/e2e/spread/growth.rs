@@ -267,6 +267,19 @@ async fn a_growth_is_rejected_while_a_failed_request_could_be_separated_from_its
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_growth_is_rejected_if_it_would_move_pending_requests_to_another_shard() {
+    let receiver = Receiver::start(|_, _| Reply::status(503)).await;
+    let broker = Broker::start(PROGRAM).await;
+    broker.run("topic create in --shard-offset 1").await.ok();
+    let settings = format!("--on in --allow-http {} --allow-private", receiver.address);
+    broker.deploy("m", World::Consumer, &guest("stream").await, &settings).await;
+    produce(&broker, "in", &format!("http {}", receiver.url("/"))).await;
+    receiver.received(1).await;
+
+    assert_rejected(&back_up(&broker).await, 2, &["m has pending HTTP requests"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_webhook_retries_with_the_same_idempotency_key_after_a_growth() {
     let receiver = Receiver::start(|_, _| Reply::status(503)).await;
     let broker = Broker::start(PROGRAM).await;

@@ -200,6 +200,28 @@ async fn a_request_that_may_have_arrived_is_reconciled_and_its_replacement_needs
 }
 
 #[tokio::test]
+async fn a_retracted_request_that_is_no_longer_retained_is_copied_from_its_dead_letter() {
+    // The first try may have had an effect, and the second ends the request.
+    let receiver =
+        Receiver::start(|_, earlier| Reply::status(if earlier == 0 { 503 } else { 404 })).await;
+    let broker = start(&receiver).await;
+    deploy(&broker, "--state-history 10m").await;
+    produce(&broker, &changed(&receiver, "/wrong", "/right")).await;
+    broker.described("r", |found| found.open_dead_letters == 1).await;
+
+    // The pass of retention that trims this topic also removes the request.
+    broker.run("topic create witness --retention-time 15m").await.ok();
+    broker.produce("witness", &["a"]).await;
+    let broker = later(broker, 2 * HOUR_MS).await;
+    broker.starts_at("witness", 1).await;
+    deploy(&broker, "--config fixed=1").await;
+
+    assert_eq!(broker.incomplete_repair(ALL).await.counts.without_content, 1);
+    let shown = broker.run("dlq show r").await.ok().stdout;
+    assert!(shown.contains(&format!("has retracted POST {}", receiver.url("/wrong"))), "{shown}");
+}
+
+#[tokio::test]
 async fn a_second_repair_withdraws_what_the_first_has_withheld_and_remembers_what_has_arrived() {
     let receiver = receiver().await;
     let broker = start(&receiver).await;
