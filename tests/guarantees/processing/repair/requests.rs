@@ -201,7 +201,7 @@ async fn a_request_that_may_have_arrived_is_reconciled_and_its_replacement_needs
 
 #[tokio::test]
 async fn a_retracted_request_that_is_no_longer_retained_is_copied_from_its_dead_letter() {
-    // The first try may have had an effect, and the second ends the request.
+    // After the 503, the request may have had an effect. The 404 then makes it a dead letter.
     let receiver =
         Receiver::start(|_, earlier| Reply::status(if earlier == 0 { 503 } else { 404 })).await;
     let broker = start(&receiver).await;
@@ -209,7 +209,7 @@ async fn a_retracted_request_that_is_no_longer_retained_is_copied_from_its_dead_
     produce(&broker, &changed(&receiver, "/wrong", "/right")).await;
     broker.described("r", |found| found.open_dead_letters == 1).await;
 
-    // The pass of retention that trims this topic also removes the request.
+    // `_requests` cannot be observed, so wait for the pass of retention that trims both it and this topic.
     broker.run("topic create witness --retention-time 15m").await.ok();
     broker.produce("witness", &["a"]).await;
     let broker = later(broker, 2 * HOUR_MS).await;

@@ -24,13 +24,13 @@ enum Recovery {
     StartOver,
     /// It shows the error as its reason for waiting, and starts over after a pause.
     WaitAndStartOver,
-    /// It is rejected, because its result was outdated too often.
+    /// The repair fails without effect, because live changes have outdated its result too often.
     GiveUp,
     /// Its thread ends with the error.
     End,
 }
 
-/// The kinds of replay that recover differently.
+/// What a replay has changed in its deployment, which decides how it continues after an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplayKind {
     /// A replay that changes nothing in the deployment. It keeps its progress when it starts over.
@@ -42,7 +42,7 @@ enum ReplayKind {
 }
 
 impl ReplayKind {
-    fn of(job: &Job) -> Self {
+    fn from_job(job: &Job) -> Self {
         if !job.is_repair() {
             Self::DryRunOrShadow
         } else if job.db.views.replays().repair(job.id).is_some() {
@@ -54,7 +54,7 @@ impl ReplayKind {
 }
 
 impl Recovery {
-    /// `times_outdated` counts the earlier results of the replay that were outdated.
+    /// Decides how a replay continues after `error`. `times_outdated` counts its earlier [`Error::Outdated`] errors.
     fn after(error: &Error, kind: ReplayKind, times_outdated: u32) -> Self {
         let has_no_tries_left =
             kind == ReplayKind::UncommittedRepair && times_outdated >= 2 * REPLAY_TRIES_MAX;
@@ -98,7 +98,7 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
         job.clear_failure();
         job.check()?;
 
-        match (Recovery::after(&error, ReplayKind::of(job), times_outdated), error) {
+        match (Recovery::after(&error, ReplayKind::from_job(job), times_outdated), error) {
             (Recovery::StartOver, _) => times_outdated += 1,
             (Recovery::GiveUp, _) => {
                 return Err(rejected(
