@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::Principal;
+use logmill_model::TokenBucket;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -36,21 +37,20 @@ impl Throttles {
     }
 }
 
-/// A token bucket that may go into debt, since the size of a read is only known afterwards.
-pub(crate) struct RateLimit {
-    bytes_per_second: NonZeroU64,
-    /// When the bucket is full again.
-    full_at: Mutex<Instant>,
-}
+/// A token bucket of bytes. It may go into debt, since the size of a read is only known afterwards.
+pub(crate) struct RateLimit(Mutex<TokenBucket>);
 
 impl RateLimit {
     fn new(bytes_per_second: NonZeroU64) -> Self {
-        Self { bytes_per_second, full_at: Mutex::new(Instant::now()) }
+        let now = Instant::now().into_std();
+        Self(Mutex::new(TokenBucket::full(bytes_per_second.get() as f64, BURST, now)))
     }
 
     /// When the debt is paid; None without debt.
     pub(crate) fn blocked_until(&self) -> Option<Instant> {
-        self.full_at.lock().checked_sub(BURST).filter(|until| *until > Instant::now())
+        let now = Instant::now();
+        let wait = self.0.lock().wait_for(0, now.into_std());
+        (!wait.is_zero()).then(|| now + wait)
     }
 
     pub(crate) async fn ready(&self) {
@@ -61,16 +61,10 @@ impl RateLimit {
 
     /// Whether a charge of `bytes` would leave no debt.
     pub(crate) fn allows(&self, bytes: usize) -> bool {
-        self.full_at.lock().saturating_duration_since(Instant::now()) + self.cost(bytes) <= BURST
-    }
-
-    fn cost(&self, bytes: usize) -> Duration {
-        Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64)
+        self.0.lock().wait_for(bytes as u64, Instant::now().into_std()).is_zero()
     }
 
     pub(crate) fn charge(&self, bytes: usize) {
-        let cost = self.cost(bytes);
-        let mut full_at = self.full_at.lock();
-        *full_at = Instant::now().max(*full_at) + cost;
+        self.0.lock().take(bytes as u64, Instant::now().into_std());
     }
 }

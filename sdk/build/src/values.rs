@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use derive_more::Display;
 use logmill_model::{
-    DedupeWindow, DeliverySpec, Order, Pointer, RecordSize, RetentionLimit, UnknownName, Unrouted,
-    Update, WebhookScheme,
+    DedupeWindow, DeliverySpec, Order, Pointer, Rate, RecordSize, RetentionLimit, UnknownName,
+    Unrouted, Update, WebhookScheme,
 };
 
 use crate::{InvalidQuantity, parse_bytes, parse_ms};
@@ -101,6 +101,25 @@ pub fn parse_count(text: &str) -> Result<u32, InvalidValue> {
     match text {
         "unlimited" => Ok(DeliverySpec::UNLIMITED),
         _ => text.parse().map_err(|_| InvalidValue::Count(text.to_owned())),
+    }
+}
+
+/// Parses a rate such as `100/m`, or `unlimited`.
+///
+/// # Errors
+/// If it is neither.
+pub fn parse_rate_limit(text: &str) -> Result<Update<Rate>, logmill_model::Error> {
+    if text == "unlimited" { Ok(Update::Clear) } else { text.parse().map(Update::Set) }
+}
+
+/// Parses a number of concurrent requests, or `unlimited`.
+///
+/// # Errors
+/// If it is neither.
+pub fn parse_concurrency(text: &str) -> Result<Update<u32>, InvalidValue> {
+    match parse_count(text)? {
+        DeliverySpec::UNLIMITED => Ok(Update::Clear),
+        count => Ok(Update::Set(count)),
     }
 }
 

@@ -4,11 +4,11 @@ mod release;
 mod work;
 
 use clap::Subcommand;
-use logmill_build::values::{parse_count, parse_idle, parse_time_limit};
+use logmill_build::values::{parse_count, parse_idle, parse_rate_limit, parse_time_limit};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
     Backoff, DeadLetterRoute, DeliverySpec, DeploymentName, DeploymentPatch, FailureAction, Offset,
-    Order, Overflow, RecordSelection, RetentionLimit, RouteTarget, StartPosition, Timestamp,
+    Order, Overflow, Rate, RecordSelection, RetentionLimit, RouteTarget, StartPosition, Timestamp,
     TopicName, Update, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
@@ -115,6 +115,9 @@ pub(crate) struct Create {
     /// Lease duration [default: 30s]
     #[arg(long, value_name = "D", value_parser = parse_ms)]
     lease: Option<u64>,
+    /// How often a record may be leased, over all workers, e.g. 14/s or 100/m [default: unlimited]
+    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
+    rate: Option<Update<Rate>>,
     /// Failed attempts before a record is dead-lettered, or unlimited [default: 5]
     #[arg(long, value_name = "N", value_parser = parse_count)]
     max_attempts: Option<u32>,
@@ -315,6 +318,7 @@ impl Create {
             max_attempts,
             backoff,
             order,
+            rate: self.rate,
             on_failure: self.on_failure,
             route: route
                 .map(|route| Update::Set(route.into()))

@@ -4,9 +4,9 @@ pub(crate) mod header;
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
-use logmill_build::values::parse_webhook_order;
+use logmill_build::values::{parse_concurrency, parse_rate_limit, parse_webhook_order};
 use logmill_model::{
-    Backoff, DeploymentName, Order, RecordSelection, StartPosition, TopicName, World,
+    Backoff, DeploymentName, Order, Rate, RecordSelection, StartPosition, TopicName, Update, World,
 };
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret,
@@ -17,7 +17,7 @@ use crate::commands::deployment::{describe, logs};
 use crate::commands::module::deploy::format_changes;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
-use crate::quantity::format_time;
+use crate::quantity::{format_time, parse_ms};
 use crate::{Result, Session, usage};
 
 /// Deliver records to HTTP endpoints
@@ -71,6 +71,20 @@ pub(crate) struct HeaderChanges {
     removed: Vec<String>,
 }
 
+/// The flags that limit the requests of a webhook.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct LimitFlags {
+    /// How often a request may start, including retries, e.g. 14/s or 100/m; unlimited at first
+    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
+    rate: Option<Update<Rate>>,
+    /// How many requests may await their response at once, 1 to 64; 64 at first. With a --timeout above 30s, at most 32 do
+    #[arg(long, value_name = "N", value_parser = parse_concurrency)]
+    concurrency: Option<Update<u32>>,
+    /// Time for a request and its response, at most 5m; 30s at first
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    timeout: Option<u64>,
+}
+
 impl HeaderChanges {
     fn read(self) -> Result<Vec<WebhookHeader>> {
         let mut headers = read_headers(&self.headers)?;
@@ -115,17 +129,21 @@ pub(crate) struct CreateArgs {
     /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default: key]
     #[arg(long, value_parser = parse_webhook_order)]
     order: Option<Order>,
+    #[command(flatten)]
+    limits: LimitFlags,
     /// Allow a URL that resolves to a private, loopback or link-local address
     #[arg(long)]
     allow_private: bool,
 }
 
-/// Change the URL, headers, selection or retries of a webhook, and keep its secret
+/// Change the URL, headers, selection, retries or limits of a webhook, and keep its secret
 ///
 /// The changes also apply to records that are waiting or awaiting a retry.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  logmill webhook alter billing --header x-tenant=eu\n  \
-    logmill webhook alter billing --url https://example.com/hooks/v2")]
+#[command(
+    after_help = "Example:\n  logmill webhook alter billing --rate 100/m --concurrency 4 --timeout 2m\n  \
+    logmill webhook alter billing --url https://example.com/hooks/v2"
+)]
 pub(crate) struct AlterArgs {
     /// The webhook
     name: DeploymentName,
@@ -154,6 +172,8 @@ pub(crate) struct AlterArgs {
     #[arg(long)]
     backoff: Option<Backoff>,
     #[command(flatten)]
+    limits: LimitFlags,
+    #[command(flatten)]
     confirm: ConfirmFlag,
 }
 
@@ -167,13 +187,16 @@ impl AlterArgs {
             selection: (self.remove_filter || !selection.selects_all()).then_some(selection),
             max_attempts: self.max_attempts,
             backoff: self.backoff,
+            rate: self.limits.rate,
+            concurrency: self.limits.concurrency,
+            timeout_ms: self.limits.timeout,
             headers: self.changes.read()?,
             confirmed: false,
         };
         if request == AlterWebhook::new(request.name.clone()) {
             return Err(usage(
                 "nothing to change; use --url, --allow-private, --where, --filter, --remove-filter, \
-                 --max-attempts, --backoff, --header or --remove-header",
+                 --max-attempts, --backoff, --rate, --concurrency, --timeout, --header or --remove-header",
             ));
         }
         let admin = session.admin().await?;
@@ -204,6 +227,9 @@ impl Commands {
                     max_attempts,
                     backoff,
                     order,
+                    rate: args.limits.rate.and_then(Option::from),
+                    concurrency: args.limits.concurrency.and_then(Option::from),
+                    timeout_ms: args.limits.timeout,
                     headers,
                     owner: None,
                     paused: false,

@@ -14,9 +14,9 @@ use logmill_matching::bindings::Binding;
 use logmill_model::internal::{TopicRecord, VersionRecord};
 use logmill_model::{
     DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    DesiredState, ExchangeRef, HttpGrants, Idempotency, ModuleDescription, ModuleLimits, OnFailure,
-    Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget, StartPosition, TopicName,
-    World, format_duration,
+    DesiredState, ExchangeRef, HttpGrants, HttpLimits, Idempotency, ModuleDescription,
+    ModuleLimits, OnFailure, Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget,
+    StartPosition, TopicName, World, format_duration,
 };
 use logmill_wire::DeployRequest;
 
@@ -355,6 +355,7 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
         check_delivery(delivery, settings)?;
     }
     check_kind(settings)?;
+    check_http_limits(settings)?;
     stream::check(settings)?;
     if !config.is_empty() && !settings.world().has_module() {
         return Err(rejected(format!("only modules have a config, unlike a {}", settings.world())));
@@ -503,6 +504,34 @@ fn check_delivery(delivery: &DeliverySpec, settings: &DeploymentSpec) -> Result<
     }
     if let Some(dlq) = settings.dlq().filter(|dlq| settings.on.contains(dlq)) {
         return Err(rejected(format!("{dlq} is both a source and its dead-letter topic")));
+    }
+    Ok(())
+}
+
+fn check_http_limits(settings: &DeploymentSpec) -> Result<(), Error> {
+    let HttpLimits { concurrency, timeout_ms, .. } = settings.http_limits();
+    let max = HttpLimits::CONCURRENCY_MAX;
+    if let Some(concurrency) = concurrency
+        && !(1..=max).contains(&concurrency)
+    {
+        return Err(rejected(format!(
+            "the concurrency of requests must be between 1 and {max}, got {concurrency}"
+        )));
+    }
+    if let Some(ms) = timeout_ms
+        && !(1..=HttpLimits::TIMEOUT_MS_MAX).contains(&ms)
+    {
+        let timeout = format_duration(ms);
+        return Err(rejected(format!(
+            "the timeout of requests must be between 1ms and 5m, got {timeout}"
+        )));
+    }
+    if let Some(attempts) = settings.consumer().and_then(|consumer| consumer.http_max_attempts)
+        && !(1..=ATTEMPTS_MAX).contains(&attempts)
+    {
+        return Err(rejected(format!(
+            "the max attempts of requests must be between 1 and {ATTEMPTS_MAX}, got {attempts}"
+        )));
     }
     Ok(())
 }

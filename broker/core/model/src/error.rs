@@ -21,6 +21,9 @@ pub enum Error {
     /// An output has an empty alias.
     #[error("invalid output {0:?}; use [ALIAS=]TOPIC")]
     OutputGrant(String),
+    /// A text is not a [`Rate`](crate::Rate).
+    #[error("invalid rate {0:?}; use a positive whole number per s, m, h or d, as in 100/m")]
+    Rate(String),
     /// A producer's name is not 1 to 200 bytes of `A-Z a-z 0-9 . _ -`.
     #[error("invalid producer name {0:?}; must be 1 to {max} characters from A-Z a-z 0-9 . _ -", max = limits::PRODUCER_NAME_BYTES_MAX)]
     ProducerName(String),

@@ -28,6 +28,7 @@ mod foreign_name;
 mod forms;
 mod header;
 mod http_grants;
+mod http_limits;
 mod http_output;
 mod idempotency;
 mod ids;
@@ -49,6 +50,7 @@ mod pointer;
 mod position;
 mod private_name;
 mod producer;
+mod rate;
 mod read;
 mod record;
 pub mod record_form;
@@ -94,6 +96,7 @@ pub use foreign_name::{ForeignName, ReaderNaming, ReaderScope};
 pub use forms::{UnknownName, find_by_name, is_default};
 pub use header::{Header, HeaderRef, HeaderRole};
 pub use http_grants::HttpGrants;
+pub use http_limits::HttpLimits;
 pub use http_output::{HttpHeaderValue, HttpOutput};
 pub use idempotency::{Idempotency, IdempotencyScope, NoIdempotencyKey};
 pub use ids::{
@@ -124,6 +127,7 @@ pub use private_name::{PrivateKind, PrivateName};
 pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };
+pub use rate::{Rate, TokenBucket};
 pub use read::{ReadRecord, ReadRecords};
 pub use record::{Record, RecordParts, RecordRef, RecordView};
 pub use schedule::{DeliverAt, ScheduleId};

@@ -1,7 +1,5 @@
 //! Webhooks: deployments without a module that send each record of their topics to a URL.
 
-use std::num::NonZeroU32;
-
 use serde::{Deserialize, Serialize};
 
 use crate::{DeploymentName, SealedSecret, SnsWebhook, Timestamp};
@@ -29,9 +27,6 @@ pub struct WebhookSettings {
     /// Headers of each request whose values are secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_headers: Vec<SecretHeader>,
-    /// The most requests that it starts per second in a shard.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub requests_per_second: Option<NonZeroU32>,
     /// Present if it sends SNS messages.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub sns: Option<Box<SnsWebhook>>,

@@ -87,6 +87,7 @@ impl From<ModelError> for Fault {
             | ModelError::TopicPolicy(_)
             | ModelError::TopicLabels(_)
             | ModelError::Backoff(_)
+            | ModelError::Rate(_)
             | ModelError::OutputGrant(_)
             | ModelError::Idempotency(_)
             | ModelError::LeaseId(_)

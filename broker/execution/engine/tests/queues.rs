@@ -26,6 +26,7 @@ mod key_runs;
 mod late;
 mod lifetimes;
 mod private;
+mod rate;
 mod recreated;
 mod routed;
 mod sessions;

@@ -28,6 +28,7 @@ use crate::harness::changes::Changes;
 use crate::harness::{options, topic};
 use crate::plans::{changed, owner};
 
+mod flow;
 mod subscriptions;
 
 /// A request that the receiver got.
@@ -120,6 +121,9 @@ pub(crate) fn request() -> CreateWebhook {
         max_attempts: Some(3),
         backoff: Some(Backoff::Fixed(10)),
         order: None,
+        rate: None,
+        concurrency: None,
+        timeout_ms: None,
         headers: Vec::new(),
         owner: None,
         paused: false,
@@ -293,7 +297,7 @@ async fn a_host_that_is_down_gets_a_few_requests_and_costs_the_other_records_no_
     for value in &values {
         bench.produce(&[(value, value)]).await;
     }
-    let is_down = |why: &String| why.contains("example.com:443 is down");
+    let is_down = |why: &String| why.contains("example.com is down");
     let why =
         bench.described(|description| description.lanes[0].waiting.clone().filter(is_down)).await;
     assert!(why.contains("connection refused"), "{why}");

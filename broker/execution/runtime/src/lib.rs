@@ -17,6 +17,7 @@ pub mod requests;
 pub mod rules;
 pub mod spans;
 pub mod supervisor;
+mod throttle;
 
 pub use error::Error;
 pub use logmill_catalog::Error as CatalogError;

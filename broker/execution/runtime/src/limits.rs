@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logmill_model::HttpLimits;
 use logmill_model::limits::{
     CALL_OUTPUT_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX,
     STATE_VALUE_BYTES_MAX,
@@ -55,7 +56,7 @@ pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 
 /// Concurrent requests to one host, across all deployments.
-pub(crate) const HOST_REQUESTS_MAX: usize = 64;
+pub(crate) const HOST_REQUESTS_MAX: usize = HttpLimits::CONCURRENCY_MAX as usize;
 /// Records of one lane that a sender holds at once.
 pub(crate) const SENDS_MAX: usize = 2 * HOST_REQUESTS_MAX;
 /// Bytes of records that a sender takes at once; a single one may have more.
@@ -65,8 +66,8 @@ pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
 /// One sender's quota of that total, so that a slow receiver cannot starve others. A larger record
 /// takes all of it.
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
-/// Timeout of a request, including its response, but without the time for its body.
-pub(crate) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
+/// How long a probe of a host may go without a result before another is sent, in milliseconds.
+pub(crate) const PROBE_MS_MAX: u64 = HttpLimits::TIMEOUT_MS_DEFAULT;
 /// A request's timeout grows by one second for each multiple of this in its body, so a link of 1 Mbit/s suffices
 /// for any record. A lower rate would let slow receivers hold the senders' shared memory and permits for longer.
 pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
@@ -74,12 +75,11 @@ pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
 /// Bytes of a response that are kept as a record.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 10;
-/// Failed attempts until a request of a module is dead-lettered: after five hours.
-pub(crate) const REQUEST_ATTEMPTS_MAX: u32 = 16;
 /// Initial and maximum backoff for a module's failed request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS: (u64, u64) = (1_000, 3_600_000);
-/// A sender's lease duration, in milliseconds. Exceeds a request's time, including queueing.
-pub(crate) const SEND_LEASE_MS: u64 = 600_000;
+/// A sender's lease lasts for the timeout of a request and this many milliseconds, in which the request waits for the permits
+/// of its host and uploads its body.
+pub(crate) const SEND_LEASE_MARGIN_MS: u64 = 570_000;
 /// Consecutive failures that open a host's circuit breaker.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
 /// Initial and maximum time that the circuit breaker stays open, in milliseconds.

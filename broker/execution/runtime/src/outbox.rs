@@ -5,14 +5,15 @@
 //! durable**, and resent until the receiver responds: at least once, always with the same
 //! idempotency key.
 
+mod adaptive_rate;
 mod breaker;
 mod cloud_events;
+pub(crate) mod flow;
 pub mod format;
 mod gate;
 mod masking;
 pub mod module_requests;
 pub mod outcome;
-mod rate;
 pub(crate) mod request_key;
 pub(crate) mod sender;
 pub(crate) mod signature;

@@ -14,7 +14,7 @@ pub mod takeover;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Record, Timestamp};
+use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Rate, Record, Timestamp};
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{Lessee, RecordWrite};
 use logmill_wire::{Disposition, LeaseId};
@@ -27,6 +27,7 @@ use self::sessions::Sessions;
 use self::takeover::{JointAck, LeaseChange};
 use crate::limits::QUEUE_ABANDONED_AFTER_MS;
 use crate::rules::wait::{FormatReason, WaitReason};
+use crate::throttle::Throttle;
 
 /// Handle to a running queue.
 pub struct Queue {
@@ -215,6 +216,8 @@ pub struct Leasing {
     pub(crate) lessee: LesseeKind,
     /// The default duration of a lease; None if it is unlimited.
     pub(crate) lease_ms: Option<u64>,
+    /// A queue's rate, and the throttle that enforces this shard's part of it. A sender takes its own tokens.
+    pub(crate) rate: Option<(Rate, Arc<Throttle>)>,
     /// How long after its append a record is first delivered.
     pub(crate) delay_ms: u64,
     /// The same for the records that [take it](takes_default_delay), if there is no delay for all.

@@ -156,7 +156,7 @@ impl Delivery {
         {
             self.healthy_retry_policy = Some(Retry::nearest(actual.max_attempts, &actual.backoff));
         }
-        let rate = settings.webhook().and_then(|target| target.requests_per_second);
+        let rate = settings.http_limits().rate.map(logmill_model::Rate::whole_per_second);
         if rate != self.requests_per_second() {
             self.throttle_policy = rate.map(|max| Throttle { max_receives_per_second: Some(max) });
         }

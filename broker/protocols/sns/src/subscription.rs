@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, RecordConditions,
-    SecretHeader, SnsEndpoint, SnsProtocol, SnsSubscriber, SnsSubscription, SnsWebhook,
-    SubscriptionState, TopicName, WebhookSettings,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, Rate,
+    RecordConditions, SecretHeader, SnsEndpoint, SnsProtocol, SnsSubscriber, SnsSubscription,
+    SnsWebhook, SubscriptionState, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -218,7 +218,6 @@ impl Subscription {
             allow_private: self.endpoint.allow_private,
             headers,
             secret_headers: credentials.into_iter().collect(),
-            requests_per_second: delivery.requests_per_second(),
             sns: Some(SnsWebhook { subscriber, api_url: self.endpoint.api_url.clone() }.into()),
             ..WebhookSettings::default()
         };
@@ -226,6 +225,7 @@ impl Subscription {
             on: Some(vec![self.destination.clone()]),
             max_attempts: Some(max_attempts),
             backoff: Some(backoff),
+            rate: Some(delivery.requests_per_second().map(Rate::from_per_second).into()),
             // The message groups of a standard topic imply no order.
             order: Some(Order::None),
             dlq: Some(self.dead_letters.clone().unwrap_or_else(|| name.dead_letter_topic())),
@@ -405,7 +405,8 @@ mod tests {
         let attributes = |url: &str, max_attempts: u32| {
             let mut settings =
                 DeploymentSpec::new(&"w".parse().unwrap(), logmill_model::World::Webhook);
-            if let logmill_model::DeploymentKind::Webhook { delivery, target } = &mut settings.kind
+            if let logmill_model::DeploymentKind::Webhook { delivery, target, .. } =
+                &mut settings.kind
             {
                 delivery.max_attempts = max_attempts;
                 delivery.backoff = logmill_model::Backoff::List(vec![20_000]);

@@ -336,6 +336,7 @@ pub(super) fn webhook_detail(webhook: &CreateWebhook) -> String {
     parameters([
         json!({"allow_private": allow_private, "filter": filter, "where": expression.is_some()}),
         json!({"on": on, "from": from, "max_attempts": max_attempts, "backoff": backoff, "order": order}),
+        json!({"rate": webhook.rate, "concurrency": webhook.concurrency, "timeout_ms": webhook.timeout_ms}),
         json!({"owner": webhook.owner, "paused": webhook.paused.then_some(true)}),
         header_parameters(&webhook.headers),
     ])
@@ -356,6 +357,7 @@ impl Handler for ops::WebhookAlter {
             json!({"confirmed": self.0.confirmed.then_some(true)}),
             selection.as_ref().map_or(Value::Null, selection_parameters),
             json!({"max_attempts": max_attempts, "backoff": backoff}),
+            json!({"rate": self.0.rate, "concurrency": self.0.concurrency, "timeout_ms": self.0.timeout_ms}),
             header_parameters(&self.0.headers),
         ])
     }

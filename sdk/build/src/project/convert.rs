@@ -133,6 +133,7 @@ impl Queue {
             selection: Some(RecordSelection { expression: queue.expression, filter: queue.filter }),
             route: route.map(|route| Update::Set(route.into())),
             lease_ms: queue.lease_ms,
+            rate: queue.rate.map(Update::Set),
             ttl_ms: queue.ttl_ms.map(Update::Set),
             max_priority: queue.max_priority,
             max_length: queue.max_length.map(Update::Set),
@@ -318,6 +319,10 @@ impl Deploy {
             allow_http: deploy.allow_http,
             allow_private: deploy.allow_private,
             secrets: deploy.secrets.map(Vec::from_iter),
+            http_rate: deploy.http_rate.map(Update::Set),
+            http_concurrency: deploy.http_concurrency.map(Update::Set),
+            http_timeout_ms: deploy.http_timeout_ms,
+            http_max_attempts: deploy.http_max_attempts,
             memory_bytes: deploy.memory_bytes,
             deadline_ms: deploy.deadline_ms,
             max_state_bytes: deploy.max_state_bytes,
@@ -357,6 +362,10 @@ impl Deploy {
             allow_http: changed(specs, |spec| spec.http().hosts.clone()),
             allow_private: changed(specs, |spec| spec.http().allow_private),
             secrets: changed(specs, |spec| spec.http().secrets.iter().cloned().collect()),
+            http_rate: spec.http_limits().rate,
+            http_concurrency: spec.http_limits().concurrency,
+            http_timeout_ms: spec.http_limits().timeout_ms,
+            http_max_attempts: spec.consumer().and_then(|consumer| consumer.http_max_attempts),
             unrouted: spec.unrouted().filter(|policy| **policy == Unrouted::Refuse).cloned(),
             alternate: spec.unrouted().and_then(Unrouted::alternate).cloned(),
             memory_bytes: changed(limits, |limits| limits.memory_bytes),
@@ -421,6 +430,7 @@ impl Declarations {
                     filter,
                     from,
                     lease_ms,
+                    rate: queue.rate,
                     max_attempts,
                     backoff,
                     order,
@@ -453,7 +463,7 @@ impl Declarations {
                 let binding = Binding::from_spec(name, spec, conditions, deploy);
                 self.bindings.push(binding.into());
             }
-            DeploymentKind::Webhook { target, .. } => {
+            DeploymentKind::Webhook { target, limits, .. } => {
                 let Deploy { from, max_attempts, backoff, order, .. } = deploy;
                 let plain = target.headers.iter().cloned();
                 let plain =
@@ -473,6 +483,9 @@ impl Declarations {
                     max_attempts,
                     backoff,
                     order,
+                    rate: limits.rate,
+                    concurrency: limits.concurrency,
+                    timeout_ms: limits.timeout_ms,
                     allow_private: target.allow_private,
                     paused,
                 };

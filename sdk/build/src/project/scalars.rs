@@ -11,7 +11,7 @@ use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
     ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, IdempotencyScope,
     KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Overflow,
-    Pointer, ProjectName, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName,
+    Pointer, ProjectName, Rate, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName,
     Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
@@ -83,6 +83,7 @@ scalars! {
     FilterPolicyScope, TEXT, "MessageAttributes or MessageBody";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;
     Backoff, TEXT, "a backoff such as fixed:1s", str::parse, |backoff| format!("{backoff:#}");
+    Rate, TEXT, "a rate such as 100/m";
     Grant, TEXT, "RIGHT:KIND:PATTERN";
     Idempotency, TEXT, "header:NAME, key, json:/pointer or none";
     IdempotencyScope, TEXT, "topic or key";

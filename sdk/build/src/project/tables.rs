@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use logmill_model::{
     Backoff, CronName, DedupeScope, DeploymentName, EventTime, ExchangeKind, FailureAction,
     FilterPolicyScope, Grant, Idempotency, IdempotencyScope, KafkaSettings, MisplacedKeys,
-    OnExpired, OnFull, Order, OutputGrant, Overflow, Pointer, SnsSubscriber, StartPosition,
+    OnExpired, OnFull, Order, OutputGrant, Overflow, Pointer, Rate, SnsSubscriber, StartPosition,
     TokenName, TopicName, Unrouted, WebhookScheme, World,
 };
 
@@ -158,6 +158,8 @@ table! {
         "from" from: Option<StartPosition> = None;
         /// The duration of a lease, `"1s"` to `"12h"`. Default: `"30s"`.
         "lease" lease_ms: Option<u64> as Option<Millis> = None;
+        /// How often a record may be leased, over all workers, such as `"14/s"` or `"100/m"`. Default: no limit.
+        "rate" rate: Option<Rate> = None;
         /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
         "max_attempts" max_attempts: Option<u32> as Option<Count> = None;
         /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
@@ -339,6 +341,13 @@ table! {
         "backoff" backoff: Option<Backoff> = None;
         /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Default: `"key"`.
         "order" order: Option<Order> as Option<WebhookOrder> = None;
+        /// How often a request may start, including retries, such as `"14/s"` or `"100/m"`. Default: no limit.
+        "rate" rate: Option<Rate> = None;
+        /// How many requests may await their response at once, 1 to 64. With a `timeout` above `"30s"`, at most 32 do.
+        /// Default: `64`.
+        "concurrency" concurrency: Option<u32> = None;
+        /// The time for a request and its response, at most `"5m"`. Default: `"30s"`.
+        "timeout" timeout_ms: Option<u64> as Option<Millis> = None;
         /// Whether the URL may resolve to a private, loopback or link-local address. Default: `false`.
         "allow_private" allow_private: bool = false;
         /// `true` pauses the webhook, and `false` resumes it. Default: it starts running, and a later pause is kept.
@@ -490,6 +499,16 @@ table! {
         /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
         /// `file:PATH` on the broker's machine, with mode 600. Consumers only. Default: none.
         "secrets" secrets: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ModuleSecret>> = None;
+        /// How often an HTTP request may start, over all hosts and including retries, such as `"100/m"`. Consumers only.
+        /// Default: no limit.
+        "http_rate" http_rate: Option<Rate> = None;
+        /// How many HTTP requests may await their response at once, 1 to 64. With an `http_timeout` above `"30s"`, at
+        /// most 32 do. Consumers only. Default: 64 for each host.
+        "http_concurrency" http_concurrency: Option<u32> = None;
+        /// The time for an HTTP request and its response, at most `"5m"`. Consumers only. Default: `"30s"`.
+        "http_timeout" http_timeout_ms: Option<u64> as Option<Millis> = None;
+        /// The number of failed attempts before an HTTP request is given up. Consumers only. Default: `16`.
+        "http_max_attempts" http_max_attempts: Option<u32> = None;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
         /// Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;

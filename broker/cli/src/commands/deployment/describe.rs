@@ -164,6 +164,8 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             let secrets = http.secrets.iter().map(|(name, source)| format!("{name}={source}"));
             all.extend([("allow-http", joined(&http.hosts)), ("secrets", joined(secrets))]);
             all.extend(http.allow_private.then(|| ("allow-private", "yes".to_owned())));
+            all.push(("http-limits", consumer.http_limits.summary()));
+            all.extend(consumer.http_max_attempts.map(|max| ("http-attempts", max.to_string())));
             all.extend(settings.stream().into_iter().flat_map(stream_settings));
             all.extend(consumer.state_history_ms.map(|ms| ("state-history", format_duration(ms))));
             if !consumer.idempotency.is_none() {
@@ -176,11 +178,9 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
         }
         DeploymentKind::Queue(queue) => all.extend(queue.summary()),
         DeploymentKind::Binding { conditions, .. } => all.push(("copies", conditions.to_string())),
-        DeploymentKind::Webhook { target, .. } => {
+        DeploymentKind::Webhook { target, limits, .. } => {
             all.push(("url", target.url.clone()));
-            all.extend(
-                target.requests_per_second.map(|rate| ("rate", format!("{rate} per second"))),
-            );
+            all.push(("limits", limits.summary()));
             let plain = target.headers.iter().map(|(name, value)| format!("{name}={value}"));
             let secret =
                 target.secret_headers.iter().map(|header| format!("{}=(secret)", header.name));

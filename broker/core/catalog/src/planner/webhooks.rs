@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::header::{AUTHORIZATION, COOKIE};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, Right, Secret, SecretHeader, Timestamp, WebhookKey,
+    DeploymentName, DeploymentPatch, Right, Secret, SecretHeader, Timestamp, Update, WebhookKey,
     WebhookSettings,
 };
 use logmill_wire::{
@@ -139,9 +139,17 @@ impl Planner<'_> {
                 header.clone_from(old);
             }
         }
-        let on = Some(on);
-        let patch =
-            DeploymentPatch { on, from, max_attempts, backoff, order, ..Default::default() };
+        let patch = DeploymentPatch {
+            on: Some(on),
+            from,
+            max_attempts,
+            backoff,
+            order,
+            rate: request.rate.map(Update::Set),
+            concurrency: request.concurrency.map(Update::Set),
+            timeout_ms: request.timeout_ms,
+            ..DeploymentPatch::default()
+        };
         Ok(DeployRequest {
             paused,
             owner,
@@ -176,7 +184,14 @@ impl Planner<'_> {
             settings.expression = selection.expression;
         }
         self.change_headers(&name, &mut settings, &headers)?;
-        let patch = DeploymentPatch { max_attempts, backoff, ..DeploymentPatch::default() };
+        let patch = DeploymentPatch {
+            max_attempts,
+            backoff,
+            rate: request.rate,
+            concurrency: request.concurrency,
+            timeout_ms: request.timeout_ms,
+            ..DeploymentPatch::default()
+        };
         self.deploy(&DeployRequest::webhook(name, settings, patch), &DeclaredTopics::new())
     }
 

@@ -65,6 +65,14 @@ pub fn shards_for(
             "idempotency needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
         ));
     }
+    if let Some(concurrency) = settings.http_limits().concurrency
+        && concurrency < count(&shards)
+    {
+        return Err(format!(
+            "a concurrency of {concurrency} cannot be divided among the {} shards of the sources; raise it, or {UNSPREAD}",
+            shards.len()
+        ));
+    }
     if settings.claims_per_key()
         && !sources().all(|topic| topic.keeps_shards_with(widest.partitions))
     {

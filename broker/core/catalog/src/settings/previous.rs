@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::internal::{DeploymentRecord, VersionRecord};
 use logmill_model::{
-    DeliverySpec, DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, ModuleDigest,
-    ModuleLimits, SealedSecret, WebhookSettings,
+    DeliverySpec, DeploymentKind, DeploymentSpec, DesiredState, HttpGrants, HttpLimits,
+    ModuleDigest, ModuleLimits, SealedSecret, WebhookSettings,
 };
 use logmill_wire::SettingChange;
 use serde_json::Value;
@@ -100,10 +100,18 @@ pub(crate) fn by_name(content: Content<'_>) -> BTreeMap<String, String> {
         named.insert("allow_private".to_owned(), allow_private.to_string());
         named.insert("secrets".to_owned(), join_sorted(secrets));
     }
+    if let Some(consumer) = settings.consumer() {
+        let HttpLimits { rate, concurrency, timeout_ms } = consumer.http_limits;
+        named.extend(present([
+            ("http_rate", rate.map(|rate| rate.to_string())),
+            ("http_concurrency", concurrency.map(|concurrency| concurrency.to_string())),
+            ("http_timeout_ms", timeout_ms.map(|ms| ms.to_string())),
+        ]));
+    }
     if let Some(webhook) = settings.webhook() {
         named.extend(webhook_by_name(webhook));
     }
-    for nested in ["annotations", "config", "stream", "timers"] {
+    for nested in ["annotations", "config", "http_limits", "stream", "timers"] {
         named.remove(nested);
     }
     let annotations = settings.annotations.iter();

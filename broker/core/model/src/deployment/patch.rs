@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
     DeploymentSpec, EventTime, FailureAction, Idempotency, IdempotencyScope, MisplacedKeys,
-    ModuleLimits, OnFailure, Order, OutputGrant, Overflow, RecordConditions, RecordSelection,
+    ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate, RecordConditions, RecordSelection,
     SnsSubscription, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
@@ -175,6 +175,14 @@ settings! {
         => self.spec.queue_mut()?.selection;
     /// A queue's default lease duration, in milliseconds.
     lease_ms: u64, "--lease" => self.spec.queue_mut()?.lease_ms;
+    /// How often a queue may lease a record, or a webhook may start a request.
+    rate: Update<Rate>, "--rate" in Option<Rate> => *self.spec.rate_mut()?;
+    /// A webhook's [concurrency](crate::HttpLimits::concurrency).
+    concurrency: Update<u32>, "--concurrency" in Option<u32>
+        => field!(self.spec.kind, DeploymentKind::Webhook.limits).concurrency;
+    /// A webhook's [timeout](crate::HttpLimits::timeout_ms), in milliseconds.
+    timeout_ms: u64, "--timeout" in Option<u64>
+        => field!(self.spec.kind, DeploymentKind::Webhook.limits).timeout_ms;
     /// See [`QueueSpec::ttl_ms`](crate::QueueSpec::ttl_ms).
     ttl_ms: Update<u64>, "--ttl" in Option<u64> => self.spec.queue_mut()?.ttl_ms;
     /// See [`QueueSpec::delay_ms`](crate::QueueSpec::delay_ms).
@@ -249,6 +257,15 @@ settings! {
     allow_private: bool, "--allow-private" => self.spec.consumer_mut()?.http.allow_private;
     /// Secrets for request headers, as pairs of name and source.
     secrets: Vec<(String, String)>, "--secret" => self.spec.consumer_mut()?.http.secrets;
+    /// The [rate](crate::HttpLimits::rate) of the module's HTTP requests.
+    http_rate: Update<Rate>, "--http-rate" in Option<Rate> => self.spec.consumer_mut()?.http_limits.rate;
+    /// The [concurrency](crate::HttpLimits::concurrency) of the module's HTTP requests.
+    http_concurrency: Update<u32>, "--http-concurrency" in Option<u32>
+        => self.spec.consumer_mut()?.http_limits.concurrency;
+    /// The [timeout](crate::HttpLimits::timeout_ms) of the module's HTTP requests, in milliseconds.
+    http_timeout_ms: u64, "--http-timeout" in Option<u64> => self.spec.consumer_mut()?.http_limits.timeout_ms;
+    /// Failed attempts until one of the module's HTTP requests is given up.
+    http_max_attempts: u32, "--http-max-attempts" in Option<u32> => self.spec.consumer_mut()?.http_max_attempts;
     /// Memory limit per instance, in bytes.
     memory_bytes: u64, "--memory" => self.limits.memory_bytes;
     /// Time limit per call, in milliseconds.

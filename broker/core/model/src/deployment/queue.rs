@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use crate::{
-    DeliverySpec, OnFailure, Order, RecordSelection, StartPosition, Timestamp, format_duration,
-    named_enum,
+    DeliverySpec, OnFailure, Order, Rate, RecordSelection, StartPosition, Timestamp,
+    format_duration, named_enum,
 };
 
 /// The settings that only a queue has.
@@ -17,6 +17,9 @@ pub struct QueueSpec {
     pub delivery: DeliverySpec,
     /// The default lease duration, in milliseconds.
     pub lease_ms: u64,
+    /// How often a record may be leased, including retries, over all workers. `None` is no limit. In a cluster, each shard of
+    /// the queue gets an equal part.
+    pub rate: Option<Rate>,
     /// The records to deliver.
     #[serde(flatten)]
     pub selection: RecordSelection,
@@ -79,6 +82,7 @@ impl QueueSpec {
         let all = [
             ("route-key", route_key),
             ("lease", Some(format_duration(self.lease_ms))),
+            ("rate", self.rate.map(|rate| rate.to_string())),
             ("ttl", self.ttl_ms.map(format_duration)),
             ("delay", delay(self.delay_ms)),
             ("default delay", delay(self.default_delay_ms)),
@@ -117,6 +121,7 @@ impl QueueSpec {
                 ..delivery
             },
             lease_ms: 30_000,
+            rate: None,
             selection: RecordSelection::default(),
             ttl_ms: None,
             delay_ms: 0,

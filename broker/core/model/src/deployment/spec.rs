@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, HttpGrants, Idempotency,
-    IdempotencyScope, MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec,
-    RecordConditions, RecordSelection, SnsSubscriber, SnsSubscription, StartPosition, StreamSpec,
-    TopicName, Unrouted, WebhookSettings, World,
+    Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, HttpGrants, HttpLimits,
+    Idempotency, IdempotencyScope, MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime,
+    QueueSpec, Rate, RecordConditions, RecordSelection, SnsSubscriber, SnsSubscription,
+    StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// Texts by name that a gateway stores with a deployment, such as the tags of an SQS queue. The engine never reads them.
@@ -54,6 +54,9 @@ pub enum DeploymentKind {
         /// Where they are sent, and how they are selected and signed.
         #[serde(flatten)]
         target: WebhookSettings,
+        /// How fast they are sent.
+        #[serde(flatten)]
+        limits: HttpLimits,
     },
     /// Copies the records that match to its output topics.
     Binding {
@@ -87,6 +90,12 @@ pub struct ConsumerSpec {
     /// Where its module may send HTTP requests.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub http: HttpGrants,
+    /// How fast those requests are sent.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub http_limits: HttpLimits,
+    /// Failed attempts until one of those requests is given up; `None` for [`HttpLimits::ATTEMPTS_DEFAULT`].
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub http_max_attempts: Option<u32>,
     /// How long superseded values of its state are kept for replays, in milliseconds;
     /// `None` for the broker's default.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -154,6 +163,8 @@ impl DeploymentSpec {
                 idempotency_window_ms: Idempotency::WINDOW_MS,
                 idempotency_scope: IdempotencyScope::Topic,
                 http: HttpGrants::default(),
+                http_limits: HttpLimits::default(),
+                http_max_attempts: None,
                 state_history_ms: None,
                 stream: None,
             }),
@@ -164,11 +175,12 @@ impl DeploymentSpec {
                 delivery: DeliverySpec {
                     order: Order::Key,
                     // Five hours in total, not counting time during which the receiver is down.
-                    max_attempts: 16,
+                    max_attempts: HttpLimits::ATTEMPTS_DEFAULT,
                     backoff: Backoff::Exponential { first_ms: 1000, max_ms: 3_600_000 },
                     ..delivery
                 },
                 target: WebhookSettings::default(),
+                limits: HttpLimits::default(),
             },
             World::Binding => DeploymentKind::Binding {
                 conditions: RecordConditions::default(),
@@ -369,6 +381,24 @@ impl DeploymentSpec {
             has_unapproved_hosts: false,
         };
         self.consumer().map_or(&EMPTY, |consumer| &consumer.http)
+    }
+
+    /// The limits on the requests of a webhook or of a consumer's module. Other kinds have the defaults.
+    pub fn http_limits(&self) -> HttpLimits {
+        match &self.kind {
+            DeploymentKind::Webhook { limits, .. } => *limits,
+            DeploymentKind::Consumer(consumer) => consumer.http_limits,
+            _ => HttpLimits::default(),
+        }
+    }
+
+    /// The rate at which a queue or a webhook delivers records.
+    pub(super) fn rate_mut(&mut self) -> Option<&mut Option<Rate>> {
+        match &mut self.kind {
+            DeploymentKind::Queue(queue) => Some(&mut queue.rate),
+            DeploymentKind::Webhook { limits, .. } => Some(&mut limits.rate),
+            _ => None,
+        }
     }
 
     /// The dead-letter topic of a deployment that has lanes, unless it drops or routes failed records.

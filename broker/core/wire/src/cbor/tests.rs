@@ -300,6 +300,9 @@ fn a_request_for_a_webhook_round_trips() {
             max_attempts: Some(3),
             backoff: Some(logmill_model::Backoff::Fixed(1)),
             order: None,
+            rate: None,
+            concurrency: None,
+            timeout_ms: None,
             headers: vec![crate::WebhookHeader {
                 name: "x-key".into(),
                 value: Some(Secret::new("k")),

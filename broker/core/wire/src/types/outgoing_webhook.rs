@@ -1,8 +1,8 @@
 //! Requests and responses of outgoing webhooks.
 
 use logmill_model::{
-    Backoff, DeploymentName, Order, Owner, RecordSelection, Secret, StartPosition, Timestamp,
-    TopicName,
+    Backoff, DeploymentName, Order, Owner, Rate, RecordSelection, Secret, StartPosition, Timestamp,
+    TopicName, Update,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -34,6 +34,12 @@ pub struct CreateWebhook {
     pub backoff: Option<Backoff>,
     /// Which records are blocked by a record awaiting retry.
     pub order: Option<Order>,
+    /// How often a request may start; absent is no limit.
+    pub rate: Option<Rate>,
+    /// How many requests may await their response at once, from 1 to 64.
+    pub concurrency: Option<u32>,
+    /// The time for a request and its response, in milliseconds; at most five minutes.
+    pub timeout_ms: Option<u64>,
     /// Headers of each request; at most 32.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
@@ -65,6 +71,12 @@ pub struct AlterWebhook {
     pub max_attempts: Option<u32>,
     /// How long a failed record waits for its next attempt.
     pub backoff: Option<Backoff>,
+    /// Sets or removes the limit on how often a request may start.
+    pub rate: Option<Update<Rate>>,
+    /// Sets or removes the limit on how many requests may await their response at once.
+    pub concurrency: Option<Update<u32>>,
+    /// The time for a request and its response, in milliseconds; at most five minutes.
+    pub timeout_ms: Option<u64>,
     /// Headers to set or remove. The others stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
@@ -84,6 +96,9 @@ impl AlterWebhook {
             selection: None,
             max_attempts: None,
             backoff: None,
+            rate: None,
+            concurrency: None,
+            timeout_ms: None,
             headers: Vec::new(),
             confirmed: false,
         }

@@ -201,6 +201,7 @@ impl Reports {
                 Some(retry_reason(offset, failed, now))
             }
             _ if is_abandoned && lag > 0 && in_flight == 0 => Some(NO_WORKER.to_owned()),
+            _ if lag > in_flight => status.throttled.clone(),
             _ => None,
         });
         let lost_table = settings

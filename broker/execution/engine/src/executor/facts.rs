@@ -286,7 +286,8 @@ impl Facts for Observer<'_> {
     ) -> Result<(), String> {
         let outbox = &self.executor.supervisor.lane_services().outbox;
         if !settings.http().is_empty() {
-            ModuleRequests::new(settings.http(), outbox).map_err(|error| error.to_string())?;
+            ModuleRequests::new(settings.http(), logmill_model::HttpLimits::default(), outbox)
+                .map_err(|error| error.to_string())?;
         }
         match settings.webhook().map(|webhook| Webhook::new(name, settings, webhook, outbox)) {
             Some(Err(SetupError::Decrypt(_, why))) => {

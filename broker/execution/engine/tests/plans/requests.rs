@@ -134,17 +134,8 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                 ..reading(on)
             };
             let secret = Some((WebhookScheme::GitHub, Secret::new(level.to_string())));
-            let (url, allow_private, selection, backoff, headers, confirmed) = Default::default();
-            let altered = AlterWebhook {
-                name: name(),
-                max_attempts: Some(level),
-                url,
-                allow_private,
-                selection,
-                backoff,
-                headers,
-                confirmed,
-            };
+            let confirmed = false;
+            let altered = AlterWebhook { max_attempts: Some(level), ..AlterWebhook::new(name()) };
             let rights = Rights::new([Right::Produce], on.parse().unwrap());
             select(vec![
                 topic(on, level, policy),

@@ -24,6 +24,8 @@ pub struct LaneStatus {
     pub lost: Option<LostOffsets>,
     /// Only `SharedStatus::set_limit` changes it, so retries do not reset it.
     pub limit: Option<ReachedLimit>,
+    /// The rate limit that the lane last had to wait for. It explains a lag. Only `SharedStatus::set_throttled` changes it.
+    pub throttled: Option<String>,
     /// In the timers partition of a stream module's lane. Only `SharedStatus::set_stream` changes it.
     pub stream: Option<StreamStatus>,
 }
@@ -67,7 +69,8 @@ impl Tracked {
             *applied = now;
         }
         let limit = self.status.limit.take();
-        self.status = LaneStatus { limit, stream: self.status.stream.take(), ..status };
+        let throttled = self.status.throttled.take();
+        self.status = LaneStatus { limit, throttled, stream: self.status.stream.take(), ..status };
     }
 
     /// Resets the status to a wait reason. Returns the reason if it begins a new wait.
@@ -97,6 +100,11 @@ impl SharedStatus {
     /// Sets or clears the limit that keeps a leased lane from reading new records.
     pub(crate) fn set_limit(&self, limit: Option<ReachedLimit>) {
         self.0.lock().status.limit = limit;
+    }
+
+    /// Sets or clears the rate limit that keeps a leased lane from delivering its records faster.
+    pub(crate) fn set_throttled(&self, reason: Option<String>) {
+        self.0.lock().status.throttled = reason;
     }
 
     pub(super) fn set_stream(&self, stream: StreamStatus) {

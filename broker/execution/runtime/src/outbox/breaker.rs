@@ -13,10 +13,10 @@
 //! | [`Health::Inconclusive`], on a first attempt | briefly; longer only after many such probes | as before |
 //! | [`Health::Inconclusive`], on a retry | as before | twice as long each time |
 
-use logmill_model::{Timestamp, as_ms};
+use logmill_model::Timestamp;
 
 use crate::limits::{
-    BREAKER_FAILURES, BREAKER_MS, BREAKER_UNTRIED_MS, BREAKER_UNTRIED_PROBES, SEND_TIME_MAX,
+    BREAKER_FAILURES, BREAKER_MS, BREAKER_UNTRIED_MS, BREAKER_UNTRIED_PROBES, PROBE_MS_MAX,
 };
 
 /// How often to check whether the probe request has finished, in milliseconds.
@@ -46,6 +46,8 @@ pub(super) struct Breaker {
     probes: u64,
     /// The best record that had to wait since the last probe.
     candidate: Option<Candidate>,
+    /// The end of the pause that the host has requested.
+    paused_until: Timestamp,
 }
 
 /// The failed probes since the breaker opened, by kind.
@@ -151,8 +153,7 @@ impl Breaker {
         {
             return Err(PROBE_POLL_MS);
         }
-        let time_max = as_ms(SEND_TIME_MAX);
-        self.state = State::HalfOpen { until: now.plus_ms(time_max), is_retry };
+        self.state = State::HalfOpen { until: now.plus_ms(PROBE_MS_MAX), is_retry };
         self.probes += 1;
         self.candidate = None;
         Ok(())
@@ -161,13 +162,19 @@ impl Breaker {
     /// Records the result of an admitted request.
     pub(super) fn report(&mut self, health: Health, now: Timestamp) {
         let waits = match (health, self.state) {
+            // The response to a request from before the pause does not end it.
+            (Health::Up, State::Open { .. }) if now < self.paused_until => return,
             (Health::Up, _) => {
                 *self = Self::default();
                 return;
             }
             // Ignore requests that were sent before the breaker opened.
             (_, State::Open { .. }) => return,
-            (Health::Busy(ms), _) => Waits::all(ms.min(*BREAKER_MS.end())),
+            (Health::Busy(ms), _) => {
+                let ms = ms.min(*BREAKER_MS.end());
+                self.paused_until = now.plus_ms(ms);
+                Waits::all(ms)
+            }
             (Health::Down | Health::Inconclusive, State::Closed) => {
                 self.failures += 1;
                 if self.failures < BREAKER_FAILURES {
@@ -320,8 +327,7 @@ mod tests {
         assert_eq!(breaker.waits(now), Waits::all(*BREAKER_MS.start()));
         let now = now.plus_ms(*BREAKER_MS.start());
         breaker.admit(now, None).unwrap();
-        let time_max = as_ms(SEND_TIME_MAX);
-        assert!(breaker.admit(now.plus_ms(time_max), None).is_ok());
+        assert!(breaker.admit(now.plus_ms(PROBE_MS_MAX), None).is_ok());
     }
 
     #[test]
@@ -354,7 +360,8 @@ mod tests {
         let now = Timestamp(1000);
         let mut breaker = Breaker::default();
         breaker.report(Health::Busy(2500), now);
-        assert_eq!(breaker.waits(now), Waits::all(2500));
+        breaker.report(Health::Up, now);
+        assert_eq!(breaker.waits(now), Waits::all(2500), "despite a late success");
         breaker = Breaker::default();
         breaker.report(Health::Busy(u64::MAX), now);
         assert_eq!(breaker.waits(now), Waits::all(*BREAKER_MS.end()));

@@ -1,20 +1,21 @@
 //! HTTP requests emitted by a consumer's module.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
 use logmill_catalog::egress::access::{HttpAccess, Rejected};
 use logmill_catalog::egress::url::host_of;
 use logmill_model::{
-    FailureReason, Header, HttpGrants, HttpHeaderValue, HttpOutput, Record, Secret, TopicId,
-    TopicName,
+    FailureReason, Header, HttpGrants, HttpHeaderValue, HttpLimits, HttpOutput, Record, Secret,
+    TopicId, TopicName,
 };
 use logmill_state::internal::RecordWrite;
 
-use super::gate::Gate;
+use super::gate::{Gate, gate_name};
 use super::{HttpRequest, HttpResponse, Outbox, SetupError};
-use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX};
 use crate::requests::origin::RequestSource;
 use crate::spans::trace_headers;
 
@@ -22,14 +23,19 @@ use crate::spans::trace_headers;
 pub struct ModuleRequests {
     access: HttpAccess,
     secrets: BTreeMap<String, Secret>,
-    /// The gate of each granted `HOST:PORT`.
+    /// The gate of each granted host, by its [name](gate_name).
     gates: BTreeMap<String, Gate>,
+    timeout: Duration,
 }
 
 impl ModuleRequests {
     /// # Errors
     /// If the sender cannot run, for example because a secret is unreadable.
-    pub fn new(grants: &HttpGrants, outbox: &Outbox) -> Result<Self, SetupError> {
+    pub fn new(
+        grants: &HttpGrants,
+        limits: HttpLimits,
+        outbox: &Outbox,
+    ) -> Result<Self, SetupError> {
         let access = HttpAccess::new(grants)?;
         let client = outbox.client()?;
         for host in &access.hosts {
@@ -41,8 +47,14 @@ impl ModuleRequests {
             Ok((name.clone(), secret))
         });
         let secrets = secrets.collect::<Result<_, SetupError>>()?;
-        let gates = access.hosts.iter().map(|host| (host.clone(), outbox.hosts.gate(host)));
-        Ok(Self { gates: gates.collect(), access, secrets })
+        let gates =
+            access.hosts.iter().map(|host| (gate_name(host).to_owned(), outbox.hosts.gate(host)));
+        let timeout = Duration::from_millis(limits.effective_timeout_ms());
+        Ok(Self { gates: gates.collect(), access, secrets, timeout })
+    }
+
+    pub(super) fn gates(&self) -> impl ExactSizeIterator<Item = &Gate> {
+        self.gates.values()
     }
 
     /// The secrets that no response may reveal.
@@ -57,7 +69,7 @@ impl ModuleRequests {
             HttpOutput::from_record(record).map_err(|error| invalid(error.to_string()))?;
         let url = self.access.check(&request)?;
         let no_gate = || (FailureReason::NotGranted, "its host is not granted".to_owned());
-        let gate = self.gates.get(&host_of(&url)).ok_or_else(no_gate)?;
+        let gate = self.gates.get(gate_name(&host_of(&url))).ok_or_else(no_gate)?;
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
             let value = match value {
@@ -83,7 +95,7 @@ impl ModuleRequests {
             headers,
             body: request.body,
             allow_private: self.access.allow_private,
-            time_max: SEND_TIME_MAX,
+            time_max: self.timeout,
             response_bytes_max: match request.reply_to {
                 Some(_) => RESPONSE_BYTES_MAX,
                 None => RESPONSE_QUOTED_BYTES_MAX,
@@ -180,9 +192,13 @@ mod tests {
             logmill_state::secrets_key::Secrets(None),
             &[],
         );
-        let error = ModuleRequests::new(&grants("env:OTHER"), &outbox).err().unwrap().to_string();
+        let error = ModuleRequests::new(&grants("env:OTHER"), HttpLimits::default(), &outbox)
+            .err()
+            .unwrap()
+            .to_string();
         assert!(error.contains("secret token not readable: env:OTHER is missing"), "{error}");
-        let requests = ModuleRequests::new(&grants("env:TOKEN"), &outbox).unwrap();
+        let requests =
+            ModuleRequests::new(&grants("env:TOKEN"), HttpLimits::default(), &outbox).unwrap();
         let secret =
             HttpHeaderValue::Secret { prefix: "Bearer ".to_owned(), name: "token".to_owned() };
         let output = HttpOutput {

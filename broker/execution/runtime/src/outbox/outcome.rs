@@ -30,6 +30,8 @@ pub struct Outcome {
     pub result: AttemptResult,
     pub detail: String,
     pub(super) health: Health,
+    /// Whether the status is 429, which lowers the [rate](super::adaptive_rate) of requests to the host.
+    pub(super) is_rate_limited: bool,
 }
 
 impl Outcome {
@@ -38,17 +40,14 @@ impl Outcome {
         let retry = |after_ms| failed(FailureReason::Retry, after_ms);
         let response = match response {
             Ok(response) => response,
-            Err(HttpError::TimedOut) => {
-                let result = failed(FailureReason::Deadline, None);
-                let detail = "request timed out";
-                return Self { result, detail: detail.to_owned(), health: Health::Inconclusive };
-            }
-            Err(HttpError::Failed(why)) => {
-                let health = Health::Inconclusive;
-                return Self { result: retry(None), detail: why.clone(), health };
-            }
-            Err(HttpError::Unreachable(why)) => {
-                return Self { result: retry(None), detail: why.clone(), health: Health::Down };
+            Err(error) => {
+                let timed_out = failed(FailureReason::Deadline, None);
+                let (result, detail, health) = match error {
+                    HttpError::TimedOut => (timed_out, "request timed out", Health::Inconclusive),
+                    HttpError::Failed(why) => (retry(None), why.as_str(), Health::Inconclusive),
+                    HttpError::Unreachable(why) => (retry(None), why.as_str(), Health::Down),
+                };
+                return Self { result, detail: detail.to_owned(), health, is_rate_limited: false };
             }
         };
         let status = response.status;
@@ -63,7 +62,7 @@ impl Outcome {
             400..=499 => (failed(FailureReason::Rejected, None), Health::Up),
             _ => (retry(None), Health::Inconclusive),
         };
-        Self { result, detail: describe(response), health }
+        Self { result, detail: describe(response), health, is_rate_limited: status == 429 }
     }
 }
 

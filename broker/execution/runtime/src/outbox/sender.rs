@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::HeaderValue;
 use http::header::HeaderName;
 use logmill_catalog::egress::access::Rejected;
-use logmill_model::{FailureReason, LaneId, PartitionId};
+use logmill_model::{FailureReason, HttpLimits, LaneId, PartitionId};
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::breaker::Waits;
+use super::flow::{Flow, Permit, ShardShare};
 use super::format::WebhookDelivery;
 use super::gate::Gate;
 use super::masking::mask;
@@ -58,12 +59,27 @@ pub(crate) struct Sender {
     /// Key for deriving request IDs.
     key: hmac::Key,
     requests: Requests,
+    flow: Flow,
 }
 
 /// How a sender converts records to requests.
 pub(crate) enum Requests {
     Webhook(Box<Webhook>),
     Module(ModuleRequests, Arc<RequestTries>),
+}
+
+impl Requests {
+    /// The gate of the only host, unless a module may send to several.
+    ///
+    /// With one host, the sender waits for the gate before it leases a record, so a backlog stays unread in the log. With
+    /// several, it must read a record to learn its host, and postpones it if that host is not ready.
+    fn sole_gate(&self) -> Option<&Gate> {
+        match self {
+            Self::Webhook(webhook) => Some(&webhook.gate),
+            Self::Module(requests, _) if requests.gates().len() == 1 => requests.gates().next(),
+            Self::Module(..) => None,
+        }
+    }
 }
 
 /// A sender's connection to its lane.
@@ -104,10 +120,13 @@ impl Sender {
         db: Arc<Database>,
         key: [u64; 2],
         requests: Requests,
+        limits: HttpLimits,
+        share: ShardShare,
     ) -> Result<Self, SetupError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.map(u64::to_be_bytes).concat());
         let clock = db.clock.clone();
-        Ok(Self { client: outbox.client()?, outbox, db, clock, key, requests })
+        let flow = Flow::new(limits, share, requests.sole_gate().is_some());
+        Ok(Self { client: outbox.client()?, outbox, db, clock, key, requests, flow })
     }
 
     /// Sends the lane's records until the deployment is stopped.
@@ -160,10 +179,12 @@ impl Sender {
                 let more = Arc::clone(&slots).try_acquire_many_owned(free);
                 more.into_iter().for_each(|more| numbers.merge(more));
             }
+            let gate = self.requests.sole_gate();
+            let mut permits = self.flow.acquire(numbers.num_permits(), gate, &lane.status).await;
             let kib = u32::try_from(SENDING_BYTES_MAX / 1024).unwrap_or(u32::MAX);
             let Some((mut own, mut memory)) = self.reserve(&quota, kib).await else { return };
             available.mark_unchanged();
-            let received = receive(&lane.requests, numbers.num_permits(), mode).await;
+            let received = receive(&lane.requests, permits.count(), mode).await;
             let Some(mut leased) = received else { return };
             if leased.records.is_empty() {
                 // Due retries would signal `available` at once, although they must wait.
@@ -171,7 +192,8 @@ impl Sender {
                     still_down = host_down;
                     continue;
                 }
-                drop((numbers, memory, own, host_down));
+                drop((numbers, permits, memory, own, host_down));
+                lane.status.set_throttled(None);
                 if available.changed().await.is_err() {
                     return;
                 }
@@ -194,7 +216,7 @@ impl Sender {
                 let Some(((_number, _memory), _quota)) = slot else { return };
                 let slot = Slot { _number, _memory, _quota };
                 let lease = leased.id;
-                let work = Arc::clone(self).handle(lane.keys, lease, record);
+                let work = Arc::clone(self).handle(lane.keys, lease, record, permits.split_one());
                 let report = report.clone();
                 let tasks = if is_probe { &mut probe } else { &mut sends };
                 let db = Arc::clone(&self.db);
@@ -207,7 +229,7 @@ impl Sender {
                 });
             }
             while sends.try_join_next().is_some() {}
-            drop((numbers, memory, own));
+            drop((numbers, permits, memory, own));
             // Otherwise the next best record would race with it.
             probe.join_next().await;
         }
@@ -224,26 +246,24 @@ impl Sender {
         Some((own, memory))
     }
 
-    /// Waits while a webhook's breaker is open, and returns which records the lane may offer. Unless the
+    /// Waits while the breaker of the only host is open, and returns which records the lane may offer. Unless the
     /// breaker is closed, that is a single probe. `host_down` continues a wait that found no untried record.
     async fn wait_for_host<'a>(
         &self,
         lane: &'a SenderLane,
         mut host_down: Option<HostDown<'a>>,
     ) -> (ReceiveMode, Option<HostDown<'a>>) {
-        let Requests::Webhook(webhook) = &self.requests else {
-            return (ReceiveMode::Default, None);
-        };
+        let Some(gate) = self.requests.sole_gate() else { return (ReceiveMode::Default, None) };
         let mut may_have_untried = host_down.is_none();
         loop {
             let (Waits { untried_ms, retry_ms }, is_closed, probes) = {
-                let breaker = webhook.gate.breaker();
+                let breaker = gate.breaker();
                 (breaker.waits(self.clock.now()), breaker.is_closed(), breaker.probes())
             };
             if is_closed {
                 return (ReceiveMode::Default, None);
             }
-            lane.status.set_waiting(Some(webhook.gate.describe().into()));
+            lane.status.set_waiting(Some(gate.describe_breaker().into()));
             let probes_before =
                 host_down.get_or_insert_with(|| HostDown { status: &lane.status, probes }).probes;
             // If another lane was faster, this one still offers its record, for the next probe.
@@ -265,13 +285,14 @@ impl Sender {
         keys: KeyScope,
         lease: u64,
         record: QueuedRecord,
+        permit: Permit,
     ) -> SettledRecord {
         let offset = record.offset;
         let id = keys.key(&self.key, &record);
         let delivery = WebhookDelivery { id: &id, topic: keys.lane.source.topic, queued: &record };
         let sent = match self.decided_by_repair(keys.lane, delivery) {
             Some(settled) => Ok(settled),
-            None => self.send(keys.lane, delivery).await,
+            None => self.send(keys.lane, delivery, permit).await,
         };
         let mut settled = sent.unwrap_or_else(|(reason, detail)| {
             // A retry would fail the same way.
@@ -341,6 +362,7 @@ impl Sender {
         &self,
         lane: LaneId,
         delivery: WebhookDelivery<'_>,
+        mut permit: Permit,
     ) -> Result<SettledRecord, Rejected> {
         let WebhookDelivery { id, queued: record, .. } = delivery;
         let postponed = |after_ms| {
@@ -351,19 +373,16 @@ impl Sender {
             Requests::Webhook(webhook) => &webhook.gate,
             Requests::Module(requests, _) => requests.request(&record.record)?.1,
         };
-        let _slot = match &self.requests {
-            Requests::Webhook(_) => None,
-            Requests::Module(..) => match gate.slots.try_acquire() {
-                Ok(slot) => Some(slot),
-                Err(_) => return postponed(NO_SLOT_MS),
-            },
-        };
-        let _permit = gate.permits.acquire().await;
+        let slot = gate.slots.try_acquire();
+        if slot.is_err() {
+            return postponed(NO_SLOT_MS);
+        }
+        let _entered = gate.enter().await;
+        if let Err(after_ms) = permit.add_host_token(gate) {
+            return postponed(after_ms);
+        }
         let mut rendered = None;
         if let Requests::Webhook(webhook) = &self.requests {
-            if let Err(after_ms) = webhook.admit(self.clock.now()) {
-                return postponed(after_ms);
-            }
             match webhook.formatted_request(delivery).await {
                 Ok(request) => rendered = request,
                 Err(error) => {
@@ -386,6 +405,8 @@ impl Sender {
         let key = HeaderValue::from_str(id).expect("an id is plain text");
         request.headers.insert(IDEMPOTENCY_KEY, key);
         request.time_max += upload_time(request.body.len());
+        permit.spend_tokens();
+        let sent_in = gate.begin();
         let mut result = self.try_request(lane, record, request).await;
         if let Ok(response) = &mut result {
             match &self.requests {
@@ -403,7 +424,7 @@ impl Sender {
         {
             *reason = FailureReason::Retry;
         }
-        gate.report(&outcome, now);
+        gate.report(sent_in, &outcome, now);
         let is_done = matches!(outcome.result, AttemptResult::Done { .. });
         let reply = match (&self.requests, &result) {
             (Requests::Module(..), Ok(response)) if is_done => {

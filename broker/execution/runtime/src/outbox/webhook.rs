@@ -1,5 +1,7 @@
 //! Webhooks: each record is the body of a signed request to one URL.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, HeaderValue, Method};
@@ -11,16 +13,14 @@ use logmill_model::{
     DeploymentName, DeploymentSpec, Record, Secret, SecretHeader, Timestamp, WebhookSettings,
 };
 use logmill_state::secrets_key::{Secrets, SecretsKeyError};
-use parking_lot::Mutex;
 use ring::hmac;
 use serde::de::IgnoredAny;
 
 use super::format::{WebhookDelivery, WebhookFormat};
 use super::gate::Gate;
-use super::rate::RateLimit;
 use super::sns::SnsFormat;
 use super::{BoxError, HttpRequest, Outbox, SetupError, cloud_events, signature};
-use crate::limits::{RESPONSE_QUOTED_BYTES_MAX, SEND_TIME_MAX};
+use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 use crate::spans::trace_headers;
 
 /// A running webhook.
@@ -33,7 +33,7 @@ pub struct Webhook {
     headers: HeaderMap,
     /// Replaces the format of Standard Webhooks.
     format: Option<Box<dyn WebhookFormat>>,
-    rate: Option<Mutex<RateLimit>>,
+    timeout: Duration,
     pub(super) gate: Gate,
 }
 
@@ -90,13 +90,8 @@ impl Webhook {
                 Some((found.new)(spec).map_err(SetupError::Format)?)
             }
         };
-        let rate = settings.requests_per_second.map(|max| Mutex::new(RateLimit::new(max)));
-        Ok(Self { url, keys, allow_private: *allow_private, headers, format, rate, gate })
-    }
-
-    /// Counts a request toward its rate limit, or returns how long it must wait, in milliseconds.
-    pub(super) fn admit(&self, now: Timestamp) -> Result<(), u64> {
-        self.rate.as_ref().map_or(Ok(()), |rate| rate.lock().admit(now))
+        let timeout = Duration::from_millis(spec.http_limits().effective_timeout_ms());
+        Ok(Self { url, keys, allow_private: *allow_private, headers, format, timeout, gate })
     }
 
     /// The request for a record if the webhook has a format, which may take time to sign it.
@@ -158,7 +153,7 @@ impl Webhook {
             headers,
             body,
             allow_private,
-            time_max: SEND_TIME_MAX,
+            time_max: self.timeout,
             response_bytes_max: RESPONSE_QUOTED_BYTES_MAX,
         }
     }

@@ -12,6 +12,7 @@ mod last_failures;
 mod lease;
 mod overflow;
 mod priorities;
+mod rate;
 mod records;
 mod routed;
 mod selected;
@@ -51,6 +52,7 @@ use commits::Replies;
 use dispatch::Dispatcher;
 use expired::ExpiryIndex;
 use last_failures::LastFailures;
+use rate::LaneRate;
 use records::DecodedBatch;
 use selected::Selector;
 use sweep::Rest;
@@ -59,6 +61,7 @@ pub(crate) struct QueueLane {
     driver: LaneDriver,
     commits: CommitPipeline<Replies>,
     leasing: Leasing,
+    rate: LaneRate,
     /// None: all records are delivered.
     selector: Option<Selector>,
     /// The batch of the next new record, and the last one that an older record was read from.
@@ -131,6 +134,7 @@ impl QueueLane {
             commits: CommitPipeline::new(&driver.db, rules, driver.id, &driver.spec.deployment),
             initial_end: driver.source.end(),
             rest: Rest::new(&driver),
+            rate: LaneRate::new(leasing.rate.as_ref().map(|(_, throttle)| Arc::clone(throttle))),
             driver,
             leasing,
             selector: selection.map(Selector::from),
@@ -315,7 +319,7 @@ impl QueueLane {
     }
 
     /// Leases records to a worker. `done` is the work of the step so far; returns it with that of this request.
-    async fn serve_poll(&mut self, wanted: Receive, mut done: usize) -> usize {
+    async fn serve_poll(&mut self, mut wanted: Receive, mut done: usize) -> usize {
         if wanted.reply.is_closed() {
             return done;
         }
@@ -329,12 +333,16 @@ impl QueueLane {
             // Their records may fill the commit.
             done = QUEUE_STEP_MAX;
         }
-        let leased = match self.would_overtake(&wanted) {
-            true => Leased::default(),
-            false => self.receive(&wanted).await,
-        };
-        let leased = self.without_expired(leased).await;
-        let leased = self.without_unselected(leased).await;
+        let mut leased = Leased::default();
+        if !self.would_overtake(&wanted)
+            && let Some(allowance) = self.allowance(wanted.records_max)
+        {
+            wanted.records_max = allowance.records;
+            leased = self.receive(&wanted).await;
+            leased = self.without_expired(leased).await;
+            leased = self.without_unselected(leased).await;
+            allowance.spend(leased.records.len());
+        }
         self.is_awaited |= leased.records.is_empty();
         done += 1 + leased.records.len();
         match self.leasing.lessee {
@@ -452,6 +460,8 @@ impl QueueLane {
         };
         let event = tokio::select! {
             biased;
+            // First, because the other lanes wait behind this one for their tokens.
+            () = self.rate.changed() => Event::Due,
             event = self.driver.next_event(wants_records, timer, own) => event,
             () = self.rest.interrupted() => Event::Due,
             () = arrival => Event::Due,
@@ -487,6 +497,7 @@ impl QueueLane {
         (self.is_awaited || self.can_dispatch(Instant::now()))
             && !self.leasing.is_paused
             && self.paused_until.is_none()
+            && !self.rate.is_waiting()
     }
 
     /// Whether records can be dispatched to a waiting session, and there is room for another commit.
@@ -496,6 +507,7 @@ impl QueueLane {
 
     /// Finishes the commits in flight and rejects all other requests, before the lane halts.
     async fn close(&mut self) -> ControlFlow<()> {
+        self.rate.withdraw();
         self.outcomes().await?;
         // Nothing else would reply to these workers.
         let why = WaitReason::from("the queue is halted; its topic was deleted".to_owned());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use logmill_model::{
-    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DesiredState, LaneId, MisplacedKeys,
-    Order, StreamSpec, TopicName, WebhookSettings,
+    Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DesiredState, HttpLimits, LaneId,
+    MisplacedKeys, Order, StreamSpec, TopicName, WebhookSettings,
 };
 use logmill_state::delivery::DeliveryPolicy;
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
@@ -33,11 +33,11 @@ use crate::lanes::stream::shared::SharedByLanes;
 use crate::lanes::stream::transit::Transit;
 use crate::lanes::stream::watermarks::LaneActivities;
 use crate::limits::{
-    QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_ATTEMPTS_MAX, REQUEST_BACKOFF_MS, RUN_RECORDS_MAX,
-    SEND_LEASE_MS,
+    QUEUE_REQUESTS_MAX, REDRIVES_MAX, REQUEST_BACKOFF_MS, RUN_RECORDS_MAX, SEND_LEASE_MARGIN_MS,
 };
 use crate::modules::handler::Guest;
 use crate::outbox::SetupError;
+use crate::outbox::flow::ShardShare;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::request_key::KeyScope;
 use crate::outbox::sender::{Requests, Sender, SenderLane};
@@ -45,6 +45,7 @@ use crate::outbox::webhook::Webhook;
 use crate::queues::lane::QueueLane;
 use crate::queues::selection::{FilterHost, Selection};
 use crate::queues::{Leasing, LesseeKind, Queue, QueueRequest};
+use crate::throttle::Throttle;
 
 /// Starts the lanes of one deployment version. If it is dropped early, they stop.
 pub(super) struct Launcher<'a> {
@@ -114,7 +115,7 @@ impl<'a> Launcher<'a> {
             let store = Some(Arc::clone(&context.deployment_store));
             self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
         }
-        self.start_requests();
+        self.start_requests(consumer);
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
     }
 
@@ -201,14 +202,14 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts the lane that sends the HTTP requests of a consumer's module.
-    fn start_requests(&mut self) {
+    fn start_requests(&mut self, consumer: &ConsumerSpec) {
         let Supervisor { db, lane_services, .. } = self.supervisor;
         let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
         let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
         let (first_ms, max_ms) = REQUEST_BACKOFF_MS;
         lane.spec.digest = None;
         lane.spec.policy = DeliveryPolicy {
-            max_attempts: REQUEST_ATTEMPTS_MAX,
+            max_attempts: consumer.http_max_attempts.unwrap_or(HttpLimits::ATTEMPTS_DEFAULT),
             on_failure: lane.spec.policy.on_failure,
             backoff: Backoff::Exponential { first_ms, max_ms },
             seed: lane.spec.policy.seed,
@@ -216,7 +217,9 @@ impl<'a> Launcher<'a> {
             max_parked: DeliverySpec::UNLIMITED,
         };
         let requests = match db.quarantine.require_discards() {
-            Ok(()) => ModuleRequests::new(self.version.settings.http(), &lane_services.outbox),
+            Ok(()) => {
+                ModuleRequests::new(&consumer.http, consumer.http_limits, &lane_services.outbox)
+            }
             Err(error) => Err(SetupError::WithdrawalsUnknown(error)),
         };
         let tries = Arc::clone(&self.deployment.deployment_store(self.record.id).request_tries);
@@ -238,7 +241,8 @@ impl<'a> Launcher<'a> {
         sender: &Arc<Sender>,
         selection: Option<Selection>,
     ) {
-        let leasing = self.leasing(LesseeKind::Sender, SEND_LEASE_MS);
+        let timeout_ms = self.version.settings.http_limits().effective_timeout_ms();
+        let leasing = self.leasing(LesseeKind::Sender, timeout_ms + SEND_LEASE_MARGIN_MS);
         let available = leasing.available.clone();
         let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
@@ -359,8 +363,10 @@ impl<'a> Launcher<'a> {
         let is_paused = self.record.state != DesiredState::Running;
         let queue = self.version.settings.queue();
         let sessions = self.deployment.sessions.clone();
+        let rate = queue.and_then(|queue| queue.rate);
         Leasing {
             lessee,
+            rate: rate.map(|rate| (rate, Throttle::new(self.shard_share().part_of_rate(rate)))),
             lease_ms: Some(lease_ms).filter(|_| queue.is_none_or(|queue| !queue.unlimited_leases)),
             delay_ms: queue.map_or(0, |queue| queue.delay_ms),
             default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
@@ -381,7 +387,13 @@ impl<'a> Launcher<'a> {
     fn sender(&self, requests: Requests) -> Result<Arc<Sender>, SetupError> {
         let key = self.record.lease_key.ok_or(SetupError::NoKey)?;
         let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
-        Sender::new(outbox, Arc::clone(&self.supervisor.db), key, requests).map(Arc::new)
+        let db = Arc::clone(&self.supervisor.db);
+        let limits = self.version.settings.http_limits();
+        Sender::new(outbox, db, key, requests, limits, self.shard_share()).map(Arc::new)
+    }
+
+    fn shard_share(&self) -> ShardShare {
+        ShardShare::new(self.supervisor.db.shard(), &self.record.shards)
     }
 
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {

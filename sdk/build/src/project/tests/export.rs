@@ -122,7 +122,7 @@ fn a_webhook_is_exported_without_defaults_and_with_placeholders_for_secrets() {
     let name: DeploymentName = "w".parse().unwrap();
     let mut spec = DeploymentSpec::new(&name, World::Webhook);
     spec.on = vec!["t".parse().unwrap()];
-    let DeploymentKind::Webhook { target, delivery } = &mut spec.kind else { panic!("{name}") };
+    let DeploymentKind::Webhook { target, delivery, .. } = &mut spec.kind else { panic!("{name}") };
     delivery.max_attempts = 5;
     target.url = "https://example.com".into();
     target.headers = vec![("a".into(), "b".into())];

@@ -1,11 +1,13 @@
 //! The flags of `module deploy`, merged with the project file.
 
 use logmill_build::project::Module;
-use logmill_build::values::{parse_count, parse_idle, parse_unrouted};
+use logmill_build::values::{
+    parse_concurrency, parse_count, parse_idle, parse_rate_limit, parse_unrouted,
+};
 use logmill_model::{
     Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, IdempotencyScope,
-    InapplicableSetting, MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant,
-    StartPosition, TopicName, Unrouted, World,
+    InapplicableSetting, MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant, Rate,
+    StartPosition, TopicName, Unrouted, Update, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -101,6 +103,20 @@ pub(crate) struct Flags {
     /// read when the version starts. Consumers only
     #[arg(long, value_name = "K=env:V|file:P", value_parser = parse_assignment)]
     secret: Vec<(String, String)>,
+    /// How often an HTTP request may start, over all hosts and including retries, e.g. 100/m [default: unlimited].
+    /// Consumers only
+    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
+    http_rate: Option<Update<Rate>>,
+    /// How many HTTP requests may await their response at once, 1 to 64; unlimited leaves the broker's limit of 64 for
+    /// each host [default: unlimited]. With an --http-timeout above 30s, at most 32 do. Consumers only
+    #[arg(long, value_name = "N|unlimited", value_parser = parse_concurrency)]
+    http_concurrency: Option<Update<u32>>,
+    /// Time for an HTTP request and its response, at most 5m [default: 30s]. Consumers only
+    #[arg(long, value_name = "D", value_parser = parse_ms)]
+    http_timeout: Option<u64>,
+    /// Failed attempts before an HTTP request is given up [default: 16]. Consumers only
+    #[arg(long, value_name = "N")]
+    http_max_attempts: Option<u32>,
     /// Memory limit per instance, e.g. 64MiB; it grows with inputs from 512 KiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     memory: Option<u64>,
@@ -196,6 +212,10 @@ impl Flags {
             allow_http: given(flags.allow_http),
             allow_private: flags.allow_private.then_some(true),
             secrets: given(flags.secret),
+            http_rate: flags.http_rate,
+            http_concurrency: flags.http_concurrency,
+            http_timeout_ms: flags.http_timeout,
+            http_max_attempts: flags.http_max_attempts,
             memory_bytes: flags.memory,
             deadline_ms: flags.deadline,
             max_state_bytes: flags.max_state,
@@ -313,6 +333,8 @@ mod tests {
             ("--idempotency key", &[World::Consumer]),
             ("--idempotency-window 1h", &[World::Consumer]),
             ("--state-history 1d", &[World::Consumer]),
+            ("--http-rate 100/m --http-concurrency 4", &[World::Consumer]),
+            ("--http-timeout 2m --http-max-attempts 3", &[World::Consumer]),
             ("--lanes 2 --event-time create-time --grace 1s --idle never", &[World::Consumer]),
             ("--table a --table b --misplaced-keys allow", &[World::Consumer]),
             ("--unrouted keep", &[World::Router]),

@@ -44,6 +44,13 @@ fn a_new_topic_is_spread_unless_a_setting_needs_one_shard() {
 }
 
 #[test]
+fn each_shard_of_a_deployment_needs_a_part_of_its_concurrency() {
+    let limited = |source, max| consumer("m").on(source).with("http_concurrency.set", max);
+    cluster().assert_accepted(&[limited("wide", 3), limited("far", 1)]);
+    cluster().assert_rejected(DeploymentRejected, &[(limited("wide", 2), "--no-spread")]);
+}
+
+#[test]
 fn the_settings_of_a_topic_must_suit_its_shards() {
     cluster().assert_rejected(
         BadRequest,

@@ -57,6 +57,10 @@ fn the_settings_of_a_module_must_be_in_range() {
     fixture.assert_rejected(
         DeploymentRejected,
         &[
+            (consumer("m").with("http_concurrency.set", 65), "between 1 and 64, got 65"),
+            (consumer("m").with("http_timeout_ms", HOUR_MS), "between 1ms and 5m, got 1h"),
+            (consumer("m").with("http_max_attempts", 0), "between 1 and 10000, got 0"),
+            (consumer("m").with("rate.set", "1/s"), "--rate does not apply to a consumer"),
             (consumer("m").with("memory_bytes", 1024), "between 64 KiB and 4 GiB"),
             (consumer("m").with("deadline_ms", 0), "between 1ms and 60s"),
             (consumer("m").with("deadline_ms", 60_001), "between 1ms and 60s"),

@@ -151,12 +151,18 @@ impl QueueLane {
     /// Leases up to `max` records to the waiting sessions, and times out the requests that are overdue.
     pub(super) async fn serve_sessions(&mut self, max: usize) {
         let now = Instant::now();
-        if self.can_dispatch(now) && self.has_available() && self.prepare_lease() {
-            let assignments = self.dispatch(max).await;
+        if self.can_dispatch(now)
+            && self.has_available()
+            && self.prepare_lease()
+            && let Some(allowance) = self.allowance(max)
+        {
+            let assignments = self.dispatch(allowance.records).await;
             self.note_leased();
+            let mut leased = 0;
             for assignment in assignments {
-                self.complete_assignment(assignment).await;
+                leased += self.complete_assignment(assignment).await;
             }
+            allowance.spend(leased);
             // Records that cannot be leased yet must not keep the thread busy.
             tokio::task::coop::consume_budget().await;
         }
@@ -217,24 +223,29 @@ impl QueueLane {
         assignments
     }
 
-    /// Responds to a session after the next commit. If it got no records, its request keeps waiting.
-    async fn complete_assignment(&mut self, assignment: Assignment) {
+    /// Responds to a session after the next commit. If it got no records, its request keeps waiting. Returns the number of
+    /// its records.
+    async fn complete_assignment(&mut self, assignment: Assignment) -> usize {
         let Assignment { session, position, wanted, until, mut leased, is_full, .. } = assignment;
         if !leased.records.is_empty() {
             leased = self.without_expired(leased).await;
             leased = self.without_unselected(leased).await;
         }
         if !self.sessions.borrow().is_open(session) {
-            return self.release(leased);
+            self.release(leased);
+            return 0;
         }
         if leased.records.is_empty() {
             let waiter = Waiter { position, wanted: Some(wanted), until };
-            return self.dispatcher.insert(session, waiter);
+            self.dispatcher.insert(session, waiter);
+            return 0;
         }
         let now = Instant::now();
         let until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
         self.dispatcher.insert(session, Waiter { position, wanted: None, until });
+        let records = leased.records.len();
         self.next_commit.leased.push((wanted.reply, leased));
+        records
     }
 }
 

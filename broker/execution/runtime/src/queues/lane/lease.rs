@@ -11,6 +11,7 @@ use logmill_state::internal::{Lease, Lessee};
 use tokio::time::Instant;
 
 use super::QueueLane;
+use super::rate::Allowance;
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
 use crate::lanes::source::corruption;
@@ -44,6 +45,22 @@ impl QueueLane {
             self.skip_removed();
         }
         true
+    }
+
+    /// Allows up to `max` records within the queue's rate. Returns `None` if none may be leased now.
+    pub(super) fn allowance(&mut self, max: usize) -> Option<Allowance> {
+        let Some((rate, _)) = self.leasing.rate else { return self.rate.allow(max) };
+        // A lane without records must not take a turn.
+        if max == 0 || !self.has_available() {
+            self.driver.status.set_throttled(None);
+            return None;
+        }
+        let allowance = self.rate.allow(max);
+        let is_throttled = allowance.as_ref().is_none_or(|allowance| allowance.records < max);
+        if is_throttled {
+            self.driver.status.set_throttled(Some(format!("throttled to {rate}")));
+        }
+        allowance
     }
 
     /// The parked records to lease next: by their positions for a session or with priorities, and otherwise those
