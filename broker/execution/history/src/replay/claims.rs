@@ -414,8 +414,13 @@ impl ReplayClaims {
     pub(super) fn is_probable_duplicate(&self) -> Result<bool> {
         let Some(owner @ (record, now)) = self.call else { return Ok(false) };
         let mut index = self.owners.index.lock();
+        // Another lane may have acquired a key within the window since this call's lookup. That makes the record a certain
+        // duplicate, which the lookup that acquires its keys finds out.
+        let is_outside_window = |(other, time): &ClaimOwner| {
+            *other != record && time.0.abs_diff(now.0) >= self.owners.window_ms
+        };
         for &key in self.tentative.keys() {
-            if index.replayed_owners(key)?.iter().any(|(other, _)| *other != record)
+            if index.replayed_owners(key)?.iter().any(is_outside_window)
                 || index.is_taken_later_in_lane(&self.owners, key, owner)?
             {
                 return Ok(true);
@@ -590,6 +595,19 @@ mod tests {
             );
             assert_eq!(claims.is_probable_duplicate().unwrap(), expected, "{key} at {offset}");
         }
+    }
+
+    #[test]
+    fn a_key_that_another_lane_acquires_between_two_lookups_makes_a_certain_duplicate() {
+        let claims = &mut claims();
+        let other_lane = &mut ReplayClaims::new(Arc::clone(&claims.owners), |_| "in".to_owned());
+        claims.begin(at(1), Timestamp(1));
+        assert_eq!(claims.claim("a".into()), Ok(Claim::First));
+        assert!(!claims.is_contested(ClaimLookup::AllKeys).unwrap());
+
+        assert_eq!(claim(other_lane, 2, "a"), Claim::First);
+        assert!(!claims.is_probable_duplicate().unwrap());
+        assert!(claims.is_contested(ClaimLookup::Acquire).unwrap());
     }
 
     #[test]
