@@ -15,6 +15,7 @@ mod e2e {
     mod bindings;
     mod breaker;
     mod budgets;
+    mod calls;
     mod cluster;
     mod completions;
     mod compression;

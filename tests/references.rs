@@ -12,3 +12,4 @@ mod markdown;
 mod metrics;
 mod project_file;
 mod schema;
+mod wit;

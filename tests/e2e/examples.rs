@@ -13,7 +13,7 @@ use tokio::process::Command;
 use crate::PROGRAM;
 
 /// Each example, with a part of its results.
-const EXAMPLES: [(&str, &str); 15] = [
+const EXAMPLES: [(&str, &str); 16] = [
     ("patterns/fan-out", "eu."),
     ("patterns/work-queue", "thumbnail of p-4"),
     ("patterns/transactional-outbox", "lamp"),
@@ -22,6 +22,7 @@ const EXAMPLES: [(&str, &str); 15] = [
     ("patterns/event-sourcing", "\"balance\":30"),
     ("github-triage", "no-description"),
     ("patterns/payment-saga", "canceled"),
+    ("llm-enrichment", "\"label\":\"documentation\""),
     ("order-saga", "paid"),
     ("payments", "charged o-1"),
     ("nexmark", "\"price\""),

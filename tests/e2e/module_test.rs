@@ -305,33 +305,21 @@ async fn a_watermark_follows_the_outputs_of_the_module_upstream() {
 }
 
 #[tokio::test]
-async fn a_response_becomes_a_reply_that_the_module_reads() {
+async fn a_call_gets_the_responses_that_precede_its_record() {
     let steps = [
-        record("a", "x", "post https://example.com/pay?token=1"),
-        record("a", "y", "post https://example.com/pay?token=2"),
-        json!({"respond": "POST https://example.com/pay*", "key": "y", "status": 503}),
-        json!({"respond": "POST https://example.com/pay?token=1", "status": 404}),
-        json!({"respond": "*", "content_type": "text/plain", "body": "after 0"}),
-        json!({"advance_time": "1ms"}),
+        json!({"respond": "post", "status": 503}),
+        json!({"respond": "p*", "body": "paid"}),
+        record("a", "k", "post https://example.com/pay"),
     ];
-    let deploy = "on = ['a', 'replies'], out = ['out', 'replies'], allow_http = ['example.com']";
+    let deploy = "on = ['a'], out = ['replies'], allow_http = ['example.com']";
     let dir = with_steps("timed", &[deploy], &steps).await;
-    let results = results(dir.path(), "m0").await;
-    let verdicts =
-        ["3", "4", "5"].map(|line| results[line]["response"]["attempts"][0]["verdict"].as_str());
-    assert_eq!(verdicts, ["retry", "dead-letter", "done"].map(Some));
-    let reply = &results["5"]["response"]["outputs"][0];
-    assert_eq!([&reply["topic"], &reply["key"], &reply["value"]], ["replies", "y", "after 0"]);
-    for header in [
-        ["http-status", "200"],
-        ["http-request-url", "https://example.com/pay"],
-        ["http-source-topic", "a"],
-        ["http-source-offset", "1"],
-        ["content-type", "text/plain"],
-    ] {
-        assert!(reply["headers"].as_array().unwrap().contains(&json!(header)), "{reply}");
-    }
-    assert_eq!(fired(&results), ["6 y after"]);
+    let result = &results(dir.path(), "m0").await["3"];
+    assert_eq!([0, 1].map(|index| &result["attempts"][index]["verdict"]), ["retry", "done"]);
+    assert_eq!(result["attempts"][1]["calls"][0]["url"], "https://example.com/pay");
+    assert_eq!(result["outputs"][0]["value"], "paid");
+
+    let dir = with_steps("timed", &[deploy], &steps[2..]).await;
+    test(dir.path(), &[]).await.rejected(1, "respond");
 }
 
 #[tokio::test]
@@ -342,7 +330,6 @@ async fn a_step_that_cannot_be_taken_is_an_error_with_its_line() {
         (json!({"topic": "rates", "value": 1}), "a record of table rates needs a key"),
         (json!({"advance_time": "2020-01-01T00:00:00Z"}), "time cannot go back"),
         (json!({"advance_watermark": "1s"}), "no module has a watermark"),
-        (json!({"respond": "*"}), "no HTTP request awaits a response"),
         (json!({"advance_time": "365d"}), "more than 10000 timers fired"),
     ] {
         let deploy = "on = ['a'], out = ['out'], tables = ['rates']";
@@ -357,10 +344,6 @@ async fn the_detail_of_a_failed_attempt_is_printed_but_not_stored() {
     let deploy =
         ["on = ['a'], out = ['out', 'replies'], allow_http = ['127.0.0.1'], allow_private = true"];
     let post = record("a", "k", "post http://127.0.0.1:18777/bill");
-    let dir = with_steps("timed", &deploy, &[post.clone(), json!({"respond": "*"})]).await;
-    let failed = test(dir.path(), &[]).await.rejected(1, "line 2: no HTTP request awaits");
-    assert!(failed.stdout.contains(SHOWN), "{failed}");
-
     let dir = with_steps("timed", &deploy, &[post]).await;
     let updated = test(dir.path(), &["--update"]).await.ok();
     assert_eq!(updated.stdout.matches(SHOWN).count(), 1, "{updated}");

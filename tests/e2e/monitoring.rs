@@ -55,6 +55,13 @@ async fn the_exposed_metrics_are_those_of_the_catalog() {
     broker.described("m", |status| status.lanes[0].parked == 1).await;
     let flags = "--on in --from earliest --event-time create-time";
     broker.deploy("s", World::Consumer, &guest("stream").await, flags).await;
+    let receiver = Receiver::start(|_, _| Reply::status(500)).await;
+    let flags = format!(
+        "--on payments --out results --allow-private --allow-http {0} --config url=http://{0} --http-max-attempts 1",
+        receiver.address
+    );
+    broker.deploy("payer", World::Consumer, &guest("payer").await, &flags).await;
+    broker.run("produce payments pages --key k").await.ok();
     assert_eq!(get(&broker, "/nothing").await.0, 404);
 
     let never_recorded = [

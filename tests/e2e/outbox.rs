@@ -167,7 +167,7 @@ async fn consumer(receiver: &Receiver) -> Broker {
 }
 
 #[tokio::test]
-async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_records() {
+async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_of_its_calls() {
     let receiver = Receiver::start(|request, before| match request.body.split(' ').next() {
         Some("2") if before == 0 => Reply::Status(422, "", "bad order".to_owned()),
         _ => Reply::Status(200, "content-type: text/plain\r\n", format!("got {}", request.body)),
@@ -183,7 +183,7 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_reco
     let described = broker
         .described("c", |status| {
             let requests = status.requests.clone().unwrap_or_default();
-            (requests.sent, requests.dead_lettered, status.counts.dead_lettered) == (1, 1, 1)
+            (requests.calls.made, requests.dead_lettered, status.counts.dead_lettered) == (1, 1, 1)
         })
         .await;
     let shown = format!("{described:?} {}", broker.run("module describe c").await.ok().stdout);
@@ -194,9 +194,8 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_reco
     let responses = read_all(&broker.client().await, "out").await;
     assert_eq!(responses.len(), 1);
     let record = &responses[0].record;
-    assert_eq!(record.key.as_deref(), Some(&b"k"[..]));
     assert_eq!(text(record), format!("got 1 http {url} out"));
-    assert_eq!(record.header("http-status").unwrap(), "200");
+    assert_eq!(record.header("status").unwrap(), "200");
 
     // Both failures are dead letters of the deployment; only the request is sent again.
     let dead: Vec<Value> = broker.run("dlq show c -o json").await.ok().json();
@@ -216,7 +215,7 @@ async fn a_module_sends_requests_to_granted_hosts_and_gets_the_responses_as_reco
     broker.run("replay c --from earliest --to 1").await.ok();
     broker.run("replay c --from earliest --to 1 --shadow").await.ok();
     broker
-        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 2))
+        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 1))
         .await;
     assert_eq!(receiver.received(3).await.len(), 3);
 }
@@ -376,34 +375,18 @@ async fn a_webhook_forwards_cloud_events_attributes_and_the_trace_context() {
 }
 
 #[tokio::test]
-async fn a_reply_names_its_source_record_and_request_and_continues_the_trace() {
+async fn requests_and_calls_continue_the_trace_of_their_record() {
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let broker = consumer(&receiver).await;
     let url = receiver.url("/orders");
-    broker.logmill(&["produce", "in", &format!("1 http {url}")]).await.ok();
-    let value = format!("2 http {url}?key=private out");
     let parent = format!("traceparent={TRACE_PARENT}");
-    let headers = ["--header", parent.as_str(), "--header", "tracestate=a=1"];
-    broker.logmill(&[&["produce", "in", value.as_str()][..], &headers[..]].concat()).await.ok();
-    broker
-        .described("c", |status| status.requests.as_ref().is_some_and(|counts| counts.sent == 2))
-        .await;
-    let received = receiver.received(2).await;
-    let request = received.iter().find(|request| request.body == value).unwrap();
-    assert_eq!(request.headers["traceparent"], TRACE_PARENT);
-    assert_eq!(request.headers["tracestate"], "a=1");
-    let replies = read_all(&broker.client().await, "out").await;
-    for (name, expected) in [
-        ("http-source-topic", "in"),
-        ("http-source-partition", "0"),
-        ("http-source-offset", "1"),
-        ("http-request-index", "0"),
-        ("http-request-method", "POST"),
-        ("http-request-url", url.as_str()),
-        ("idempotency-key", request.key()),
-        ("traceparent", TRACE_PARENT),
-    ] {
-        assert_eq!(replies[0].record.header(name).unwrap(), expected, "{name}");
+    for value in [format!("1 http {url}"), format!("2 http {url} out")] {
+        let headers = ["--header", parent.as_str(), "--header", "tracestate=a=1"];
+        broker.logmill(&[&["produce", "in", value.as_str()][..], &headers[..]].concat()).await.ok();
+    }
+    for request in receiver.received(2).await {
+        assert_eq!(request.headers["traceparent"], TRACE_PARENT, "{}", request.body);
+        assert_eq!(request.headers["tracestate"], "a=1", "{}", request.body);
     }
 }
 

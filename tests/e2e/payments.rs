@@ -80,8 +80,8 @@ async fn assert_orders_are_charged_once(shop: &mut Shop) {
 
     let mut charged = BTreeMap::new();
     let mut repeated = BTreeMap::new();
-    // Four orders with two requests each, and one webhook with two deliveries.
-    for _line in 0..10 {
+    // Three charges with two requests each, one that is declined, and one webhook with two deliveries.
+    for _line in 0..9 {
         let line = shop.provider.next_line().await;
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["charged", order, key] => {
@@ -90,10 +90,11 @@ async fn assert_orders_are_charged_once(shop: &mut Shop) {
             ["repeated", order, key] => {
                 repeated.insert(order.to_owned(), key.to_owned());
             }
+            ["declined", order, _] => assert_eq!(order, "o-4"),
             _ => assert!(line.starts_with("webhook o-2 "), "{line}"),
         }
     }
-    assert_eq!(charged.len(), 4, "{charged:?}");
+    assert_eq!(charged.len(), 3, "{charged:?}");
     assert_eq!(charged, repeated);
 
     for (order, status) in [("o-2", "paid"), ("o-3", "canceled"), ("o-4", "declined")] {
@@ -113,10 +114,6 @@ async fn assert_only_signed_payments_count(shop: &Shop) {
 }
 
 async fn assert_history_is_reproducible(broker: &Connector) {
-    until("every charge has a reply", async || {
-        (broker.values("charges").await.len() == 4).then_some(())
-    })
-    .await;
     let counts = broker.settled("billing").await.counts;
     assert_eq!(counts.dead_lettered, 0);
     assert_eq!(broker.values("results").await.len(), 4);

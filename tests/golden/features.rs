@@ -42,13 +42,15 @@ const QUERIES: [&str; 18] = [
 ];
 
 /// Fields of these outputs that describe the process or the disk instead of the log.
-const VOLATILE: [&str; 9] = [
+const VOLATILE: [&str; 11] = [
     "bytes",
     "elapsed_ms",
     "is_stalled",
     "next_event_timer",
     "next_processing_timer",
+    "oldest",
     "processing_time",
+    "retrying",
     "state_bytes",
     "waiting",
     "watermark_held_by",
@@ -358,8 +360,18 @@ async fn add_outgoing_http(broker: &Broker, store: Store) -> (String, String) {
         "--on calls --out replies --idempotency key --allow-private --allow-http {address} --secret token=env:GOLDEN_SECRET"
     );
     broker.deploy("caller", World::Consumer, &guest("stateful").await, &flags).await;
-    produce(broker, "calls", "k", &[&format!("1 http {url} replies")]).await;
+    produce(broker, "calls", "without a response", &[&format!("0 http {url}")]).await;
     receiver.received(2).await;
+    produce(broker, "calls", "k", &[&format!("1 http {url} replies")]).await;
+    until("the call is sent", async || {
+        receiver
+            .ledger
+            .borrow()
+            .iter()
+            .any(|request| request.body.ends_with("replies"))
+            .then_some(())
+    })
+    .await;
     broker.run("module pause caller").await.ok();
     (created["secret"].as_str().unwrap().to_owned(), key)
 }

@@ -14,25 +14,29 @@ use wit_bindgen_rust::{Opts, WithOption};
 const PARTS: &str = "
     package logmill:sdk;
 
-    world memory {
-        import logmill:module/state@0.1.1;
-        import logmill:module/idempotency@0.1.1;
-        import logmill:module/http@0.1.1;
+    world common {
+        import logmill:module/types@1.0.0;
+        import logmill:module/host@1.0.0;
+    }
+
+    world effects {
+        import logmill:module/lane-state@1.0.0;
+        import logmill:module/idempotency@1.0.0;
+        import logmill:module/http@1.0.0;
     }
 
     world timers {
-        import logmill:module/keyed@0.1.1;
-        import logmill:module/tables@0.1.1;
-        export logmill:module/timers@0.1.1;
+        import logmill:module/keyed-state@1.0.0;
+        export logmill:module/timers@1.0.0;
     }
 ";
 
 /// Each Rust module and its world. An interface is in the first module that imports it.
 const MODULES: [(&str, &str); 7] = [
-    ("common", "common"),
-    ("memory", "logmill:sdk/memory"),
+    ("common", "logmill:sdk/common"),
+    ("effects", "logmill:sdk/effects"),
     ("timers", "logmill:sdk/timers"),
-    ("batch", "batch-calls"),
+    ("batch", "logmill:batch/batch-calls@0.1.0"),
     ("consumer", "consumer-module"),
     ("router", "router-module"),
     ("filter", "filter-module"),
@@ -55,6 +59,7 @@ fn each_binding_of_the_rust_sdk_is_up_to_date() {
                 with.push((id, WithOption::Path(path.clone())));
             } else {
                 let name = resolve.interfaces[*interface].name.as_ref().unwrap();
+                let name = name.replace('-', "_");
                 paths.insert(id, format!("crate::bindings::{module}::logmill::module::{name}"));
             }
         }

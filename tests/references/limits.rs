@@ -1,6 +1,7 @@
 //! The reference of limits, with the values of the constants in the broker's sources.
 
 use logmill_model::{BudgetKind, format_duration};
+use logmill_model::{HttpCall, HttpLimits};
 use logmill_tests::repository;
 
 use super::markdown::Page;
@@ -145,7 +146,9 @@ fn modules() -> Vec<Row> {
         ("Key in the state", model.bytes("STATE_KEY_BYTES_MAX")),
         ("Value in the state", model.bytes("STATE_VALUE_BYTES_MAX")),
         ("State that one call changes", runtime.bytes("STATE_CALL_BYTES_MAX")),
-        ("Concurrent HTTP requests to one host", runtime.count("HOST_REQUESTS_MAX")),
+        ("Concurrent HTTP requests to one host", HttpLimits::CONCURRENCY_MAX.to_string()),
+        ("HTTP calls for one record", HttpCall::PER_RUN_MAX.to_string()),
+        ("Records of a lane that wait for HTTP calls", runtime.count("CALLING_RECORDS_MAX")),
     ];
     rows.map(|(name, value)| (name, value, ["–"; 3])).into()
 }

@@ -31,6 +31,8 @@ pub struct Received {
 pub enum Reply {
     /// Responds with this status, header lines and body.
     Status(u16, &'static str, String),
+    /// Responds with 200 and this body, after this time.
+    Late(std::time::Duration, String),
     /// Never responds.
     Hang,
     /// Closes the connection.
@@ -144,6 +146,10 @@ async fn serve(stream: TcpStream, ledger: Ledger, decide: Arc<Decide>) {
         });
         let (status, headers, body) = match decide(&request, before) {
             Reply::Status(status, headers, body) => (status, headers, body),
+            Reply::Late(delay, body) => {
+                crate::pause(delay).await;
+                (200, "", body)
+            }
             Reply::Hang => std::future::pending().await,
             Reply::Reset => return,
         };

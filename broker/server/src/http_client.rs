@@ -64,12 +64,12 @@ impl Requests {
 
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let HttpRequest { method, url, headers, body, allow_private, .. } = request;
-        let HttpRequest { time_max, response_bytes_max, .. } = request;
+        let HttpRequest { time_max, response_bytes_max, large_bodies, .. } = request;
         if !allow_private && let Some(address) = address::from_url(&url) {
             address::check(address).map_err(|error| HttpError::Unreachable(error.to_string()))?;
         }
         let pool = if allow_private { &self.private } else { &self.public };
-        let deadline = Instant::now() + time_max;
+        let mut deadline = Instant::now() + time_max;
         let mut outgoing = Request::new(method, url);
         *outgoing.headers_mut() = headers;
         *outgoing.body_mut() = Some(body.into());
@@ -80,9 +80,18 @@ impl Requests {
             ..HttpResponse::default()
         };
         let mut body = Vec::new();
+        let mut permit = None;
         // The rest of a longer body is not read. A body that is cut off or times out is not an
         // error, because the status has arrived.
         while body.len() <= response_bytes_max {
+            if let Some(large_bodies) = &large_bodies
+                && body.len() > HttpRequest::SMALL_BODY_BYTES
+                && permit.is_none()
+            {
+                let began = Instant::now();
+                permit = Some(large_bodies.acquire().await);
+                deadline += began.elapsed();
+            }
             match timeout_at(deadline, upstream.chunk()).await {
                 Ok(Ok(Some(chunk))) => body.extend_from_slice(&chunk),
                 Ok(Ok(None)) => break,

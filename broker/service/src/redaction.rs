@@ -147,7 +147,15 @@ fn redact_messages(deployment: &mut DeploymentDescription) {
             hide(lane.waiting.as_mut());
         }
     }
-    hide(deployment.requests.as_mut().and_then(|requests| requests.reason.as_mut()));
+    if let Some(requests) = &mut deployment.requests {
+        hide(requests.reason.as_mut());
+        hide(requests.throttled.as_mut());
+        if let Some(oldest) = &mut requests.calls.oldest {
+            "a hidden host".clone_into(&mut oldest.host);
+            oldest.name.clear();
+            hide(oldest.last_error.as_mut());
+        }
+    }
     hide(deployment.expression_failures.as_mut().map(|failures| &mut failures.last_error));
 }
 

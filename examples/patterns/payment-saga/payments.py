@@ -1,4 +1,6 @@
-"""A mock payment service: it fails each first attempt, declines some cards, and charges once per idempotency key.
+"""A mock payment service: it declines some cards, and charges once per idempotency key.
+
+It responds to each first charge with 503, so the caller cannot tell whether the charge has happened.
 
     payments.py PORT
 """
@@ -7,20 +9,19 @@ import http.server
 import json
 import sys
 
-seen, charged = set(), {}
+charged = {}
 
 
 class Payments(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         key = self.headers["idempotency-key"]
         payment = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        if key not in seen:
-            seen.add(key)
-            return self.respond(503, {"error": "try again"})
         if payment["card"] == "stolen":
             return self.respond(402, {"error": "card refused"})
-        charged.setdefault(key, payment)
-        print("charged", payment["order"], "in all", len(charged), flush=True)
+        if key not in charged:
+            charged[key] = payment
+            print("charged", payment["order"], "in all", len(charged), flush=True)
+            return self.respond(503, {"error": "try again"})
         self.respond(200, {"order": payment["order"], "paid": payment["cents"]})
 
     def respond(self, status, body):

@@ -4,4 +4,4 @@ export PAYMENTS
 step logmill apply
 step logmill produce orders --file orders.ndjson --key-from /order
 consume order.events 3
-step logmill dlq show pay
+step logmill trace orders/0@0

@@ -1,7 +1,8 @@
-//! The batch call: decodes attempts and encodes verdicts, in the layouts that the WIT package defines.
+//! The batch call: decodes attempts and encodes verdicts, in the layouts that `wit/deps/batch/batch.wit`
+//! defines.
 
 use crate::stream::{TimeDomain, Timer};
-use crate::{Header, Message, Retry, Verdict};
+use crate::{Header, Message, Output, Retry, Verdict};
 
 /// The length of absent bytes.
 const NONE: u32 = u32::MAX;
@@ -14,14 +15,20 @@ const VERDICT_BYTES: usize = 1024;
 const FIXED_BYTES: usize = 80;
 const COMPLETE: &str = "the attempt is complete";
 
-const RECORD: u32 = 0;
-const EVENT_TIMER: u32 = 2;
+const RECORD: u16 = 0;
+const EVENT_TIMER: u16 = 2;
 
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
 const DEAD_LETTER: u8 = 2;
 const DROP: u8 = 3;
 const ERROR: u8 = 4;
+
+// The flags for the optional fields of an output.
+const CREATE_TIME: u8 = 1;
+const DELIVER_AT: u8 = 2;
+const TTL: u8 = 4;
+const IDEMPOTENCY_KEY: u8 = 8;
 
 /// The event time, the watermark and the processing time of an attempt, in milliseconds.
 pub(crate) type Times = [u64; 3];
@@ -57,7 +64,8 @@ pub(crate) fn run(
 fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
     let (body, fixed) = attempt.split_last_chunk::<FIXED_BYTES>().expect(COMPLETE);
     let (mut body, mut fixed) = (Reader(body), Reader(fixed));
-    let kind = fixed.u32();
+    let kind = fixed.u16();
+    let is_last_attempt = fixed.u16() != 0;
     let value_bytes = body.take(fixed.u32()).map(<[u8]>::len);
     let key = body.take(fixed.u32()).map(<[u8]>::to_vec);
     let name = text(body.take(fixed.u32())).to_owned();
@@ -67,7 +75,8 @@ fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
     let times = [fixed.u64(), fixed.u64(), fixed.u64()];
     let mut headers = Vec::new();
     while !body.0.is_empty() {
-        headers.push(Header::new(text(body.bytes()), body.bytes().unwrap_or_default()));
+        let name = text(body.bytes()).to_owned();
+        headers.push(Header { name, value: body.bytes().map(<[u8]>::to_vec) });
     }
     attempt.truncate(value_bytes.unwrap_or(0));
     let subject = match kind {
@@ -81,6 +90,7 @@ fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
             create_time_ms: time_ms,
             append_time_ms,
             attempt: number,
+            is_last_attempt,
             first_failed_time_ms,
         }),
         _ => Subject::Timer(Timer {
@@ -90,6 +100,7 @@ fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
             domain: if kind == EVENT_TIMER { TimeDomain::Event } else { TimeDomain::Processing },
             at_ms: time_ms,
             attempt: number,
+            is_last_attempt,
         }),
     };
     (subject, times)
@@ -104,6 +115,11 @@ impl<'a> Reader<'a> {
         let (first, rest) = self.0.split_first_chunk().expect(COMPLETE);
         self.0 = rest;
         *first
+    }
+
+    #[inline]
+    fn u16(&mut self) -> u16 {
+        u16::from_le_bytes(self.array())
     }
 
     #[inline]
@@ -157,16 +173,37 @@ fn put_verdict(out: &mut Vec<u8>, verdict: &Result<Verdict, String>) {
         Ok(Verdict::Done(outputs)) => {
             out.push(DONE);
             for output in outputs {
-                put_bytes(out, output.topic.as_deref().map(str::as_bytes));
-                put_bytes(out, output.key.as_deref());
-                put_bytes(out, output.value.as_deref());
-                out.extend_from_slice(&(output.headers.len() as u32).to_le_bytes());
-                for header in &output.headers {
-                    put_bytes(out, Some(header.name.as_bytes()));
-                    put_bytes(out, Some(&header.value));
-                }
+                put_output(out, output);
             }
         }
+    }
+}
+
+#[inline]
+fn put_output(out: &mut Vec<u8>, output: &Output) {
+    put_bytes(out, output.topic.as_deref().map(str::as_bytes));
+    put_bytes(out, output.key.as_deref());
+    put_bytes(out, output.value.as_deref());
+    out.extend_from_slice(&(output.headers.len() as u32).to_le_bytes());
+    for header in &output.headers {
+        put_bytes(out, Some(header.name.as_bytes()));
+        put_bytes(out, header.value.as_deref());
+    }
+
+    let flags = out.len();
+    out.push(0);
+    let mut put_number = |flag, number: Option<u64>| {
+        if let Some(number) = number {
+            out[flags] |= flag;
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+    };
+    put_number(CREATE_TIME, output.create_time_ms);
+    put_number(DELIVER_AT, output.deliver_at_ms);
+    put_number(TTL, output.ttl_ms);
+    if let Some(key) = &output.idempotency_key {
+        out[flags] |= IDEMPOTENCY_KEY;
+        put_bytes(out, Some(key));
     }
 }
 
@@ -184,7 +221,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::Output;
 
     fn attempt(body: &[u8], short: [u32; 6], long: [u64; 7]) -> Vec<u8> {
         [
@@ -204,7 +240,7 @@ mod tests {
         );
         let mut rest = [
             attempt(b"in", [0, NONE, NONE, 2, 2, 3], [6, 8, u64::MAX, 4, 1, 2, 3]),
-            attempt(b"xkname", [2, 1, 1, 4, 3, 0], [0, 8, 0, 0, 1, 2, 3]),
+            attempt(b"xkname", [2 | 1 << 16, 1, 1, 4, 3, 0], [0, 8, 0, 0, 1, 2, 3]),
         ]
         .into_iter();
         let mut subjects = Vec::new();
@@ -242,6 +278,7 @@ mod tests {
             domain: TimeDomain::Event,
             at_ms: 8,
             attempt: 3,
+            is_last_attempt: true,
         };
         let expected = [
             Subject::Record(first.with_key("k").with_header("h", "v")),
@@ -255,13 +292,17 @@ mod tests {
 
     #[test]
     fn each_verdict_has_its_layout() {
-        let outputs = [Output::to("t").key("").header("h", "v"), Output::new().value("x")];
+        let outputs = [
+            Output::to("t").key("").header("h", "v"),
+            Output::new().value("x").deliver_at(7).idempotency_key("i"),
+        ];
         let cases: [(_, &[u8]); 8] = [
             (Ok(Verdict::done([])), b"\0"),
             (
                 Ok(Verdict::done(outputs)),
-                b"\0\x01\0\0\0t\0\0\0\0\xff\xff\xff\xff\x01\0\0\0\x01\0\0\0h\x01\0\0\0v\
-                  \xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0x\0\0\0\0",
+                b"\0\x01\0\0\0t\0\0\0\0\xff\xff\xff\xff\x01\0\0\0\x01\0\0\0h\x01\0\0\0v\0\
+                  \xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0x\0\0\0\0\
+                  \x0a\x07\0\0\0\0\0\0\0\x01\0\0\0i",
             ),
             (Ok(Verdict::retry("r")), b"\x01\xff\xff\xff\xff\xff\xff\xff\xffr"),
             (Ok(Verdict::retry_after(Duration::from_millis(2), "")), b"\x01\x02\0\0\0\0\0\0\0"),

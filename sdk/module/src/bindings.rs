@@ -10,12 +10,213 @@ pub mod common {
 #[allow(dead_code, clippy::all)]
 pub mod logmill {
     pub mod module {
-        /// The module's log, shown by `logmill module logs`.
+        /// The values that the broker and a module exchange.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod log {
+        pub mod types {
             #[used]
             #[doc(hidden)]
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
+            use super::super::super::_rt;
+            /// Milliseconds since the Unix epoch.
+            pub type Timestamp = u64;
+            /// The deployment's settings for its module (`--config NAME=VALUE`), as names and values.
+            pub type Config = _rt::Vec<(_rt::String, _rt::String)>;
+            /// A named value of a record. Names are case-sensitive, can repeat, and keep their order.
+            #[derive(Clone)]
+            pub struct Header {
+                pub name: _rt::String,
+                /// None is a null value, which only Kafka clients can distinguish from an empty one.
+                pub value: Option<_rt::Vec<u8>>,
+            }
+            impl ::core::fmt::Debug for Header {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Header")
+                        .field("name", &self.name)
+                        .field("value", &self.value)
+                        .finish()
+                }
+            }
+            /// The position of a record in the log.
+            #[derive(Clone)]
+            pub struct Position {
+                pub topic: _rt::String,
+                pub partition: u32,
+                pub offset: u64,
+            }
+            impl ::core::fmt::Debug for Position {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Position")
+                        .field("topic", &self.topic)
+                        .field("partition", &self.partition)
+                        .field("offset", &self.offset)
+                        .finish()
+                }
+            }
+            /// A record that is passed to a module.
+            #[derive(Clone)]
+            pub struct Message {
+                pub topic: _rt::String,
+                pub partition: u32,
+                /// None for a router, which is called before the record is appended.
+                pub offset: Option<u64>,
+                pub key: Option<_rt::Vec<u8>>,
+                /// None in a tombstone.
+                pub value: Option<_rt::Vec<u8>>,
+                pub headers: _rt::Vec<Header>,
+                /// When the producer created the record.
+                pub create_time: Timestamp,
+                /// When the broker appended the record. None for a router.
+                pub append_time: Option<Timestamp>,
+            }
+            impl ::core::fmt::Debug for Message {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Message")
+                        .field("topic", &self.topic)
+                        .field("partition", &self.partition)
+                        .field("offset", &self.offset)
+                        .field("key", &self.key)
+                        .field("value", &self.value)
+                        .field("headers", &self.headers)
+                        .field("create-time", &self.create_time)
+                        .field("append-time", &self.append_time)
+                        .finish()
+                }
+            }
+            /// One attempt at a record or timer. An error, a trap or the verdict `retry` fails the attempt, and the broker makes another
+            /// after a delay.
+            #[repr(C)]
+            #[derive(Clone, Copy)]
+            pub struct Attempt {
+                /// 1 for the first attempt. Waiting for the response to `http.fetch` does not begin a new attempt.
+                pub number: u32,
+                /// Whether the deployment's attempts are used up if this one fails.
+                pub is_last: bool,
+                /// When the first attempt failed. None in the first attempt.
+                pub first_failed_time: Option<Timestamp>,
+            }
+            impl ::core::fmt::Debug for Attempt {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Attempt")
+                        .field("number", &self.number)
+                        .field("is-last", &self.is_last)
+                        .field("first-failed-time", &self.first_failed_time)
+                        .finish()
+                }
+            }
+            /// A record that a module produces. The outputs of one attempt have at most 34 MiB together. An invalid output fails the
+            /// attempt as `invalid-output`.
+            #[derive(Clone)]
+            pub struct Output {
+                /// An alias or topic that the deployment grants with `--out`, or none if it grants exactly one. Any other name fails the
+                /// attempt as `not-granted`.
+                pub topic: Option<_rt::String>,
+                pub key: Option<_rt::Vec<u8>>,
+                /// At most 16 MiB. None is a tombstone.
+                pub value: Option<_rt::Vec<u8>>,
+                /// Headers never delay, expire or deduplicate the output; the fields below do. Names that begin with `dlq-` or
+                /// `logmill-` are reserved for the broker.
+                pub headers: _rt::Vec<Header>,
+                /// The output's create time. None uses `deliver-at` if that is set, and otherwise the time of the input.
+                pub create_time: Option<Timestamp>,
+                /// Delays the output until this time, at most 365 days ahead. A time that has passed delivers it at once.
+                pub deliver_at: Option<Timestamp>,
+                /// The output's time to live, in milliseconds. Queues and modules skip it once it has expired. It is not inherited from
+                /// the input.
+                pub ttl_ms: Option<u64>,
+                /// A topic with a dedupe window stores only the first record with this key. It must not be empty.
+                pub idempotency_key: Option<_rt::Vec<u8>>,
+            }
+            impl ::core::fmt::Debug for Output {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Output")
+                        .field("topic", &self.topic)
+                        .field("key", &self.key)
+                        .field("value", &self.value)
+                        .field("headers", &self.headers)
+                        .field("create-time", &self.create_time)
+                        .field("deliver-at", &self.deliver_at)
+                        .field("ttl-ms", &self.ttl_ms)
+                        .field("idempotency-key", &self.idempotency_key)
+                        .finish()
+                }
+            }
+            /// A request for another attempt.
+            #[derive(Clone)]
+            pub struct Retry {
+                /// The delay in milliseconds, at most 7 days. None uses the deployment's backoff.
+                pub after_ms: Option<u64>,
+                pub reason: _rt::String,
+            }
+            impl ::core::fmt::Debug for Retry {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Retry")
+                        .field("after-ms", &self.after_ms)
+                        .field("reason", &self.reason)
+                        .finish()
+                }
+            }
+            /// A consumer's decision on a record or timer.
+            #[derive(Clone)]
+            pub enum Verdict {
+                /// The record is handled. Its outputs, state changes, claims and requests are committed atomically with the consumer's
+                /// position.
+                Done(_rt::Vec<Output>),
+                /// The attempt has failed, and its state changes are discarded. After the last attempt, the record becomes a dead letter.
+                Retry(Retry),
+                /// The record can never be handled, for this reason. It becomes a dead letter at once.
+                DeadLetter(_rt::String),
+                /// The record is skipped, for this reason. Its claims are committed, and its state changes are discarded.
+                Drop(_rt::String),
+            }
+            impl ::core::fmt::Debug for Verdict {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    match self {
+                        Verdict::Done(e) => {
+                            f.debug_tuple("Verdict::Done").field(e).finish()
+                        }
+                        Verdict::Retry(e) => {
+                            f.debug_tuple("Verdict::Retry").field(e).finish()
+                        }
+                        Verdict::DeadLetter(e) => {
+                            f.debug_tuple("Verdict::DeadLetter").field(e).finish()
+                        }
+                        Verdict::Drop(e) => {
+                            f.debug_tuple("Verdict::Drop").field(e).finish()
+                        }
+                    }
+                }
+            }
+        }
+        /// The services that every module has. They are deterministic, so that a replay gives the same results.
+        #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
+        pub mod host {
+            #[used]
+            #[doc(hidden)]
+            static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
+            use super::super::super::_rt;
+            pub type Timestamp = super::super::super::logmill::module::types::Timestamp;
+            /// The severity of a log line.
             #[repr(u8)]
             #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
             pub enum Level {
@@ -56,16 +257,18 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
+            /// Writes a line to the module's log, which `logmill module logs` shows. An attempt may write 64 KiB; the rest is dropped
+            /// with a warning.
             #[allow(async_fn_in_trait)]
-            pub fn write(level: Level, text: &str) -> () {
+            pub fn log(level: Level, text: &str) -> () {
                 unsafe {
                     let vec0 = text;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/log@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/host@1.0.0")]
                     unsafe extern "C" {
-                        #[link_name = "write"]
+                        #[link_name = "log"]
                         fn wit_import1(_: i32, _: *mut u8, _: usize);
                     }
                     #[cfg(not(target_arch = "wasm32"))]
@@ -75,165 +278,13 @@ pub mod logmill {
                     wit_import1(level.clone() as i32, ptr0.cast_mut(), len0);
                 }
             }
-        }
-        /// Values passed between the broker and a module. Bytes are `list<u8>`.
-        #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod types {
-            #[used]
-            #[doc(hidden)]
-            static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
-            use super::super::super::_rt;
-            /// Milliseconds since the Unix epoch.
-            pub type Timestamp = u64;
-            /// A name and its value. Names can repeat and keep their order.
-            pub type Header = (_rt::String, _rt::Vec<u8>);
-            /// The position of a record.
-            #[derive(Clone)]
-            pub struct Position {
-                pub topic: _rt::String,
-                pub partition: u32,
-                pub offset: u64,
-            }
-            impl ::core::fmt::Debug for Position {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    f.debug_struct("Position")
-                        .field("topic", &self.topic)
-                        .field("partition", &self.partition)
-                        .field("offset", &self.offset)
-                        .finish()
-                }
-            }
-            /// A record as passed to a module.
-            #[derive(Clone)]
-            pub struct Message {
-                /// The record's topic.
-                pub topic: _rt::String,
-                pub partition: u32,
-                /// None for a router, which is called before the record has an offset.
-                pub offset: Option<u64>,
-                pub key: Option<_rt::Vec<u8>>,
-                /// None in a tombstone.
-                pub value: Option<_rt::Vec<u8>>,
-                pub headers: _rt::Vec<Header>,
-                pub create_time: Timestamp,
-                /// None for a router.
-                pub append_time: Option<Timestamp>,
-                /// 1 for the first attempt.
-                pub attempt: u32,
-                /// When the first attempt failed; none in the first.
-                pub first_failed_time: Option<Timestamp>,
-            }
-            impl ::core::fmt::Debug for Message {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    f.debug_struct("Message")
-                        .field("topic", &self.topic)
-                        .field("partition", &self.partition)
-                        .field("offset", &self.offset)
-                        .field("key", &self.key)
-                        .field("value", &self.value)
-                        .field("headers", &self.headers)
-                        .field("create-time", &self.create_time)
-                        .field("append-time", &self.append_time)
-                        .field("attempt", &self.attempt)
-                        .field("first-failed-time", &self.first_failed_time)
-                        .finish()
-                }
-            }
-            /// A record that a module produces.
-            #[derive(Clone)]
-            pub struct Output {
-                /// An alias or topic that the deployment grants; none for its only output.
-                pub topic: Option<_rt::String>,
-                pub key: Option<_rt::Vec<u8>>,
-                pub value: Option<_rt::Vec<u8>>,
-                pub headers: _rt::Vec<Header>,
-            }
-            impl ::core::fmt::Debug for Output {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    f.debug_struct("Output")
-                        .field("topic", &self.topic)
-                        .field("key", &self.key)
-                        .field("value", &self.value)
-                        .field("headers", &self.headers)
-                        .finish()
-                }
-            }
-            /// A request for another attempt.
-            #[derive(Clone)]
-            pub struct RetryRequest {
-                /// Milliseconds to wait, at most 7 days; none uses the deployment's backoff.
-                pub after_ms: Option<u64>,
-                pub reason: _rt::String,
-            }
-            impl ::core::fmt::Debug for RetryRequest {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    f.debug_struct("RetryRequest")
-                        .field("after-ms", &self.after_ms)
-                        .field("reason", &self.reason)
-                        .finish()
-                }
-            }
-            /// A consumer's decision on a record.
-            #[derive(Clone)]
-            pub enum Verdict {
-                /// Handled. The outputs are committed together with this verdict.
-                Done(_rt::Vec<Output>),
-                /// Try again later. The record becomes a dead letter when its attempts run out.
-                Retry(RetryRequest),
-                /// Cannot be processed, for this reason.
-                DeadLetter(_rt::String),
-                /// Dropped, for this reason.
-                Drop(_rt::String),
-            }
-            impl ::core::fmt::Debug for Verdict {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    match self {
-                        Verdict::Done(e) => {
-                            f.debug_tuple("Verdict::Done").field(e).finish()
-                        }
-                        Verdict::Retry(e) => {
-                            f.debug_tuple("Verdict::Retry").field(e).finish()
-                        }
-                        Verdict::DeadLetter(e) => {
-                            f.debug_tuple("Verdict::DeadLetter").field(e).finish()
-                        }
-                        Verdict::Drop(e) => {
-                            f.debug_tuple("Verdict::Drop").field(e).finish()
-                        }
-                    }
-                }
-            }
-            /// The deployment's configuration for the module.
-            pub type Config = _rt::Vec<(_rt::String, _rt::String)>;
-        }
-        /// The time of the call; it does not advance during the call.
-        #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod clock {
-            #[used]
-            #[doc(hidden)]
-            static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
-            pub type Timestamp = super::super::super::logmill::module::types::Timestamp;
             #[allow(unused_unsafe, clippy::all)]
+            /// The current time. It stands still during an attempt, except that it moves when `http.fetch` returns a result.
             #[allow(async_fn_in_trait)]
             pub fn now() -> Timestamp {
                 unsafe {
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/clock@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/host@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "now"]
                         fn wit_import0() -> i64;
@@ -246,17 +297,10 @@ pub mod logmill {
                     ret as u64
                 }
             }
-        }
-        /// Random bytes. If the broker repeats an attempt, the module gets the same bytes.
-        #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod random {
-            #[used]
-            #[doc(hidden)]
-            static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
-            use super::super::super::_rt;
             #[allow(unused_unsafe, clippy::all)]
+            /// Returns `count` unpredictable bytes, at most 1 MiB. When the broker repeats an attempt, it returns the same bytes.
             #[allow(async_fn_in_trait)]
-            pub fn bytes(count: u32) -> _rt::Vec<u8> {
+            pub fn random(count: u32) -> _rt::Vec<u8> {
                 unsafe {
                     #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
                     #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
@@ -271,9 +315,9 @@ pub mod logmill {
                     );
                     let ptr0 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/random@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/host@1.0.0")]
                     unsafe extern "C" {
-                        #[link_name = "bytes"]
+                        #[link_name = "random"]
                         fn wit_import1(_: i32, _: *mut u8);
                     }
                     #[cfg(not(target_arch = "wasm32"))]
@@ -292,14 +336,68 @@ pub mod logmill {
                     result5
                 }
             }
+            #[allow(unused_unsafe, clippy::all)]
+            /// Returns the content of the component's custom section `logmill:source`, which must be its last section. An interpreter
+            /// keeps its program there: components that differ only in this section share their compiled code.
+            ///
+            /// Returns none if there is no such section, or if this instance has already read it.
+            #[allow(async_fn_in_trait)]
+            pub fn source() -> Option<_rt::Vec<u8>> {
+                unsafe {
+                    #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                    #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                    struct RetArea(
+                        [::core::mem::MaybeUninit<
+                            u8,
+                        >; 3 * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let mut ret_area = RetArea(
+                        [::core::mem::MaybeUninit::uninit(); 3
+                            * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let ptr0 = ret_area.0.as_mut_ptr().cast::<u8>();
+                    #[cfg(target_arch = "wasm32")]
+                    #[link(wasm_import_module = "logmill:module/host@1.0.0")]
+                    unsafe extern "C" {
+                        #[link_name = "source"]
+                        fn wit_import1(_: *mut u8);
+                    }
+                    #[cfg(not(target_arch = "wasm32"))]
+                    unsafe extern "C" fn wit_import1(_: *mut u8) {
+                        unreachable!()
+                    }
+                    wit_import1(ptr0);
+                    let l2 = i32::from(*ptr0.add(0).cast::<u8>());
+                    let result6 = match l2 {
+                        0 => None,
+                        1 => {
+                            let e = {
+                                let l3 = *ptr0
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l4 = *ptr0
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let len5 = l4;
+                                <_ as From<
+                                    _rt::Vec<_>,
+                                >>::from(_rt::Vec::from_raw_parts(l3.cast(), len5, len5))
+                            };
+                            Some(e)
+                        }
+                        _ => _rt::invalid_enum_discriminant(),
+                    };
+                    result6
+                }
+            }
         }
     }
 }
 #[rustfmt::skip]
 mod _rt {
     #![allow(dead_code, unused_imports, clippy::all)]
-    pub use alloc_crate::string::String;
     pub use alloc_crate::vec::Vec;
+    pub use alloc_crate::string::String;
     pub fn as_i32<T: AsI32>(t: T) -> i32 {
         t.as_i32()
     }
@@ -359,35 +457,42 @@ mod _rt {
             self as i32
         }
     }
+    pub unsafe fn invalid_enum_discriminant<T>() -> T {
+        if cfg!(debug_assertions) {
+            panic!("invalid enum discriminant")
+        } else {
+            unsafe { core::hint::unreachable_unchecked() }
+        }
+    }
     extern crate alloc as alloc_crate;
 }
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:common:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:sdk:common:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 814] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb1\x05\x01A\x02\x01\
-A\x09\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05leve\
-l\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18l\
-ogmill:module/log@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01\
-o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\
-\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\
-\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-ti\
-me\x01\x0bappend-time\x0a\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\
-\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06\
-output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\
-\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\
-\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\
-\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\x02\x03\0\x01\x09timestamp\x01\
-B\x04\x02\x03\x02\x01\x02\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\
-\x02\x03\0\x1alogmill:module/clock@0.1.1\x05\x03\x01B\x03\x01p}\x01@\x01\x05coun\
-ty\0\0\x04\0\x05bytes\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x04\x04\0\
-\x1blogmill:module/common@0.1.1\x04\0\x0b\x0c\x01\0\x06common\x03\0\0\0G\x09prod\
-ucers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x06\
-0.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 832] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xc3\x05\x01A\x02\x01\
+A\x05\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x04\0\x12\
+logmill:sdk/common\x04\0\x0b\x0c\x01\0\x06common\x03\0\0\0G\x09producers\x01\x0c\
+processed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {
@@ -395,29 +500,32 @@ pub fn __link_custom_section_describing_imports() {
 }
 }
 
-pub mod memory {
+pub mod effects {
 // Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
 // Options used:
-//   * with "logmill:module/types@0.1.1" = "crate::bindings::common::logmill::module::types"
-//   * default-bindings-module: "::logmill_module::guest::memory"
-//   * export-macro-name: export_memory
+//   * with "logmill:module/types@1.0.0" = "crate::bindings::common::logmill::module::types"
+//   * default-bindings-module: "::logmill_module::guest::effects"
+//   * export-macro-name: export_effects
 #[allow(unfulfilled_lint_expectations, unused_imports)]
 use crate::bindings::common::logmill::module::types as __with_name0;
 #[rustfmt::skip]
 #[allow(dead_code, clippy::all)]
 pub mod logmill {
     pub mod module {
-        /// A consumer's state, kept from record to record. Each lane has its own keys and values: for a stream
-        /// module, a lane is a share of all sources, and otherwise one partition of one. Changes are committed together with a `done`; any other verdict discards them.
+        /// The state that all records of a lane share. A lane is one partition of one source topic. For a stream module, it is a
+        /// share of the keys of all sources.
+        ///
+        /// Reads see earlier writes. Writes are committed with the verdict `done`, and discarded otherwise. A name has at most 1 KiB
+        /// and a value at most 1 MiB; more fails the attempt as `state-limit`.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod state {
+        pub mod lane_state {
             #[used]
             #[doc(hidden)]
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             #[allow(unused_unsafe, clippy::all)]
             #[allow(async_fn_in_trait)]
-            pub fn get(key: &str) -> Option<_rt::Vec<u8>> {
+            pub fn get(name: &str) -> Option<_rt::Vec<u8>> {
                 unsafe {
                     #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
                     #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
@@ -430,12 +538,12 @@ pub mod logmill {
                         [::core::mem::MaybeUninit::uninit(); 3
                             * ::core::mem::size_of::<*const u8>()],
                     );
-                    let vec0 = key;
+                    let vec0 = name;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     let ptr1 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/state@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/lane-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "get"]
                         fn wit_import2(_: *mut u8, _: usize, _: *mut u8);
@@ -469,19 +577,17 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
-            /// A key has at most 1 KiB and a value at most 1 MiB. An attempt that exceeds these limits fails as
-            /// `state-limit`. At the limit for a lane's whole state, processing halts until it is raised.
             #[allow(async_fn_in_trait)]
-            pub fn set(key: &str, value: &[u8]) -> () {
+            pub fn set(name: &str, value: &[u8]) -> () {
                 unsafe {
-                    let vec0 = key;
+                    let vec0 = name;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     let vec1 = value;
                     let ptr1 = vec1.as_ptr().cast::<u8>();
                     let len1 = vec1.len();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/state@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/lane-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "set"]
                         fn wit_import2(_: *mut u8, _: usize, _: *mut u8, _: usize);
@@ -500,13 +606,13 @@ pub mod logmill {
             }
             #[allow(unused_unsafe, clippy::all)]
             #[allow(async_fn_in_trait)]
-            pub fn delete(key: &str) -> () {
+            pub fn delete(name: &str) -> () {
                 unsafe {
-                    let vec0 = key;
+                    let vec0 = name;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/state@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/lane-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "delete"]
                         fn wit_import1(_: *mut u8, _: usize);
@@ -519,7 +625,7 @@ pub mod logmill {
                 }
             }
         }
-        /// Lets a consumer do something only once.
+        /// Lets a consumer recognize the duplicates of a record.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
         pub mod idempotency {
             #[used]
@@ -527,30 +633,17 @@ pub mod logmill {
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             pub type Position = super::super::super::__with_name0::Position;
-            #[derive(Clone)]
-            pub enum Claim {
-                /// The key is new. This record claims it if its verdict is `done` or `drop`.
-                First,
-                /// The record at this position claimed the key, within the deployment's window.
-                Seen(Position),
-            }
-            impl ::core::fmt::Debug for Claim {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    match self {
-                        Claim::First => f.debug_tuple("Claim::First").finish(),
-                        Claim::Seen(e) => f.debug_tuple("Claim::Seen").field(e).finish(),
-                    }
-                }
-            }
             #[allow(unused_unsafe, clippy::all)]
-            /// Claims a key of at most 1 KiB for this record; an empty key fails the attempt. Keys are shared by all
-            /// partitions of the deployment. If another record in flight claims the same key, the call is aborted
-            /// here, without counting as an attempt, and repeated from the start once that record has its outcome.
+            /// Claims a key of 1 to 1,024 bytes for the current record. Returns none if the key is new or belongs to this record.
+            /// Otherwise it returns the record that claimed the key within the deployment's idempotency window.
+            ///
+            /// The claim is committed if the verdict is `done` or `drop`. It is also held from the first unsafe `http.fetch` on, for as
+            /// long as that call may have had an effect. All partitions of the deployment share the keys.
+            ///
+            /// If another record is claiming the key at the same moment, this function does not return. The broker discards the
+            /// instance, and repeats the attempt once the other record has its outcome.
             #[allow(async_fn_in_trait)]
-            pub fn claim_key(key: &str) -> Claim {
+            pub fn claim(key: &[u8]) -> Option<Position> {
                 unsafe {
                     #[repr(align(8))]
                     struct RetArea(
@@ -567,9 +660,9 @@ pub mod logmill {
                     let len0 = vec0.len();
                     let ptr1 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/idempotency@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/idempotency@1.0.0")]
                     unsafe extern "C" {
-                        #[link_name = "claim-key"]
+                        #[link_name = "claim"]
                         fn wit_import2(_: *mut u8, _: usize, _: *mut u8);
                     }
                     #[cfg(not(target_arch = "wasm32"))]
@@ -578,11 +671,10 @@ pub mod logmill {
                     }
                     wit_import2(ptr0.cast_mut(), len0, ptr1);
                     let l3 = i32::from(*ptr1.add(0).cast::<u8>());
-                    let v9 = match l3 {
-                        0 => Claim::First,
-                        n => {
-                            debug_assert_eq!(n, 1, "invalid enum discriminant");
-                            let e9 = {
+                    let result9 = match l3 {
+                        0 => None,
+                        1 => {
+                            let e = {
                                 let l4 = *ptr1.add(8).cast::<*mut u8>();
                                 let l5 = *ptr1
                                     .add(8 + 1 * ::core::mem::size_of::<*const u8>())
@@ -605,28 +697,48 @@ pub mod logmill {
                                     offset: l8 as u64,
                                 }
                             };
-                            Claim::Seen(e9)
+                            Some(e)
                         }
+                        _ => _rt::invalid_enum_discriminant(),
                     };
-                    let result10 = v9;
-                    result10
+                    result9
                 }
             }
         }
-        /// Lets a consumer send HTTP requests, to hosts that the deployment grants. They are sent once its `done` is
-        /// durable, and retried with the same `idempotency-key` header until the receiver responds. Any other
-        /// verdict discards them.
+        /// Lets a consumer make HTTP requests to the hosts that its deployment grants with `--allow-http`. Any other host fails the
+        /// attempt as `not-granted`.
+        ///
+        /// The broker sends each request at least once. It retries after a timeout, a lost connection and the statuses 408, 425, 429
+        /// and 5xx. All tries have the same header `idempotency-key`, by which the receiver can recognize duplicates.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
         pub mod http {
             #[used]
             #[doc(hidden)]
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
+            /// A header value that the broker fills in, so that the module never sees it.
+            #[derive(Clone)]
+            pub struct Secret {
+                /// The name under which the deployment grants the secret with `--secret`.
+                pub name: _rt::String,
+                /// The text before the secret, such as `Bearer `.
+                pub prefix: _rt::String,
+            }
+            impl ::core::fmt::Debug for Secret {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Secret")
+                        .field("name", &self.name)
+                        .field("prefix", &self.prefix)
+                        .finish()
+                }
+            }
             #[derive(Clone)]
             pub enum HeaderValue {
                 Text(_rt::String),
-                /// The text before the secret, such as `Bearer `, and the secret's name.
-                Secret((_rt::String, _rt::String)),
+                Secret(Secret),
             }
             impl ::core::fmt::Debug for HeaderValue {
                 fn fmt(
@@ -647,10 +759,10 @@ pub mod logmill {
             pub struct Request {
                 pub method: _rt::String,
                 pub url: _rt::String,
+                /// The broker sets `host`, `content-length`, `idempotency-key` and the headers of the connection. Those names, and names
+                /// that begin with `http-` or `proxy-`, are rejected.
                 pub headers: _rt::Vec<(_rt::String, HeaderValue)>,
                 pub body: _rt::Vec<u8>,
-                /// An alias or topic that the deployment grants; it receives the response.
-                pub reply_to: Option<_rt::String>,
             }
             impl ::core::fmt::Debug for Request {
                 fn fmt(
@@ -662,12 +774,80 @@ pub mod logmill {
                         .field("url", &self.url)
                         .field("headers", &self.headers)
                         .field("body", &self.body)
-                        .field("reply-to", &self.reply_to)
                         .finish()
                 }
             }
+            /// A final response: one with a status that the broker does not retry. Redirects are not followed.
+            #[derive(Clone)]
+            pub struct Response {
+                pub status: u16,
+                /// The names are in lowercase.
+                pub headers: _rt::Vec<(_rt::String, _rt::Vec<u8>)>,
+                pub body: _rt::Vec<u8>,
+            }
+            impl ::core::fmt::Debug for Response {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Response")
+                        .field("status", &self.status)
+                        .field("headers", &self.headers)
+                        .field("body", &self.body)
+                        .finish()
+                }
+            }
+            /// Why a call has no response: its tries ran out, the response was too large, its host is no longer granted, or it was
+            /// rejected after a try that may have arrived.
+            #[derive(Clone)]
+            pub struct Failure {
+                /// A description for people.
+                pub reason: _rt::String,
+                /// The status of the last try, if the receiver responded to it.
+                pub status: Option<u16>,
+                /// Whether the receiver may have acted on the request. If so, return `retry` or an error: the next attempt sends the same
+                /// request with the same idempotency key.
+                pub may_have_arrived: bool,
+            }
+            impl ::core::fmt::Debug for Failure {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Failure")
+                        .field("reason", &self.reason)
+                        .field("status", &self.status)
+                        .field("may-have-arrived", &self.may_have_arrived)
+                        .finish()
+                }
+            }
+            /// The state of a call.
+            #[derive(Clone)]
+            pub enum Progress {
+                /// The result is not known yet. Return from the handler at once, with any verdict or error.
+                Pending,
+                Responded(Response),
+                Failed(Failure),
+            }
+            impl ::core::fmt::Debug for Progress {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    match self {
+                        Progress::Pending => f.debug_tuple("Progress::Pending").finish(),
+                        Progress::Responded(e) => {
+                            f.debug_tuple("Progress::Responded").field(e).finish()
+                        }
+                        Progress::Failed(e) => {
+                            f.debug_tuple("Progress::Failed").field(e).finish()
+                        }
+                    }
+                }
+            }
             #[allow(unused_unsafe, clippy::all)]
-            /// If the deployment doesn't grant the host, the attempt fails as `not-granted`.
+            /// Sends a request after the verdict `done` is durable, and ignores the response. Any other verdict discards the request.
+            /// A request that is rejected, or whose tries run out, becomes a dead letter of the deployment.
             #[allow(async_fn_in_trait)]
             pub fn send(request: &Request) -> () {
                 unsafe {
@@ -676,7 +856,6 @@ pub mod logmill {
                         url: url0,
                         headers: headers0,
                         body: body0,
-                        reply_to: reply_to0,
                     } = request;
                     let vec1 = method0;
                     let ptr1 = vec1.as_ptr().cast::<u8>();
@@ -723,8 +902,8 @@ pub mod logmill {
                                     *base
                                         .add(2 * ::core::mem::size_of::<*const u8>())
                                         .cast::<u8>() = (1i32) as u8;
-                                    let (t6_0, t6_1) = e;
-                                    let vec7 = t6_0;
+                                    let Secret { name: name6, prefix: prefix6 } = e;
+                                    let vec7 = name6;
                                     let ptr7 = vec7.as_ptr().cast::<u8>();
                                     let len7 = vec7.len();
                                     *base
@@ -733,7 +912,7 @@ pub mod logmill {
                                     *base
                                         .add(3 * ::core::mem::size_of::<*const u8>())
                                         .cast::<*mut u8>() = ptr7.cast_mut();
-                                    let vec8 = t6_1;
+                                    let vec8 = prefix6;
                                     let ptr8 = vec8.as_ptr().cast::<u8>();
                                     let len8 = vec8.len();
                                     *base
@@ -749,20 +928,166 @@ pub mod logmill {
                     let vec10 = body0;
                     let ptr10 = vec10.as_ptr().cast::<u8>();
                     let len10 = vec10.len();
-                    let (result12_0, result12_1, result12_2) = match reply_to0 {
-                        Some(e) => {
-                            let vec11 = e;
-                            let ptr11 = vec11.as_ptr().cast::<u8>();
-                            let len11 = vec11.len();
-                            (1i32, ptr11.cast_mut(), len11)
-                        }
-                        None => (0i32, ::core::ptr::null_mut(), 0usize),
-                    };
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/http@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/http@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "send"]
+                        fn wit_import11(
+                            _: *mut u8,
+                            _: usize,
+                            _: *mut u8,
+                            _: usize,
+                            _: *mut u8,
+                            _: usize,
+                            _: *mut u8,
+                            _: usize,
+                        );
+                    }
+                    #[cfg(not(target_arch = "wasm32"))]
+                    unsafe extern "C" fn wit_import11(
+                        _: *mut u8,
+                        _: usize,
+                        _: *mut u8,
+                        _: usize,
+                        _: *mut u8,
+                        _: usize,
+                        _: *mut u8,
+                        _: usize,
+                    ) {
+                        unreachable!()
+                    }
+                    wit_import11(
+                        ptr1.cast_mut(),
+                        len1,
+                        ptr2.cast_mut(),
+                        len2,
+                        result9,
+                        len9,
+                        ptr10.cast_mut(),
+                        len10,
+                    );
+                }
+            }
+            #[allow(unused_unsafe, clippy::all)]
+            /// Makes a call whose result the handler needs. `name` has 1 to 128 bytes, and identifies the call within its record or
+            /// timer.
+            ///
+            /// **The handler runs again for each call.** The first time, this function returns `pending`. The broker then discards the
+            /// verdict and the state changes of the run, stores the request durably and sends it. Once it has the result, it calls the
+            /// handler again from its start, and this function returns the stored result. Each run sees the same random bytes, and the
+            /// same time and table rows before each stored call. State is always current.
+            ///
+            /// A `safe` call has no effect on its receiver, so the broker may repeat or change it freely. An unsafe call is *pinned*
+            /// unless it certainly had no effect. Every later run, also of a later attempt or version, must repeat the pinned calls
+            /// with the same name, method, URL and body. It then gets their stored responses; a call without one is sent again with the
+            /// same idempotency key. A run that does not repeat them makes its record the dead letter `call-changed`, and sends nothing.
+            ///
+            /// The attempt fails as `invalid-call` if the request is malformed, if the run has already used the name or made 32 calls,
+            /// or if the deployment is ordered by key and the run has read `lane-state`, which other keys could change during the wait.
+            /// The URL and headers have at most 64 KiB, and the body 16 MiB. The responses of one record have at most 16 MiB together,
+            /// and count towards the limit of its outputs.
+            #[allow(async_fn_in_trait)]
+            pub fn fetch(name: &str, request: &Request, safe: bool) -> Progress {
+                unsafe {
+                    #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                    #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                    struct RetArea(
+                        [::core::mem::MaybeUninit<
+                            u8,
+                        >; 6 * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let mut ret_area = RetArea(
+                        [::core::mem::MaybeUninit::uninit(); 6
+                            * ::core::mem::size_of::<*const u8>()],
+                    );
+                    let vec0 = name;
+                    let ptr0 = vec0.as_ptr().cast::<u8>();
+                    let len0 = vec0.len();
+                    let Request {
+                        method: method1,
+                        url: url1,
+                        headers: headers1,
+                        body: body1,
+                    } = request;
+                    let vec2 = method1;
+                    let ptr2 = vec2.as_ptr().cast::<u8>();
+                    let len2 = vec2.len();
+                    let vec3 = url1;
+                    let ptr3 = vec3.as_ptr().cast::<u8>();
+                    let len3 = vec3.len();
+                    let vec10 = headers1;
+                    let len10 = vec10.len();
+                    let layout10 = _rt::alloc::Layout::from_size_align(
+                            vec10.len() * (7 * ::core::mem::size_of::<*const u8>()),
+                            ::core::mem::size_of::<*const u8>(),
+                        )
+                        .unwrap();
+                    let (result10, _cleanup10) = wit_bindgen::rt::Cleanup::new(layout10);
+                    for (i, e) in vec10.into_iter().enumerate() {
+                        let base = result10
+                            .add(i * (7 * ::core::mem::size_of::<*const u8>()));
+                        {
+                            let (t4_0, t4_1) = e;
+                            let vec5 = t4_0;
+                            let ptr5 = vec5.as_ptr().cast::<u8>();
+                            let len5 = vec5.len();
+                            *base
+                                .add(::core::mem::size_of::<*const u8>())
+                                .cast::<usize>() = len5;
+                            *base.add(0).cast::<*mut u8>() = ptr5.cast_mut();
+                            match t4_1 {
+                                HeaderValue::Text(e) => {
+                                    *base
+                                        .add(2 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<u8>() = (0i32) as u8;
+                                    let vec6 = e;
+                                    let ptr6 = vec6.as_ptr().cast::<u8>();
+                                    let len6 = vec6.len();
+                                    *base
+                                        .add(4 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>() = len6;
+                                    *base
+                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<*mut u8>() = ptr6.cast_mut();
+                                }
+                                HeaderValue::Secret(e) => {
+                                    *base
+                                        .add(2 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<u8>() = (1i32) as u8;
+                                    let Secret { name: name7, prefix: prefix7 } = e;
+                                    let vec8 = name7;
+                                    let ptr8 = vec8.as_ptr().cast::<u8>();
+                                    let len8 = vec8.len();
+                                    *base
+                                        .add(4 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>() = len8;
+                                    *base
+                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<*mut u8>() = ptr8.cast_mut();
+                                    let vec9 = prefix7;
+                                    let ptr9 = vec9.as_ptr().cast::<u8>();
+                                    let len9 = vec9.len();
+                                    *base
+                                        .add(6 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>() = len9;
+                                    *base
+                                        .add(5 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<*mut u8>() = ptr9.cast_mut();
+                                }
+                            }
+                        }
+                    }
+                    let vec11 = body1;
+                    let ptr11 = vec11.as_ptr().cast::<u8>();
+                    let len11 = vec11.len();
+                    let ptr12 = ret_area.0.as_mut_ptr().cast::<u8>();
+                    #[cfg(target_arch = "wasm32")]
+                    #[link(wasm_import_module = "logmill:module/http@1.0.0")]
+                    unsafe extern "C" {
+                        #[link_name = "fetch"]
                         fn wit_import13(
+                            _: *mut u8,
+                            _: usize,
                             _: *mut u8,
                             _: usize,
                             _: *mut u8,
@@ -773,7 +1098,6 @@ pub mod logmill {
                             _: usize,
                             _: i32,
                             _: *mut u8,
-                            _: usize,
                         );
                     }
                     #[cfg(not(target_arch = "wasm32"))]
@@ -786,25 +1110,151 @@ pub mod logmill {
                         _: usize,
                         _: *mut u8,
                         _: usize,
-                        _: i32,
                         _: *mut u8,
                         _: usize,
+                        _: i32,
+                        _: *mut u8,
                     ) {
                         unreachable!()
                     }
                     wit_import13(
-                        ptr1.cast_mut(),
-                        len1,
+                        ptr0.cast_mut(),
+                        len0,
                         ptr2.cast_mut(),
                         len2,
-                        result9,
-                        len9,
-                        ptr10.cast_mut(),
+                        ptr3.cast_mut(),
+                        len3,
+                        result10,
                         len10,
-                        result12_0,
-                        result12_1,
-                        result12_2,
+                        ptr11.cast_mut(),
+                        len11,
+                        match &safe {
+                            true => 1,
+                            false => 0,
+                        },
+                        ptr12,
                     );
+                    let l14 = i32::from(*ptr12.add(0).cast::<u8>());
+                    let v34 = match l14 {
+                        0 => Progress::Pending,
+                        1 => {
+                            let e34 = {
+                                let l15 = i32::from(
+                                    *ptr12
+                                        .add(::core::mem::size_of::<*const u8>())
+                                        .cast::<u16>(),
+                                );
+                                let l16 = *ptr12
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l17 = *ptr12
+                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let base24 = l16;
+                                let len24 = l17;
+                                let mut result24 = _rt::Vec::with_capacity(len24);
+                                for i in 0..len24 {
+                                    let base = base24
+                                        .add(i * (4 * ::core::mem::size_of::<*const u8>()));
+                                    let e24 = {
+                                        let l18 = *base.add(0).cast::<*mut u8>();
+                                        let l19 = *base
+                                            .add(::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        let len20 = l19;
+                                        let bytes20 = _rt::Vec::from_raw_parts(
+                                            l18.cast(),
+                                            len20,
+                                            len20,
+                                        );
+                                        let l21 = *base
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l22 = *base
+                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        let len23 = l22;
+                                        (
+                                            _rt::string_lift(bytes20),
+                                            <_ as From<
+                                                _rt::Vec<_>,
+                                            >>::from(_rt::Vec::from_raw_parts(l21.cast(), len23, len23)),
+                                        )
+                                    };
+                                    result24.push(e24);
+                                }
+                                _rt::cabi_dealloc(
+                                    base24,
+                                    len24 * (4 * ::core::mem::size_of::<*const u8>()),
+                                    ::core::mem::size_of::<*const u8>(),
+                                );
+                                let l25 = *ptr12
+                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l26 = *ptr12
+                                    .add(5 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let len27 = l26;
+                                Response {
+                                    status: l15 as u16,
+                                    headers: result24,
+                                    body: <_ as From<
+                                        _rt::Vec<_>,
+                                    >>::from(_rt::Vec::from_raw_parts(l25.cast(), len27, len27)),
+                                }
+                            };
+                            Progress::Responded(e34)
+                        }
+                        n => {
+                            debug_assert_eq!(n, 2, "invalid enum discriminant");
+                            let e34 = {
+                                let l28 = *ptr12
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l29 = *ptr12
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let len30 = l29;
+                                let bytes30 = _rt::Vec::from_raw_parts(
+                                    l28.cast(),
+                                    len30,
+                                    len30,
+                                );
+                                let l31 = i32::from(
+                                    *ptr12
+                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<u8>(),
+                                );
+                                let l33 = i32::from(
+                                    *ptr12
+                                        .add(4 + 3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<u8>(),
+                                );
+                                Failure {
+                                    reason: _rt::string_lift(bytes30),
+                                    status: match l31 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l32 = i32::from(
+                                                    *ptr12
+                                                        .add(2 + 3 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<u16>(),
+                                                );
+                                                l32 as u16
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
+                                    may_have_arrived: _rt::bool_lift(l33 as u8),
+                                }
+                            };
+                            Progress::Failed(e34)
+                        }
+                    };
+                    let result35 = v34;
+                    result35
                 }
             }
         }
@@ -830,39 +1280,64 @@ mod _rt {
     }
     pub use alloc_crate::string::String;
     pub use alloc_crate::alloc;
+    pub unsafe fn cabi_dealloc(ptr: *mut u8, size: usize, align: usize) {
+        if size == 0 {
+            return;
+        }
+        unsafe {
+            let layout = alloc::Layout::from_size_align_unchecked(size, align);
+            alloc::dealloc(ptr, layout);
+        }
+    }
+    pub unsafe fn bool_lift(val: u8) -> bool {
+        if cfg!(debug_assertions) {
+            match val {
+                0 => false,
+                1 => true,
+                _ => panic!("invalid bool discriminant"),
+            }
+        } else {
+            val != 0
+        }
+    }
     extern crate alloc as alloc_crate;
 }
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:sdk:memory:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:sdk:effects:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 960] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xc3\x06\x01A\x02\x01\
-A\x09\x01B\x08\x01p}\x01k\0\x01@\x01\x03keys\0\x01\x04\0\x03get\x01\x02\x01@\x02\
-\x03keys\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x03keys\x01\0\x04\0\x06d\
-elete\x01\x04\x03\0\x1alogmill:module/state@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09t\
-imestamp\x03\0\0\x01p}\x01o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topic\
-s\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01\
-k\x01\x01r\x0a\x05topics\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07\
-headers\x09\x0bcreate-time\x01\x0bappend-time\x0a\x07attempty\x11first-failed-ti\
-me\x0a\x04\0\x07message\x03\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05valu\
-e\x08\x07headers\x09\x04\0\x06output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reaso\
-ns\x04\0\x0dretry-request\x03\0\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\
-\x01\x11\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02\
-ss\x01p\x15\x04\0\x06config\x03\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\
-\x02\x03\0\x01\x08position\x01B\x06\x02\x03\x02\x01\x02\x04\0\x08position\x03\0\0\
-\x01q\x02\x05first\0\0\x04seen\x01\x01\0\x04\0\x05claim\x03\0\x02\x01@\x01\x03ke\
-ys\0\x03\x04\0\x09claim-key\x01\x04\x03\0\x20logmill:module/idempotency@0.1.1\x05\
-\x03\x01B\x0b\x01o\x02ss\x01q\x02\x04text\x01s\0\x06secret\x01\0\0\x04\0\x0chead\
-er-value\x03\0\x01\x01o\x02s\x02\x01p\x03\x01p}\x01ks\x01r\x05\x06methods\x03url\
-s\x07headers\x04\x04body\x05\x08reply-to\x06\x04\0\x07request\x03\0\x07\x01@\x01\
-\x07request\x08\x01\0\x04\0\x04send\x01\x09\x03\0\x19logmill:module/http@0.1.1\x05\
-\x04\x04\0\x12logmill:sdk/memory\x04\0\x0b\x0c\x01\0\x06memory\x03\0\0\0G\x09pro\
-ducers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x06\
-0.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1217] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xc3\x08\x01A\x02\x01\
+A\x09\x01B\x08\x01p}\x01k\0\x01@\x01\x04names\0\x01\x04\0\x03get\x01\x02\x01@\x02\
+\x04names\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x04names\x01\0\x04\0\x06\
+delete\x01\x04\x03\0\x1flogmill:module/lane-state@1.0.0\x05\0\x01B\x1a\x01w\x04\0\
+\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06config\x03\0\x03\x01p}\x01k\x05\
+\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\x07\x01r\x03\x05topics\x09\
+partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01kw\x01p\x08\x01k\x01\x01r\x08\
+\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05value\x06\x07headers\x0c\x0b\
+create-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\0\x0e\x01r\x03\x06number\
+y\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07attempt\x03\0\x10\x01ks\x01r\x08\
+\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\x0bcreate-time\x0d\x0adeliv\
+er-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\x06output\x03\0\x13\x01r\x02\
+\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\x01p\x14\x01q\x04\x04done\x01\
+\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07verdict\x03\
+\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\x01\x02\x03\0\x01\x08position\x01\
+B\x06\x02\x03\x02\x01\x02\x04\0\x08position\x03\0\0\x01p}\x01k\x01\x01@\x01\x03k\
+ey\x02\0\x03\x04\0\x05claim\x01\x04\x03\0\x20logmill:module/idempotency@1.0.0\x05\
+\x03\x01B\x16\x01r\x02\x04names\x06prefixs\x04\0\x06secret\x03\0\0\x01q\x02\x04t\
+ext\x01s\0\x06secret\x01\x01\0\x04\0\x0cheader-value\x03\0\x02\x01o\x02s\x03\x01\
+p\x04\x01p}\x01r\x04\x06methods\x03urls\x07headers\x05\x04body\x06\x04\0\x07requ\
+est\x03\0\x07\x01o\x02s\x06\x01p\x09\x01r\x03\x06status{\x07headers\x0a\x04body\x06\
+\x04\0\x08response\x03\0\x0b\x01k{\x01r\x03\x06reasons\x06status\x0d\x10may-have\
+-arrived\x7f\x04\0\x07failure\x03\0\x0e\x01q\x03\x07pending\0\0\x09responded\x01\
+\x0c\0\x06failed\x01\x0f\0\x04\0\x08progress\x03\0\x10\x01@\x01\x07request\x08\x01\
+\0\x04\0\x04send\x01\x12\x01@\x03\x04names\x07request\x08\x04safe\x7f\0\x11\x04\0\
+\x05fetch\x01\x13\x03\0\x19logmill:module/http@1.0.0\x05\x04\x04\0\x13logmill:sd\
+k/effects\x04\0\x0b\x0d\x01\0\x07effects\x03\0\0\0G\x09producers\x01\x0cprocesse\
+d-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {
@@ -873,7 +1348,7 @@ pub fn __link_custom_section_describing_imports() {
 pub mod timers {
 // Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
 // Options used:
-//   * with "logmill:module/types@0.1.1" = "crate::bindings::common::logmill::module::types"
+//   * with "logmill:module/types@1.0.0" = "crate::bindings::common::logmill::module::types"
 //   * default-bindings-module: "::logmill_module::guest::timers"
 //   * export-macro-name: export_timers
 //   * pub-export-macro
@@ -883,67 +1358,69 @@ use crate::bindings::common::logmill::module::types as __with_name0;
 #[allow(dead_code, clippy::all)]
 pub mod logmill {
     pub mod module {
-        /// The entries of the key of the record or timer being handled, shared by all source topics. Changes are
-        /// committed together with a `done`; any other verdict discards them. If the record has no key, the
-        /// attempt fails as `missing-key`; if its key has more than 4 KiB, as `state-limit`.
+        /// The state of a stream module: named entries that belong to the key of the current record or timer. All source topics share
+        /// them.
+        ///
+        /// Reads see earlier writes. Writes are committed with the verdict `done`, and discarded otherwise. A name has at most 1 KiB,
+        /// a value at most 1 MiB, and the record's key at most 4 KiB; more fails the attempt as `state-limit`. If the record has no
+        /// key, the functions for entries fail the attempt as `missing-key`.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod keyed {
+        pub mod keyed_state {
             #[used]
             #[doc(hidden)]
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             pub type Timestamp = super::super::super::__with_name0::Timestamp;
-            /// A clock. `processing` is the append time of the lane's oldest unread record, or the wall clock if
-            /// there is none. `event` is the watermark.
-            #[repr(u8)]
-            #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
-            pub enum Time {
-                Processing,
-                Event,
-            }
-            impl ::core::fmt::Debug for Time {
-                fn fmt(
-                    &self,
-                    f: &mut ::core::fmt::Formatter<'_>,
-                ) -> ::core::fmt::Result {
-                    match self {
-                        Time::Processing => f.debug_tuple("Time::Processing").finish(),
-                        Time::Event => f.debug_tuple("Time::Event").finish(),
-                    }
-                }
-            }
-            impl Time {
-                #[doc(hidden)]
-                pub unsafe fn _lift(val: u8) -> Time {
-                    if !cfg!(debug_assertions) {
-                        return unsafe { ::core::mem::transmute(val) };
-                    }
-                    match val {
-                        0 => Time::Processing,
-                        1 => Time::Event,
-                        _ => panic!("invalid enum discriminant"),
-                    }
-                }
-            }
-            /// An entry is removed once its clock is later than `at`, before the next record is handled. With
-            /// `call`, it is a timer: `on-timer` gets it. Without, this is a time to live.
-            #[repr(C)]
+            /// A time on one of the lane's two clocks. It is due once that clock is later than it.
             #[derive(Clone, Copy)]
-            pub struct Due {
-                pub time: Time,
-                pub at: Timestamp,
-                pub call: bool,
+            pub enum Due {
+                /// Compared with `clocks.processing-time`.
+                ProcessingTime(Timestamp),
+                /// Compared with `clocks.watermark`.
+                EventTime(Timestamp),
             }
             impl ::core::fmt::Debug for Due {
                 fn fmt(
                     &self,
                     f: &mut ::core::fmt::Formatter<'_>,
                 ) -> ::core::fmt::Result {
-                    f.debug_struct("Due")
-                        .field("time", &self.time)
-                        .field("at", &self.at)
-                        .field("call", &self.call)
-                        .finish()
+                    match self {
+                        Due::ProcessingTime(e) => {
+                            f.debug_tuple("Due::ProcessingTime").field(e).finish()
+                        }
+                        Due::EventTime(e) => {
+                            f.debug_tuple("Due::EventTime").field(e).finish()
+                        }
+                    }
+                }
+            }
+            /// How long an entry exists.
+            #[derive(Clone, Copy)]
+            pub enum Lifetime {
+                /// The entry stays until it is replaced or deleted.
+                Permanent,
+                /// The entry is removed when it is due.
+                Expires(Due),
+                /// The entry is removed when it is due, and passed to `timers.on-timer`. A timer that sets itself again on the same clock
+                /// must choose a later time.
+                Timer(Due),
+            }
+            impl ::core::fmt::Debug for Lifetime {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    match self {
+                        Lifetime::Permanent => {
+                            f.debug_tuple("Lifetime::Permanent").finish()
+                        }
+                        Lifetime::Expires(e) => {
+                            f.debug_tuple("Lifetime::Expires").field(e).finish()
+                        }
+                        Lifetime::Timer(e) => {
+                            f.debug_tuple("Lifetime::Timer").field(e).finish()
+                        }
+                    }
                 }
             }
             #[derive(Clone)]
@@ -959,6 +1436,30 @@ pub mod logmill {
                     f.debug_struct("Entry")
                         .field("name", &self.name)
                         .field("value", &self.value)
+                        .finish()
+                }
+            }
+            /// The clocks of the current record or timer. In a deployment without event time, all three are the processing time.
+            #[repr(C)]
+            #[derive(Clone, Copy)]
+            pub struct Clocks {
+                /// The event time of the record. For a timer, its due time if that is an event time, and otherwise the watermark.
+                pub event_time: Timestamp,
+                /// The event time up to which the lane considers its input complete. Records with an earlier event time are late.
+                pub watermark: Timestamp,
+                /// The append time of the lane's oldest unread record, or the wall clock if there is none. Compute timeouts from this
+                /// clock: unlike `host.now`, it stays with the records while the lane works through a backlog.
+                pub processing_time: Timestamp,
+            }
+            impl ::core::fmt::Debug for Clocks {
+                fn fmt(
+                    &self,
+                    f: &mut ::core::fmt::Formatter<'_>,
+                ) -> ::core::fmt::Result {
+                    f.debug_struct("Clocks")
+                        .field("event-time", &self.event_time)
+                        .field("watermark", &self.watermark)
+                        .field("processing-time", &self.processing_time)
                         .finish()
                 }
             }
@@ -982,7 +1483,7 @@ pub mod logmill {
                     let len0 = vec0.len();
                     let ptr1 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "get"]
                         fn wit_import2(_: *mut u8, _: usize, _: *mut u8);
@@ -1016,10 +1517,9 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
-            /// Replaces the entry and its due time. A name has at most 1 KiB and a value at most 1 MiB. A timer
-            /// that sets itself again on the same clock must choose a later time.
+            /// Creates or replaces an entry, together with its lifetime.
             #[allow(async_fn_in_trait)]
-            pub fn set(name: &str, value: &[u8], due: Option<Due>) -> () {
+            pub fn set(name: &str, value: &[u8], lifetime: Lifetime) -> () {
                 unsafe {
                     let vec0 = name;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
@@ -1027,26 +1527,28 @@ pub mod logmill {
                     let vec1 = value;
                     let ptr1 = vec1.as_ptr().cast::<u8>();
                     let len1 = vec1.len();
-                    let (result3_0, result3_1, result3_2, result3_3) = match due {
-                        Some(e) => {
-                            let Due { time: time2, at: at2, call: call2 } = e;
-                            (
-                                1i32,
-                                time2.clone() as i32,
-                                _rt::as_i64(at2),
-                                match call2 {
-                                    true => 1,
-                                    false => 0,
-                                },
-                            )
+                    let (result4_0, result4_1, result4_2) = match lifetime {
+                        Lifetime::Permanent => (0i32, 0i32, 0i64),
+                        Lifetime::Expires(e) => {
+                            let (result2_0, result2_1) = match e {
+                                Due::ProcessingTime(e) => (0i32, _rt::as_i64(e)),
+                                Due::EventTime(e) => (1i32, _rt::as_i64(e)),
+                            };
+                            (1i32, result2_0, result2_1)
                         }
-                        None => (0i32, 0i32, 0i64, 0i32),
+                        Lifetime::Timer(e) => {
+                            let (result3_0, result3_1) = match e {
+                                Due::ProcessingTime(e) => (0i32, _rt::as_i64(e)),
+                                Due::EventTime(e) => (1i32, _rt::as_i64(e)),
+                            };
+                            (2i32, result3_0, result3_1)
+                        }
                     };
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "set"]
-                        fn wit_import4(
+                        fn wit_import5(
                             _: *mut u8,
                             _: usize,
                             _: *mut u8,
@@ -1054,11 +1556,10 @@ pub mod logmill {
                             _: i32,
                             _: i32,
                             _: i64,
-                            _: i32,
                         );
                     }
                     #[cfg(not(target_arch = "wasm32"))]
-                    unsafe extern "C" fn wit_import4(
+                    unsafe extern "C" fn wit_import5(
                         _: *mut u8,
                         _: usize,
                         _: *mut u8,
@@ -1066,24 +1567,22 @@ pub mod logmill {
                         _: i32,
                         _: i32,
                         _: i64,
-                        _: i32,
                     ) {
                         unreachable!()
                     }
-                    wit_import4(
+                    wit_import5(
                         ptr0.cast_mut(),
                         len0,
                         ptr1.cast_mut(),
                         len1,
-                        result3_0,
-                        result3_1,
-                        result3_2,
-                        result3_3,
+                        result4_0,
+                        result4_1,
+                        result4_2,
                     );
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
-            /// Removes the entry, which cancels its timer.
+            /// Removes an entry, which cancels its timer.
             #[allow(async_fn_in_trait)]
             pub fn delete(name: &str) -> () {
                 unsafe {
@@ -1091,7 +1590,7 @@ pub mod logmill {
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "delete"]
                         fn wit_import1(_: *mut u8, _: usize);
@@ -1104,8 +1603,8 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
-            /// The entries whose names begin with `prefix` and are greater than `after`, sorted by name: at most
-            /// `max`, 1,000, or about 1 MiB. An empty list is the end. `max` must be at least 1.
+            /// Returns the entries whose names begin with `prefix` and are greater than `after`, sorted by name. `max` must be at least
+            /// 1. A page has at most `max` entries, at most 1,000, and about 1 MiB. An empty page is the end.
             #[allow(async_fn_in_trait)]
             pub fn scan(prefix: &str, after: Option<&str>, max: u32) -> _rt::Vec<Entry> {
                 unsafe {
@@ -1134,7 +1633,7 @@ pub mod logmill {
                     };
                     let ptr3 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
                         #[link_name = "scan"]
                         fn wit_import4(
@@ -1211,78 +1710,10 @@ pub mod logmill {
                 }
             }
             #[allow(unused_unsafe, clippy::all)]
-            /// The event time of the record, the due time of an event-time timer, or the watermark for any other
-            /// timer. In a deployment without event time, this is the processing time.
+            /// Returns the latest value of a key in a table, or none if it has none or was deleted. A table is a topic that the
+            /// deployment lists with `--table`; any other name fails the attempt as `not-granted`.
             #[allow(async_fn_in_trait)]
-            pub fn event_time() -> Timestamp {
-                unsafe {
-                    #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
-                    unsafe extern "C" {
-                        #[link_name = "event-time"]
-                        fn wit_import0() -> i64;
-                    }
-                    #[cfg(not(target_arch = "wasm32"))]
-                    unsafe extern "C" fn wit_import0() -> i64 {
-                        unreachable!()
-                    }
-                    let ret = wit_import0();
-                    ret as u64
-                }
-            }
-            #[allow(unused_unsafe, clippy::all)]
-            /// Records with an earlier event time are late. In a deployment without event time, this is the
-            /// processing time.
-            #[allow(async_fn_in_trait)]
-            pub fn watermark() -> Timestamp {
-                unsafe {
-                    #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
-                    unsafe extern "C" {
-                        #[link_name = "watermark"]
-                        fn wit_import0() -> i64;
-                    }
-                    #[cfg(not(target_arch = "wasm32"))]
-                    unsafe extern "C" fn wit_import0() -> i64 {
-                        unreachable!()
-                    }
-                    let ret = wit_import0();
-                    ret as u64
-                }
-            }
-            #[allow(unused_unsafe, clippy::all)]
-            /// The lane's processing time, from which to compute a timeout. Unlike `clock.now`, it stays with
-            /// the records while the lane works through a backlog.
-            #[allow(async_fn_in_trait)]
-            pub fn processing_time() -> Timestamp {
-                unsafe {
-                    #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/keyed@0.1.1")]
-                    unsafe extern "C" {
-                        #[link_name = "processing-time"]
-                        fn wit_import0() -> i64;
-                    }
-                    #[cfg(not(target_arch = "wasm32"))]
-                    unsafe extern "C" fn wit_import0() -> i64 {
-                        unreachable!()
-                    }
-                    let ret = wit_import0();
-                    ret as u64
-                }
-            }
-        }
-        /// Looks up the topics that the deployment declares as tables.
-        #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-        pub mod tables {
-            #[used]
-            #[doc(hidden)]
-            static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
-            use super::super::super::_rt;
-            #[allow(unused_unsafe, clippy::all)]
-            /// The latest value of a key; none after a tombstone. If the topic is not one of the deployment's
-            /// tables, the attempt fails as `not-granted`.
-            #[allow(async_fn_in_trait)]
-            pub fn get(topic: &str, key: &[u8]) -> Option<_rt::Vec<u8>> {
+            pub fn lookup(table: &str, key: &[u8]) -> Option<_rt::Vec<u8>> {
                 unsafe {
                     #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
                     #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
@@ -1295,7 +1726,7 @@ pub mod logmill {
                         [::core::mem::MaybeUninit::uninit(); 3
                             * ::core::mem::size_of::<*const u8>()],
                     );
-                    let vec0 = topic;
+                    let vec0 = table;
                     let ptr0 = vec0.as_ptr().cast::<u8>();
                     let len0 = vec0.len();
                     let vec1 = key;
@@ -1303,9 +1734,9 @@ pub mod logmill {
                     let len1 = vec1.len();
                     let ptr2 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/tables@0.1.1")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
                     unsafe extern "C" {
-                        #[link_name = "get"]
+                        #[link_name = "lookup"]
                         fn wit_import3(
                             _: *mut u8,
                             _: usize,
@@ -1348,6 +1779,36 @@ pub mod logmill {
                     result8
                 }
             }
+            #[allow(unused_unsafe, clippy::all)]
+            #[allow(async_fn_in_trait)]
+            pub fn get_clocks() -> Clocks {
+                unsafe {
+                    #[repr(align(8))]
+                    struct RetArea([::core::mem::MaybeUninit<u8>; 24]);
+                    let mut ret_area = RetArea([::core::mem::MaybeUninit::uninit(); 24]);
+                    let ptr0 = ret_area.0.as_mut_ptr().cast::<u8>();
+                    #[cfg(target_arch = "wasm32")]
+                    #[link(wasm_import_module = "logmill:module/keyed-state@1.0.0")]
+                    unsafe extern "C" {
+                        #[link_name = "get-clocks"]
+                        fn wit_import1(_: *mut u8);
+                    }
+                    #[cfg(not(target_arch = "wasm32"))]
+                    unsafe extern "C" fn wit_import1(_: *mut u8) {
+                        unreachable!()
+                    }
+                    wit_import1(ptr0);
+                    let l2 = *ptr0.add(0).cast::<i64>();
+                    let l3 = *ptr0.add(8).cast::<i64>();
+                    let l4 = *ptr0.add(16).cast::<i64>();
+                    let result5 = Clocks {
+                        event_time: l2 as u64,
+                        watermark: l3 as u64,
+                        processing_time: l4 as u64,
+                    };
+                    result5
+                }
+            }
         }
     }
 }
@@ -1356,23 +1817,25 @@ pub mod logmill {
 pub mod exports {
     pub mod logmill {
         pub mod module {
-            /// Returns a verdict for each timer, which is retried, dead-lettered and redriven like a record.
+            /// Returns a verdict for each timer of a stream module.
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
             pub mod timers {
                 #[used]
                 #[doc(hidden)]
                 static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
                 use super::super::super::super::_rt;
+                pub type Attempt = super::super::super::super::__with_name0::Attempt;
                 pub type Verdict = super::super::super::super::__with_name0::Verdict;
-                pub type Due = super::super::super::super::logmill::module::keyed::Due;
-                pub type Entry = super::super::super::super::logmill::module::keyed::Entry;
-                /// The entry has been removed; the module may set it again.
+                pub type Due = super::super::super::super::logmill::module::keyed_state::Due;
+                pub type Entry = super::super::super::super::logmill::module::keyed_state::Entry;
+                /// An entry with the lifetime `timer` that has become due.
                 #[derive(Clone)]
                 pub struct Timer {
+                    /// The record key that the entry belongs to.
                     pub key: _rt::Vec<u8>,
+                    /// The entry, which has been removed. The module may set it again.
                     pub entry: Entry,
                     pub due: Due,
-                    pub attempt: u32,
                 }
                 impl ::core::fmt::Debug for Timer {
                     fn fmt(
@@ -1383,7 +1846,6 @@ pub mod exports {
                             .field("key", &self.key)
                             .field("entry", &self.entry)
                             .field("due", &self.due)
-                            .field("attempt", &self.attempt)
                             .finish()
                     }
                 }
@@ -1400,10 +1862,12 @@ pub mod exports {
                     arg7: i64,
                     arg8: i32,
                     arg9: i32,
+                    arg10: i32,
+                    arg11: i64,
                 ) -> *mut u8 {
                     unsafe {
                         #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result3 = {
+                        let result4 = {
                             let len0 = arg1;
                             let len1 = arg3;
                             let bytes1 = _rt::Vec::from_raw_parts(
@@ -1412,102 +1876,103 @@ pub mod exports {
                                 len1,
                             );
                             let len2 = arg5;
-                            T_::on_timer(Timer {
-                                key: <_ as From<
-                                    _rt::Vec<_>,
-                                >>::from(_rt::Vec::from_raw_parts(arg0.cast(), len0, len0)),
-                                entry: super::super::super::super::logmill::module::keyed::Entry {
-                                    name: _rt::string_lift(bytes1),
-                                    value: <_ as From<
+                            use super::super::super::super::logmill::module::keyed_state::Due as V3;
+                            let v3 = match arg6 {
+                                0 => {
+                                    let e3 = arg7 as u64;
+                                    V3::ProcessingTime(e3)
+                                }
+                                n => {
+                                    debug_assert_eq!(n, 1, "invalid enum discriminant");
+                                    let e3 = arg7 as u64;
+                                    V3::EventTime(e3)
+                                }
+                            };
+                            T_::on_timer(
+                                Timer {
+                                    key: <_ as From<
                                         _rt::Vec<_>,
-                                    >>::from(_rt::Vec::from_raw_parts(arg4.cast(), len2, len2)),
+                                    >>::from(_rt::Vec::from_raw_parts(arg0.cast(), len0, len0)),
+                                    entry: super::super::super::super::logmill::module::keyed_state::Entry {
+                                        name: _rt::string_lift(bytes1),
+                                        value: <_ as From<
+                                            _rt::Vec<_>,
+                                        >>::from(_rt::Vec::from_raw_parts(arg4.cast(), len2, len2)),
+                                    },
+                                    due: v3,
                                 },
-                                due: super::super::super::super::logmill::module::keyed::Due {
-                                    time: super::super::super::super::logmill::module::keyed::Time::_lift(
-                                        arg6 as u8,
-                                    ),
-                                    at: arg7 as u64,
-                                    call: _rt::bool_lift(arg8 as u8),
+                                super::super::super::super::__with_name0::Attempt {
+                                    number: arg8 as u32,
+                                    is_last: _rt::bool_lift(arg9 as u8),
+                                    first_failed_time: match arg10 {
+                                        0 => None,
+                                        1 => {
+                                            let e = arg11 as u64;
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
                                 },
-                                attempt: arg9 as u32,
-                            })
+                            )
                         };
-                        let ptr4 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result3 {
+                        let ptr5 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result4 {
                             Ok(e) => {
-                                *ptr4.add(0).cast::<u8>() = (0i32) as u8;
-                                use super::super::super::super::__with_name0::Verdict as V18;
+                                *ptr5.add(0).cast::<u8>() = (0i32) as u8;
+                                use super::super::super::super::__with_name0::Verdict as V20;
                                 match e {
-                                    V18::Done(e) => {
-                                        *ptr4.add(8).cast::<u8>() = (0i32) as u8;
-                                        let vec13 = e;
-                                        let len13 = vec13.len();
-                                        let layout13 = _rt::alloc::Layout::from_size_align(
-                                                vec13.len() * (11 * ::core::mem::size_of::<*const u8>()),
-                                                ::core::mem::size_of::<*const u8>(),
+                                    V20::Done(e) => {
+                                        *ptr5.add(8).cast::<u8>() = (0i32) as u8;
+                                        let vec15 = e;
+                                        let len15 = vec15.len();
+                                        let layout15 = _rt::alloc::Layout::from_size_align(
+                                                vec15.len()
+                                                    * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                                8,
                                             )
                                             .unwrap();
-                                        let (result13, _cleanup13) = wit_bindgen::rt::Cleanup::new(
-                                            layout13,
+                                        let (result15, _cleanup15) = wit_bindgen::rt::Cleanup::new(
+                                            layout15,
                                         );
-                                        if let Some(cleanup) = _cleanup13 {
+                                        if let Some(cleanup) = _cleanup15 {
                                             cleanup.forget();
                                         }
-                                        for (i, e) in vec13.into_iter().enumerate() {
-                                            let base = result13
-                                                .add(i * (11 * ::core::mem::size_of::<*const u8>()));
+                                        for (i, e) in vec15.into_iter().enumerate() {
+                                            let base = result15
+                                                .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
                                             {
                                                 let super::super::super::super::__with_name0::Output {
-                                                    topic: topic5,
-                                                    key: key5,
-                                                    value: value5,
-                                                    headers: headers5,
+                                                    topic: topic6,
+                                                    key: key6,
+                                                    value: value6,
+                                                    headers: headers6,
+                                                    create_time: create_time6,
+                                                    deliver_at: deliver_at6,
+                                                    ttl_ms: ttl_ms6,
+                                                    idempotency_key: idempotency_key6,
                                                 } = e;
-                                                match topic5 {
+                                                match topic6 {
                                                     Some(e) => {
                                                         *base.add(0).cast::<u8>() = (1i32) as u8;
-                                                        let vec6 = (e.into_bytes()).into_boxed_slice();
-                                                        let ptr6 = vec6.as_ptr().cast::<u8>();
-                                                        let len6 = vec6.len();
-                                                        ::core::mem::forget(vec6);
+                                                        let vec7 = (e.into_bytes()).into_boxed_slice();
+                                                        let ptr7 = vec7.as_ptr().cast::<u8>();
+                                                        let len7 = vec7.len();
+                                                        ::core::mem::forget(vec7);
                                                         *base
                                                             .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len6;
+                                                            .cast::<usize>() = len7;
                                                         *base
                                                             .add(::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr6.cast_mut();
+                                                            .cast::<*mut u8>() = ptr7.cast_mut();
                                                     }
                                                     None => {
                                                         *base.add(0).cast::<u8>() = (0i32) as u8;
                                                     }
                                                 };
-                                                match key5 {
+                                                match key6 {
                                                     Some(e) => {
                                                         *base
                                                             .add(3 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<u8>() = (1i32) as u8;
-                                                        let vec7 = <_ as Into<_rt::Vec<_>>>::into(e)
-                                                            .into_boxed_slice();
-                                                        let ptr7 = vec7.as_ptr().cast::<u8>();
-                                                        let len7 = vec7.len();
-                                                        ::core::mem::forget(vec7);
-                                                        *base
-                                                            .add(5 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len7;
-                                                        *base
-                                                            .add(4 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr7.cast_mut();
-                                                    }
-                                                    None => {
-                                                        *base
-                                                            .add(3 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<u8>() = (0i32) as u8;
-                                                    }
-                                                };
-                                                match value5 {
-                                                    Some(e) => {
-                                                        *base
-                                                            .add(6 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<u8>() = (1i32) as u8;
                                                         let vec8 = <_ as Into<_rt::Vec<_>>>::into(e)
                                                             .into_boxed_slice();
@@ -1515,11 +1980,34 @@ pub mod exports {
                                                         let len8 = vec8.len();
                                                         ::core::mem::forget(vec8);
                                                         *base
-                                                            .add(8 * ::core::mem::size_of::<*const u8>())
+                                                            .add(5 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<usize>() = len8;
                                                         *base
-                                                            .add(7 * ::core::mem::size_of::<*const u8>())
+                                                            .add(4 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<*mut u8>() = ptr8.cast_mut();
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match value6 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(6 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        let vec9 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                            .into_boxed_slice();
+                                                        let ptr9 = vec9.as_ptr().cast::<u8>();
+                                                        let len9 = vec9.len();
+                                                        ::core::mem::forget(vec9);
+                                                        *base
+                                                            .add(8 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>() = len9;
+                                                        *base
+                                                            .add(7 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>() = ptr9.cast_mut();
                                                     }
                                                     None => {
                                                         *base
@@ -1527,119 +2015,202 @@ pub mod exports {
                                                             .cast::<u8>() = (0i32) as u8;
                                                     }
                                                 };
-                                                let vec12 = headers5;
-                                                let len12 = vec12.len();
-                                                let layout12 = _rt::alloc::Layout::from_size_align(
-                                                        vec12.len() * (4 * ::core::mem::size_of::<*const u8>()),
+                                                let vec13 = headers6;
+                                                let len13 = vec13.len();
+                                                let layout13 = _rt::alloc::Layout::from_size_align(
+                                                        vec13.len() * (5 * ::core::mem::size_of::<*const u8>()),
                                                         ::core::mem::size_of::<*const u8>(),
                                                     )
                                                     .unwrap();
-                                                let (result12, _cleanup12) = wit_bindgen::rt::Cleanup::new(
-                                                    layout12,
+                                                let (result13, _cleanup13) = wit_bindgen::rt::Cleanup::new(
+                                                    layout13,
                                                 );
-                                                if let Some(cleanup) = _cleanup12 {
+                                                if let Some(cleanup) = _cleanup13 {
                                                     cleanup.forget();
                                                 }
-                                                for (i, e) in vec12.into_iter().enumerate() {
-                                                    let base = result12
-                                                        .add(i * (4 * ::core::mem::size_of::<*const u8>()));
+                                                for (i, e) in vec13.into_iter().enumerate() {
+                                                    let base = result13
+                                                        .add(i * (5 * ::core::mem::size_of::<*const u8>()));
                                                     {
-                                                        let (t9_0, t9_1) = e;
-                                                        let vec10 = (t9_0.into_bytes()).into_boxed_slice();
-                                                        let ptr10 = vec10.as_ptr().cast::<u8>();
-                                                        let len10 = vec10.len();
-                                                        ::core::mem::forget(vec10);
-                                                        *base
-                                                            .add(::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len10;
-                                                        *base.add(0).cast::<*mut u8>() = ptr10.cast_mut();
-                                                        let vec11 = <_ as Into<_rt::Vec<_>>>::into(t9_1)
-                                                            .into_boxed_slice();
+                                                        let super::super::super::super::__with_name0::Header {
+                                                            name: name10,
+                                                            value: value10,
+                                                        } = e;
+                                                        let vec11 = (name10.into_bytes()).into_boxed_slice();
                                                         let ptr11 = vec11.as_ptr().cast::<u8>();
                                                         let len11 = vec11.len();
                                                         ::core::mem::forget(vec11);
                                                         *base
-                                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                                            .add(::core::mem::size_of::<*const u8>())
                                                             .cast::<usize>() = len11;
-                                                        *base
-                                                            .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr11.cast_mut();
+                                                        *base.add(0).cast::<*mut u8>() = ptr11.cast_mut();
+                                                        match value10 {
+                                                            Some(e) => {
+                                                                *base
+                                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<u8>() = (1i32) as u8;
+                                                                let vec12 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                                    .into_boxed_slice();
+                                                                let ptr12 = vec12.as_ptr().cast::<u8>();
+                                                                let len12 = vec12.len();
+                                                                ::core::mem::forget(vec12);
+                                                                *base
+                                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<usize>() = len12;
+                                                                *base
+                                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<*mut u8>() = ptr12.cast_mut();
+                                                            }
+                                                            None => {
+                                                                *base
+                                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<u8>() = (0i32) as u8;
+                                                            }
+                                                        };
                                                     }
                                                 }
                                                 *base
                                                     .add(10 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len12;
+                                                    .cast::<usize>() = len13;
                                                 *base
                                                     .add(9 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = result12;
+                                                    .cast::<*mut u8>() = result13;
+                                                match create_time6 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(16 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match deliver_at6 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(32 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match ttl_ms6 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(48 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match idempotency_key6 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        let vec14 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                            .into_boxed_slice();
+                                                        let ptr14 = vec14.as_ptr().cast::<u8>();
+                                                        let len14 = vec14.len();
+                                                        ::core::mem::forget(vec14);
+                                                        *base
+                                                            .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>() = len14;
+                                                        *base
+                                                            .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>() = ptr14.cast_mut();
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
                                             }
                                         }
-                                        *ptr4
+                                        *ptr5
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len13;
-                                        *ptr4.add(16).cast::<*mut u8>() = result13;
+                                            .cast::<usize>() = len15;
+                                        *ptr5.add(16).cast::<*mut u8>() = result15;
                                     }
-                                    V18::Retry(e) => {
-                                        *ptr4.add(8).cast::<u8>() = (1i32) as u8;
-                                        let super::super::super::super::__with_name0::RetryRequest {
-                                            after_ms: after_ms14,
-                                            reason: reason14,
+                                    V20::Retry(e) => {
+                                        *ptr5.add(8).cast::<u8>() = (1i32) as u8;
+                                        let super::super::super::super::__with_name0::Retry {
+                                            after_ms: after_ms16,
+                                            reason: reason16,
                                         } = e;
-                                        match after_ms14 {
+                                        match after_ms16 {
                                             Some(e) => {
-                                                *ptr4.add(16).cast::<u8>() = (1i32) as u8;
-                                                *ptr4.add(24).cast::<i64>() = _rt::as_i64(e);
+                                                *ptr5.add(16).cast::<u8>() = (1i32) as u8;
+                                                *ptr5.add(24).cast::<i64>() = _rt::as_i64(e);
                                             }
                                             None => {
-                                                *ptr4.add(16).cast::<u8>() = (0i32) as u8;
+                                                *ptr5.add(16).cast::<u8>() = (0i32) as u8;
                                             }
                                         };
-                                        let vec15 = (reason14.into_bytes()).into_boxed_slice();
-                                        let ptr15 = vec15.as_ptr().cast::<u8>();
-                                        let len15 = vec15.len();
-                                        ::core::mem::forget(vec15);
-                                        *ptr4
-                                            .add(32 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len15;
-                                        *ptr4.add(32).cast::<*mut u8>() = ptr15.cast_mut();
-                                    }
-                                    V18::DeadLetter(e) => {
-                                        *ptr4.add(8).cast::<u8>() = (2i32) as u8;
-                                        let vec16 = (e.into_bytes()).into_boxed_slice();
-                                        let ptr16 = vec16.as_ptr().cast::<u8>();
-                                        let len16 = vec16.len();
-                                        ::core::mem::forget(vec16);
-                                        *ptr4
-                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len16;
-                                        *ptr4.add(16).cast::<*mut u8>() = ptr16.cast_mut();
-                                    }
-                                    V18::Drop(e) => {
-                                        *ptr4.add(8).cast::<u8>() = (3i32) as u8;
-                                        let vec17 = (e.into_bytes()).into_boxed_slice();
+                                        let vec17 = (reason16.into_bytes()).into_boxed_slice();
                                         let ptr17 = vec17.as_ptr().cast::<u8>();
                                         let len17 = vec17.len();
                                         ::core::mem::forget(vec17);
-                                        *ptr4
-                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
+                                        *ptr5
+                                            .add(32 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>() = len17;
-                                        *ptr4.add(16).cast::<*mut u8>() = ptr17.cast_mut();
+                                        *ptr5.add(32).cast::<*mut u8>() = ptr17.cast_mut();
+                                    }
+                                    V20::DeadLetter(e) => {
+                                        *ptr5.add(8).cast::<u8>() = (2i32) as u8;
+                                        let vec18 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr18 = vec18.as_ptr().cast::<u8>();
+                                        let len18 = vec18.len();
+                                        ::core::mem::forget(vec18);
+                                        *ptr5
+                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len18;
+                                        *ptr5.add(16).cast::<*mut u8>() = ptr18.cast_mut();
+                                    }
+                                    V20::Drop(e) => {
+                                        *ptr5.add(8).cast::<u8>() = (3i32) as u8;
+                                        let vec19 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr19 = vec19.as_ptr().cast::<u8>();
+                                        let len19 = vec19.len();
+                                        ::core::mem::forget(vec19);
+                                        *ptr5
+                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len19;
+                                        *ptr5.add(16).cast::<*mut u8>() = ptr19.cast_mut();
                                     }
                                 }
                             }
                             Err(e) => {
-                                *ptr4.add(0).cast::<u8>() = (1i32) as u8;
-                                let vec19 = (e.into_bytes()).into_boxed_slice();
-                                let ptr19 = vec19.as_ptr().cast::<u8>();
-                                let len19 = vec19.len();
-                                ::core::mem::forget(vec19);
-                                *ptr4
+                                *ptr5.add(0).cast::<u8>() = (1i32) as u8;
+                                let vec21 = (e.into_bytes()).into_boxed_slice();
+                                let ptr21 = vec21.as_ptr().cast::<u8>();
+                                let len21 = vec21.len();
+                                ::core::mem::forget(vec21);
+                                *ptr5
                                     .add(8 + 1 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len19;
-                                *ptr4.add(8).cast::<*mut u8>() = ptr19.cast_mut();
+                                    .cast::<usize>() = len21;
+                                *ptr5.add(8).cast::<*mut u8>() = ptr21.cast_mut();
                             }
                         };
-                        ptr4
+                        ptr5
                     }
                 }
                 #[doc(hidden)]
@@ -1656,11 +2227,11 @@ pub mod exports {
                                         let l3 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        let base23 = l2;
-                                        let len23 = l3;
-                                        for i in 0..len23 {
-                                            let base = base23
-                                                .add(i * (11 * ::core::mem::size_of::<*const u8>()));
+                                        let base28 = l2;
+                                        let len28 = l3;
+                                        for i in 0..len28 {
+                                            let base = base28
+                                                .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
                                             {
                                                 let l4 = i32::from(*base.add(0).cast::<u8>());
                                                 match l4 {
@@ -1719,97 +2290,130 @@ pub mod exports {
                                                 let l16 = *base
                                                     .add(10 * ::core::mem::size_of::<*const u8>())
                                                     .cast::<usize>();
-                                                let base22 = l15;
-                                                let len22 = l16;
-                                                for i in 0..len22 {
-                                                    let base = base22
-                                                        .add(i * (4 * ::core::mem::size_of::<*const u8>()));
+                                                let base23 = l15;
+                                                let len23 = l16;
+                                                for i in 0..len23 {
+                                                    let base = base23
+                                                        .add(i * (5 * ::core::mem::size_of::<*const u8>()));
                                                     {
                                                         let l17 = *base.add(0).cast::<*mut u8>();
                                                         let l18 = *base
                                                             .add(::core::mem::size_of::<*const u8>())
                                                             .cast::<usize>();
                                                         _rt::cabi_dealloc(l17, l18, 1);
-                                                        let l19 = *base
-                                                            .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>();
-                                                        let l20 = *base
-                                                            .add(3 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>();
-                                                        let base21 = l19;
-                                                        let len21 = l20;
-                                                        _rt::cabi_dealloc(base21, len21 * 1, 1);
+                                                        let l19 = i32::from(
+                                                            *base
+                                                                .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                .cast::<u8>(),
+                                                        );
+                                                        match l19 {
+                                                            0 => {}
+                                                            _ => {
+                                                                let l20 = *base
+                                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<*mut u8>();
+                                                                let l21 = *base
+                                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<usize>();
+                                                                let base22 = l20;
+                                                                let len22 = l21;
+                                                                _rt::cabi_dealloc(base22, len22 * 1, 1);
+                                                            }
+                                                        }
                                                     }
                                                 }
                                                 _rt::cabi_dealloc(
-                                                    base22,
-                                                    len22 * (4 * ::core::mem::size_of::<*const u8>()),
+                                                    base23,
+                                                    len23 * (5 * ::core::mem::size_of::<*const u8>()),
                                                     ::core::mem::size_of::<*const u8>(),
                                                 );
+                                                let l24 = i32::from(
+                                                    *base
+                                                        .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<u8>(),
+                                                );
+                                                match l24 {
+                                                    0 => {}
+                                                    _ => {
+                                                        let l25 = *base
+                                                            .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>();
+                                                        let l26 = *base
+                                                            .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>();
+                                                        let base27 = l25;
+                                                        let len27 = l26;
+                                                        _rt::cabi_dealloc(base27, len27 * 1, 1);
+                                                    }
+                                                }
                                             }
                                         }
                                         _rt::cabi_dealloc(
-                                            base23,
-                                            len23 * (11 * ::core::mem::size_of::<*const u8>()),
-                                            ::core::mem::size_of::<*const u8>(),
+                                            base28,
+                                            len28 * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                            8,
                                         );
                                     }
                                     1 => {
-                                        let l24 = *arg0.add(32).cast::<*mut u8>();
-                                        let l25 = *arg0
+                                        let l29 = *arg0.add(32).cast::<*mut u8>();
+                                        let l30 = *arg0
                                             .add(32 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l24, l25, 1);
+                                        _rt::cabi_dealloc(l29, l30, 1);
                                     }
                                     2 => {
-                                        let l26 = *arg0.add(16).cast::<*mut u8>();
-                                        let l27 = *arg0
+                                        let l31 = *arg0.add(16).cast::<*mut u8>();
+                                        let l32 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l26, l27, 1);
+                                        _rt::cabi_dealloc(l31, l32, 1);
                                     }
                                     _ => {
-                                        let l28 = *arg0.add(16).cast::<*mut u8>();
-                                        let l29 = *arg0
+                                        let l33 = *arg0.add(16).cast::<*mut u8>();
+                                        let l34 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l28, l29, 1);
+                                        _rt::cabi_dealloc(l33, l34, 1);
                                     }
                                 }
                             }
                             _ => {
-                                let l30 = *arg0.add(8).cast::<*mut u8>();
-                                let l31 = *arg0
+                                let l35 = *arg0.add(8).cast::<*mut u8>();
+                                let l36 = *arg0
                                     .add(8 + 1 * ::core::mem::size_of::<*const u8>())
                                     .cast::<usize>();
-                                _rt::cabi_dealloc(l30, l31, 1);
+                                _rt::cabi_dealloc(l35, l36, 1);
                             }
                         }
                     }
                 }
                 pub trait Guest {
+                    /// Handles a timer. It is retried, dead-lettered and redriven like a record.
                     #[allow(async_fn_in_trait)]
-                    fn on_timer(timer: Timer) -> Result<Verdict, _rt::String>;
+                    fn on_timer(
+                        timer: Timer,
+                        attempt: Attempt,
+                    ) -> Result<Verdict, _rt::String>;
                 }
                 #[doc(hidden)]
                 #[macro_export]
-                macro_rules! __export_logmill_module_timers_0_1_1_cabi {
+                macro_rules! __export_logmill_module_timers_1_0_0_cabi {
                     ($ty:ident with_types_in $($path_to_types:tt)*) => {
                         const _ : () = { #[unsafe (export_name =
-                        "logmill:module/timers@0.1.1#on-timer")] unsafe extern "C" fn
+                        "logmill:module/timers@1.0.0#on-timer")] unsafe extern "C" fn
                         export_on_timer(arg0 : * mut u8, arg1 : usize, arg2 : * mut u8,
                         arg3 : usize, arg4 : * mut u8, arg5 : usize, arg6 : i32, arg7 :
-                        i64, arg8 : i32, arg9 : i32,) -> * mut u8 { unsafe {
-                        $($path_to_types)*:: _export_on_timer_cabi::<$ty > (arg0, arg1,
-                        arg2, arg3, arg4, arg5, arg6, arg7, arg8, arg9) } } #[unsafe
-                        (export_name = "cabi_post_logmill:module/timers@0.1.1#on-timer")]
-                        unsafe extern "C" fn _post_return_on_timer(arg0 : * mut u8,) {
-                        unsafe { $($path_to_types)*:: __post_return_on_timer::<$ty >
-                        (arg0) } } };
+                        i64, arg8 : i32, arg9 : i32, arg10 : i32, arg11 : i64,) -> * mut
+                        u8 { unsafe { $($path_to_types)*:: _export_on_timer_cabi::<$ty >
+                        (arg0, arg1, arg2, arg3, arg4, arg5, arg6, arg7, arg8, arg9,
+                        arg10, arg11) } } #[unsafe (export_name =
+                        "cabi_post_logmill:module/timers@1.0.0#on-timer")] unsafe extern
+                        "C" fn _post_return_on_timer(arg0 : * mut u8,) { unsafe {
+                        $($path_to_types)*:: __post_return_on_timer::<$ty > (arg0) } } };
                     };
                 }
                 #[doc(hidden)]
-                pub use __export_logmill_module_timers_0_1_1_cabi;
+                pub use __export_logmill_module_timers_1_0_0_cabi;
                 #[repr(align(8))]
                 struct _RetArea(
                     [::core::mem::MaybeUninit<
@@ -1978,41 +2582,44 @@ macro_rules! __export_timers_impl {
     };
     ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
         $($path_to_types_root)*::
-        exports::logmill::module::timers::__export_logmill_module_timers_0_1_1_cabi!($ty
+        exports::logmill::module::timers::__export_logmill_module_timers_1_0_0_cabi!($ty
         with_types_in $($path_to_types_root)*:: exports::logmill::module::timers); const
         _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section
         = "component-type:wit-bindgen:0.60.0:logmill:sdk:timers:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1143] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1277] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xfa\x07\x01A\x02\x01\
-A\x0c\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01o\x02s\x02\x04\0\x06head\
-er\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\
-\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\x09partitiony\x06offset\
-\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-time\x01\x0bappend-time\x0a\
-\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\0\x0b\x01ks\x01r\x04\x05\
-topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06output\x03\0\x0e\x01r\x02\
-\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\x10\x01p\x0f\x01q\x04\x04\
-done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07\
-verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\0\x16\x03\0\x1alogmill\
-:module/types@0.1.1\x05\0\x02\x03\0\0\x09timestamp\x01B\x19\x02\x03\x02\x01\x01\x04\
-\0\x09timestamp\x03\0\0\x01m\x02\x0aprocessing\x05event\x04\0\x04time\x03\0\x02\x01\
-r\x03\x04time\x03\x02at\x01\x04call\x7f\x04\0\x03due\x03\0\x04\x01p}\x01r\x02\x04\
-names\x05value\x06\x04\0\x05entry\x03\0\x07\x01k\x06\x01@\x01\x04names\0\x09\x04\
-\0\x03get\x01\x0a\x01k\x05\x01@\x03\x04names\x05value\x06\x03due\x0b\x01\0\x04\0\
-\x03set\x01\x0c\x01@\x01\x04names\x01\0\x04\0\x06delete\x01\x0d\x01ks\x01p\x08\x01\
-@\x03\x06prefixs\x05after\x0e\x03maxy\0\x0f\x04\0\x04scan\x01\x10\x01@\0\0\x01\x04\
-\0\x0aevent-time\x01\x11\x04\0\x09watermark\x01\x11\x04\0\x0fprocessing-time\x01\
-\x11\x03\0\x1alogmill:module/keyed@0.1.1\x05\x02\x01B\x04\x01p}\x01k\0\x01@\x02\x05\
-topics\x03key\0\0\x01\x04\0\x03get\x01\x02\x03\0\x1blogmill:module/tables@0.1.1\x05\
-\x03\x02\x03\0\0\x07verdict\x02\x03\0\x01\x03due\x02\x03\0\x01\x05entry\x01B\x0c\
-\x02\x03\x02\x01\x04\x04\0\x07verdict\x03\0\0\x02\x03\x02\x01\x05\x04\0\x03due\x03\
-\0\x02\x02\x03\x02\x01\x06\x04\0\x05entry\x03\0\x04\x01p}\x01r\x04\x03key\x06\x05\
-entry\x05\x03due\x03\x07attempty\x04\0\x05timer\x03\0\x07\x01j\x01\x01\x01s\x01@\
-\x01\x05timer\x08\0\x09\x04\0\x08on-timer\x01\x0a\x04\0\x1blogmill:module/timers\
-@0.1.1\x05\x07\x04\0\x12logmill:sdk/timers\x04\0\x0b\x0c\x01\0\x06timers\x03\0\0\
-\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bind\
-gen-rust\x060.60.0";
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x80\x09\x01A\x02\x01\
+A\x0b\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x1a\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01q\x02\x0fprocessing-time\x01\x01\0\x0aevent-time\x01\x01\0\x04\0\x03due\x03\0\
+\x02\x01q\x03\x09permanent\0\0\x07expires\x01\x03\0\x05timer\x01\x03\0\x04\0\x08\
+lifetime\x03\0\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\0\x05entry\x03\0\x07\
+\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\0\x06clo\
+cks\x03\0\x09\x01k\x06\x01@\x01\x04names\0\x0b\x04\0\x03get\x01\x0c\x01@\x03\x04\
+names\x05value\x06\x08lifetime\x05\x01\0\x04\0\x03set\x01\x0d\x01@\x01\x04names\x01\
+\0\x04\0\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03ma\
+xy\0\x10\x04\0\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\0\x0b\x04\0\x06look\
+up\x01\x12\x01@\0\0\x0a\x04\0\x0aget-clocks\x01\x13\x03\0\x20logmill:module/keye\
+d-state@1.0.0\x05\x02\x02\x03\0\0\x07attempt\x02\x03\0\0\x07verdict\x02\x03\0\x01\
+\x03due\x02\x03\0\x01\x05entry\x01B\x0e\x02\x03\x02\x01\x03\x04\0\x07attempt\x03\
+\0\0\x02\x03\x02\x01\x04\x04\0\x07verdict\x03\0\x02\x02\x03\x02\x01\x05\x04\0\x03\
+due\x03\0\x04\x02\x03\x02\x01\x06\x04\0\x05entry\x03\0\x06\x01p}\x01r\x03\x03key\
+\x08\x05entry\x07\x03due\x05\x04\0\x05timer\x03\0\x09\x01j\x01\x03\x01s\x01@\x02\
+\x05timer\x0a\x07attempt\x01\0\x0b\x04\0\x08on-timer\x01\x0c\x04\0\x1blogmill:mo\
+dule/timers@1.0.0\x05\x07\x04\0\x12logmill:sdk/timers\x04\0\x0b\x0c\x01\0\x06tim\
+ers\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10\
+wit-bindgen-rust\x060.60.0";
         };
     };
 }
@@ -2025,30 +2632,32 @@ pub use __export_timers_impl as export_timers;
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1020] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xdf\x06\x01A\x02\x01\
-A\x07\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01o\x02s\x02\x04\0\x06head\
-er\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\
-\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\x09partitiony\x06offset\
-\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-time\x01\x0bappend-time\x0a\
-\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\0\x0b\x01ks\x01r\x04\x05\
-topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06output\x03\0\x0e\x01r\x02\
-\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\x10\x01p\x0f\x01q\x04\x04\
-done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07\
-verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\0\x16\x03\0\x1alogmill\
-:module/types@0.1.1\x05\0\x02\x03\0\0\x09timestamp\x01B\x19\x02\x03\x02\x01\x01\x04\
-\0\x09timestamp\x03\0\0\x01m\x02\x0aprocessing\x05event\x04\0\x04time\x03\0\x02\x01\
-r\x03\x04time\x03\x02at\x01\x04call\x7f\x04\0\x03due\x03\0\x04\x01p}\x01r\x02\x04\
-names\x05value\x06\x04\0\x05entry\x03\0\x07\x01k\x06\x01@\x01\x04names\0\x09\x04\
-\0\x03get\x01\x0a\x01k\x05\x01@\x03\x04names\x05value\x06\x03due\x0b\x01\0\x04\0\
-\x03set\x01\x0c\x01@\x01\x04names\x01\0\x04\0\x06delete\x01\x0d\x01ks\x01p\x08\x01\
-@\x03\x06prefixs\x05after\x0e\x03maxy\0\x0f\x04\0\x04scan\x01\x10\x01@\0\0\x01\x04\
-\0\x0aevent-time\x01\x11\x04\0\x09watermark\x01\x11\x04\0\x0fprocessing-time\x01\
-\x11\x03\0\x1alogmill:module/keyed@0.1.1\x05\x02\x01B\x04\x01p}\x01k\0\x01@\x02\x05\
-topics\x03key\0\0\x01\x04\0\x03get\x01\x02\x03\0\x1blogmill:module/tables@0.1.1\x05\
-\x03\x04\02logmill:sdk/timers-with-all-of-its-exports-removed\x04\0\x0b,\x01\0&t\
-imers-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0cprocessed-b\
-y\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1124] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xc7\x07\x01A\x02\x01\
+A\x05\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x1a\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01q\x02\x0fprocessing-time\x01\x01\0\x0aevent-time\x01\x01\0\x04\0\x03due\x03\0\
+\x02\x01q\x03\x09permanent\0\0\x07expires\x01\x03\0\x05timer\x01\x03\0\x04\0\x08\
+lifetime\x03\0\x04\x01p}\x01r\x02\x04names\x05value\x06\x04\0\x05entry\x03\0\x07\
+\x01r\x03\x0aevent-time\x01\x09watermark\x01\x0fprocessing-time\x01\x04\0\x06clo\
+cks\x03\0\x09\x01k\x06\x01@\x01\x04names\0\x0b\x04\0\x03get\x01\x0c\x01@\x03\x04\
+names\x05value\x06\x08lifetime\x05\x01\0\x04\0\x03set\x01\x0d\x01@\x01\x04names\x01\
+\0\x04\0\x06delete\x01\x0e\x01ks\x01p\x08\x01@\x03\x06prefixs\x05after\x0f\x03ma\
+xy\0\x10\x04\0\x04scan\x01\x11\x01@\x02\x05tables\x03key\x06\0\x0b\x04\0\x06look\
+up\x01\x12\x01@\0\0\x0a\x04\0\x0aget-clocks\x01\x13\x03\0\x20logmill:module/keye\
+d-state@1.0.0\x05\x02\x04\02logmill:sdk/timers-with-all-of-its-exports-removed\x04\
+\0\x0b,\x01\0&timers-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\
+\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {
@@ -2065,8 +2674,8 @@ pub mod batch {
 #[rustfmt::skip]
 #[allow(dead_code, clippy::all)]
 pub mod logmill {
-    pub mod module {
-        /// The counterpart of `batch-handler`.
+    pub mod batch {
+        /// The import through which a batch continues.
         #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
         pub mod batch_source {
             #[used]
@@ -2074,14 +2683,26 @@ pub mod logmill {
             static __FORCE_SECTION_REF: fn() = super::super::super::__link_custom_section_describing_imports;
             use super::super::super::_rt;
             #[allow(unused_unsafe, clippy::all)]
-            /// Ends the current attempt, and returns the next. That one has begun, with its own state changes, random
-            /// bytes and limits. If the result is empty, `handle-batch` must return.
+            /// Ends the current attempt with an encoded verdict, and returns the next attempt. That attempt has begun, with its own
+            /// state changes, random bytes and limits. If the result is empty, `handle-batch` must return.
             ///
             /// The first byte of `verdict` is its kind:
-            /// - 0, done: up to the end, the outputs. Each has its topic, key and value as `bytes`, a u32 count of
-            ///   headers, and the name and value of each as `bytes`.
-            /// - 1, retry: `after-ms` as u64, and up to the end the reason in UTF-8.
-            /// - 2, dead letter; 3, drop; 4, an error of the handler: up to the end the text in UTF-8.
+            ///
+            /// | kind | the rest of the buffer |
+            /// |---|---|
+            /// | 0, done | the outputs |
+            /// | 1, retry | `after-ms` as a u64, or none; then the reason in UTF-8 |
+            /// | 2, dead letter; 3, drop; 4, an error of the handler | the text in UTF-8 |
+            ///
+            /// An output has its topic, key and value as `bytes`, a u32 count of headers, and the name and the value of each header as
+            /// `bytes`. It ends with a byte of flags, followed by the field of each flag that is set, in this order:
+            ///
+            /// | flag | field |
+            /// |---:|---|
+            /// | 1 | `create-time` as a u64 |
+            /// | 2 | `deliver-at` as a u64 |
+            /// | 4 | `ttl-ms` as a u64 |
+            /// | 8 | `idempotency-key` as `bytes` |
             #[allow(async_fn_in_trait)]
             pub fn settle(verdict: &[u8]) -> _rt::Vec<u8> {
                 unsafe {
@@ -2101,7 +2722,7 @@ pub mod logmill {
                     let len0 = vec0.len();
                     let ptr1 = ret_area.0.as_mut_ptr().cast::<u8>();
                     #[cfg(target_arch = "wasm32")]
-                    #[link(wasm_import_module = "logmill:module/batch-source@0.1.1")]
+                    #[link(wasm_import_module = "logmill:batch/batch-source@0.1.0")]
                     unsafe extern "C" {
                         #[link_name = "settle"]
                         fn wit_import2(_: *mut u8, _: usize, _: *mut u8);
@@ -2129,28 +2750,26 @@ pub mod logmill {
 #[allow(dead_code, clippy::all)]
 pub mod exports {
     pub mod logmill {
-        pub mod module {
-            /// An optional, faster way to call a consumer, for SDKs to implement: one call handles many attempts, at
-            /// records and timers alike. The broker may still call `handle` and `on-timer`.
+        pub mod batch {
+            /// The export that begins a batch.
             ///
-            /// All integers are little-endian, and all ones is none. `bytes` is a u32 length and the bytes.
-            ///
-            /// An *attempt* has the value, the key and the name, each without its length; then the name and value of each
-            /// header as `bytes`; and then 80 bytes:
+            /// An encoded attempt has three parts. First come the value, the key and the name, without their lengths. Then come the name
+            /// and the value of each header, as `bytes`. The last 80 bytes are these fields:
             ///
             /// | at | type | record | timer |
             /// |---:|---|---|---|
-            /// | 0 | u32 | 0 | 1 for processing time, 2 for event time |
+            /// | 0 | u16 | 0 | 1 for processing time, 2 for event time |
+            /// | 2 | u16 | 1 if the attempt is the last, otherwise 0 | the same |
             /// | 4 | u32 | length of the value, or none | length of the entry's value |
             /// | 8 | u32 | length of the key, or none | length of the key |
             /// | 12 | u32 | length of the name, which is the topic | length of the entry's name |
-            /// | 16 | u32 | attempt | attempt |
+            /// | 16 | u32 | number of the attempt | the same |
             /// | 20 | u32 | partition | unused |
             /// | 24 | u64 | offset | unused |
             /// | 32 | u64 | create time | due time |
             /// | 40 | u64 | append time, or none | unused |
-            /// | 48 | u64 | first failed time, or none | unused |
-            /// | 56 | 3 u64 | `event-time`, `watermark` and `processing-time` of `keyed`; 0 without it | the same |
+            /// | 48 | u64 | first failed time, or none | the same |
+            /// | 56 | 3 × u64 | event time, watermark and processing time, as from `keyed-state.get-clocks`; 0 without it | the same |
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
             pub mod batch_handler {
                 #[used]
@@ -2176,23 +2795,23 @@ pub mod exports {
                     }
                 }
                 pub trait Guest {
-                    /// Handles the first attempt, and then each that `batch-source.settle` returns.
+                    /// Handles the encoded attempt `first`, and then each attempt that `batch-source.settle` returns.
                     #[allow(async_fn_in_trait)]
                     fn handle_batch(first: _rt::Vec<u8>) -> ();
                 }
                 #[doc(hidden)]
                 #[macro_export]
-                macro_rules! __export_logmill_module_batch_handler_0_1_1_cabi {
+                macro_rules! __export_logmill_batch_batch_handler_0_1_0_cabi {
                     ($ty:ident with_types_in $($path_to_types:tt)*) => {
                         const _ : () = { #[unsafe (export_name =
-                        "logmill:module/batch-handler@0.1.1#handle-batch")] unsafe extern
+                        "logmill:batch/batch-handler@0.1.0#handle-batch")] unsafe extern
                         "C" fn export_handle_batch(arg0 : * mut u8, arg1 : usize,) {
                         unsafe { $($path_to_types)*:: _export_handle_batch_cabi::<$ty >
                         (arg0, arg1) } } };
                     };
                 }
                 #[doc(hidden)]
-                pub use __export_logmill_module_batch_handler_0_1_1_cabi;
+                pub use __export_logmill_batch_batch_handler_0_1_0_cabi;
             }
         }
     }
@@ -2233,21 +2852,21 @@ macro_rules! __export_batch_calls_impl {
     };
     ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
         $($path_to_types_root)*::
-        exports::logmill::module::batch_handler::__export_logmill_module_batch_handler_0_1_1_cabi!($ty
-        with_types_in $($path_to_types_root)*:: exports::logmill::module::batch_handler);
+        exports::logmill::batch::batch_handler::__export_logmill_batch_batch_handler_0_1_0_cabi!($ty
+        with_types_in $($path_to_types_root)*:: exports::logmill::batch::batch_handler);
         const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
         (link_section =
-        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batch-calls:imports and exports")]
+        "component-type:wit-bindgen:0.60.0:logmill:batch@0.1.0:batch-calls:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 316] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 313] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xba\x01\x01A\x02\x01\
-A\x04\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
-mill:module/batch-source@0.1.1\x05\0\x01B\x03\x01p}\x01@\x01\x05first\0\x01\0\x04\
-\0\x0chandle-batch\x01\x01\x04\0\"logmill:module/batch-handler@0.1.1\x05\x01\x04\
-\0\x20logmill:module/batch-calls@0.1.1\x04\0\x0b\x11\x01\0\x0bbatch-calls\x03\0\0\
-\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bind\
-gen-rust\x060.60.0";
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb7\x01\x01A\x02\x01\
+A\x04\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0\x20\
+logmill:batch/batch-source@0.1.0\x05\0\x01B\x03\x01p}\x01@\x01\x05first\0\x01\0\x04\
+\0\x0chandle-batch\x01\x01\x04\0!logmill:batch/batch-handler@0.1.0\x05\x01\x04\0\
+\x1flogmill:batch/batch-calls@0.1.0\x04\0\x0b\x11\x01\0\x0bbatch-calls\x03\0\0\0\
+G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindge\
+n-rust\x060.60.0";
         };
     };
 }
@@ -2256,17 +2875,17 @@ pub use __export_batch_calls_impl as export_batch;
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:batch-calls-with-all-of-its-exports-removed:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:batch@0.1.0:batch-calls-with-all-of-its-exports-removed:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 306] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x90\x01\x01A\x02\x01\
-A\x02\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0!log\
-mill:module/batch-source@0.1.1\x05\0\x04\0@logmill:module/batch-calls-with-all-o\
-f-its-exports-removed@0.1.1\x04\0\x0b1\x01\0+batch-calls-with-all-of-its-exports\
--removed\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.2\
-54.2\x10wit-bindgen-rust\x060.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 304] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x8e\x01\x01A\x02\x01\
+A\x02\x01B\x03\x01p}\x01@\x01\x07verdict\0\0\0\x04\0\x06settle\x01\x01\x03\0\x20\
+logmill:batch/batch-source@0.1.0\x05\0\x04\0?logmill:batch/batch-calls-with-all-\
+of-its-exports-removed@0.1.0\x04\0\x0b1\x01\0+batch-calls-with-all-of-its-export\
+s-removed\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.\
+254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {
@@ -2277,45 +2896,40 @@ pub fn __link_custom_section_describing_imports() {
 pub mod consumer {
 // Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
 // Options used:
-//   * with "logmill:module/state@0.1.1" = "crate::bindings::memory::logmill::module::state"
-//   * with "logmill:module/types@0.1.1" = "crate::bindings::common::logmill::module::types"
-//   * with "logmill:module/idempotency@0.1.1" = "crate::bindings::memory::logmill::module::idempotency"
-//   * with "logmill:module/http@0.1.1" = "crate::bindings::memory::logmill::module::http"
-//   * with "logmill:module/log@0.1.1" = "crate::bindings::common::logmill::module::log"
-//   * with "logmill:module/clock@0.1.1" = "crate::bindings::common::logmill::module::clock"
-//   * with "logmill:module/random@0.1.1" = "crate::bindings::common::logmill::module::random"
+//   * with "logmill:module/types@1.0.0" = "crate::bindings::common::logmill::module::types"
+//   * with "logmill:module/host@1.0.0" = "crate::bindings::common::logmill::module::host"
+//   * with "logmill:module/idempotency@1.0.0" = "crate::bindings::effects::logmill::module::idempotency"
+//   * with "logmill:module/lane-state@1.0.0" = "crate::bindings::effects::logmill::module::lane_state"
+//   * with "logmill:module/http@1.0.0" = "crate::bindings::effects::logmill::module::http"
 //   * default-bindings-module: "::logmill_module::guest::consumer"
 //   * export-macro-name: export_consumer
 //   * pub-export-macro
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::memory::logmill::module::state as __with_name0;
+use crate::bindings::common::logmill::module::types as __with_name0;
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::types as __with_name1;
+use crate::bindings::common::logmill::module::host as __with_name1;
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::memory::logmill::module::idempotency as __with_name2;
+use crate::bindings::effects::logmill::module::idempotency as __with_name2;
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::memory::logmill::module::http as __with_name3;
+use crate::bindings::effects::logmill::module::lane_state as __with_name3;
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::log as __with_name4;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::clock as __with_name5;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::random as __with_name6;
+use crate::bindings::effects::logmill::module::http as __with_name4;
 #[rustfmt::skip]
 #[allow(dead_code, clippy::all)]
 pub mod exports {
     pub mod logmill {
         pub mod module {
-            /// Returns a verdict for each record of its topics. An error or a trap is a failed attempt.
+            /// Returns a verdict for each record of the deployment's source topics.
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
             pub mod consumer {
                 #[used]
                 #[doc(hidden)]
                 static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
                 use super::super::super::super::_rt;
-                pub type Message = super::super::super::super::__with_name1::Message;
-                pub type Verdict = super::super::super::super::__with_name1::Verdict;
-                pub type Config = super::super::super::super::__with_name1::Config;
+                pub type Attempt = super::super::super::super::__with_name0::Attempt;
+                pub type Config = super::super::super::super::__with_name0::Config;
+                pub type Message = super::super::super::super::__with_name0::Message;
+                pub type Verdict = super::super::super::super::__with_name0::Verdict;
                 #[doc(hidden)]
                 #[allow(non_snake_case, unused_unsafe)]
                 pub unsafe fn _export_init_cabi<T_: Guest>(
@@ -2411,7 +3025,7 @@ pub mod exports {
                 pub unsafe fn _export_handle_cabi<T_: Guest>(arg0: *mut u8) -> *mut u8 {
                     unsafe {
                         #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result29 = {
+                        let result31 = {
                             let l0 = *arg0.add(0).cast::<*mut u8>();
                             let l1 = *arg0
                                 .add(::core::mem::size_of::<*const u8>())
@@ -2442,13 +3056,13 @@ pub mod exports {
                             let l15 = *arg0
                                 .add(24 + 9 * ::core::mem::size_of::<*const u8>())
                                 .cast::<usize>();
-                            let base22 = l14;
-                            let len22 = l15;
-                            let mut result22 = _rt::Vec::with_capacity(len22);
-                            for i in 0..len22 {
-                                let base = base22
-                                    .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                let e22 = {
+                            let base23 = l14;
+                            let len23 = l15;
+                            let mut result23 = _rt::Vec::with_capacity(len23);
+                            for i in 0..len23 {
+                                let base = base23
+                                    .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                let e23 = {
                                     let l16 = *base.add(0).cast::<*mut u8>();
                                     let l17 = *base
                                         .add(::core::mem::size_of::<*const u8>())
@@ -2459,198 +3073,227 @@ pub mod exports {
                                         len18,
                                         len18,
                                     );
-                                    let l19 = *base
-                                        .add(2 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<*mut u8>();
-                                    let l20 = *base
-                                        .add(3 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len21 = l20;
-                                    (
-                                        _rt::string_lift(bytes18),
-                                        <_ as From<
-                                            _rt::Vec<_>,
-                                        >>::from(_rt::Vec::from_raw_parts(l19.cast(), len21, len21)),
-                                    )
+                                    let l19 = i32::from(
+                                        *base
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>(),
+                                    );
+                                    super::super::super::super::__with_name0::Header {
+                                        name: _rt::string_lift(bytes18),
+                                        value: match l19 {
+                                            0 => None,
+                                            1 => {
+                                                let e = {
+                                                    let l20 = *base
+                                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<*mut u8>();
+                                                    let l21 = *base
+                                                        .add(4 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<usize>();
+                                                    let len22 = l21;
+                                                    <_ as From<
+                                                        _rt::Vec<_>,
+                                                    >>::from(_rt::Vec::from_raw_parts(l20.cast(), len22, len22))
+                                                };
+                                                Some(e)
+                                            }
+                                            _ => _rt::invalid_enum_discriminant(),
+                                        },
+                                    }
                                 };
-                                result22.push(e22);
+                                result23.push(e23);
                             }
                             _rt::cabi_dealloc(
-                                base22,
-                                len22 * (4 * ::core::mem::size_of::<*const u8>()),
+                                base23,
+                                len23 * (5 * ::core::mem::size_of::<*const u8>()),
                                 ::core::mem::size_of::<*const u8>(),
                             );
-                            let l23 = *arg0
+                            let l24 = *arg0
                                 .add(24 + 10 * ::core::mem::size_of::<*const u8>())
                                 .cast::<i64>();
-                            let l24 = i32::from(
+                            let l25 = i32::from(
                                 *arg0
                                     .add(32 + 10 * ::core::mem::size_of::<*const u8>())
                                     .cast::<u8>(),
                             );
-                            let l26 = *arg0
+                            let l27 = *arg0
                                 .add(48 + 10 * ::core::mem::size_of::<*const u8>())
                                 .cast::<i32>();
-                            let l27 = i32::from(
+                            let l28 = i32::from(
+                                *arg0
+                                    .add(52 + 10 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<u8>(),
+                            );
+                            let l29 = i32::from(
                                 *arg0
                                     .add(56 + 10 * ::core::mem::size_of::<*const u8>())
                                     .cast::<u8>(),
                             );
-                            T_::handle(super::super::super::super::__with_name1::Message {
-                                topic: _rt::string_lift(bytes2),
-                                partition: l3 as u32,
-                                offset: match l4 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l5 = *arg0
-                                                .add(16 + 2 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l5 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
+                            T_::handle(
+                                super::super::super::super::__with_name0::Message {
+                                    topic: _rt::string_lift(bytes2),
+                                    partition: l3 as u32,
+                                    offset: match l4 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l5 = *arg0
+                                                    .add(16 + 2 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                l5 as u64
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
+                                    key: match l6 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l7 = *arg0
+                                                    .add(24 + 3 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l8 = *arg0
+                                                    .add(24 + 4 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let len9 = l8;
+                                                <_ as From<
+                                                    _rt::Vec<_>,
+                                                >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
+                                    value: match l10 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l11 = *arg0
+                                                    .add(24 + 6 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l12 = *arg0
+                                                    .add(24 + 7 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let len13 = l12;
+                                                <_ as From<
+                                                    _rt::Vec<_>,
+                                                >>::from(_rt::Vec::from_raw_parts(l11.cast(), len13, len13))
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
+                                    headers: result23,
+                                    create_time: l24 as u64,
+                                    append_time: match l25 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l26 = *arg0
+                                                    .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                l26 as u64
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
                                 },
-                                key: match l6 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l7 = *arg0
-                                                .add(24 + 3 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l8 = *arg0
-                                                .add(24 + 4 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len9 = l8;
-                                            <_ as From<
-                                                _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
+                                super::super::super::super::__with_name0::Attempt {
+                                    number: l27 as u32,
+                                    is_last: _rt::bool_lift(l28 as u8),
+                                    first_failed_time: match l29 {
+                                        0 => None,
+                                        1 => {
+                                            let e = {
+                                                let l30 = *arg0
+                                                    .add(64 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>();
+                                                l30 as u64
+                                            };
+                                            Some(e)
+                                        }
+                                        _ => _rt::invalid_enum_discriminant(),
+                                    },
                                 },
-                                value: match l10 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l11 = *arg0
-                                                .add(24 + 6 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l12 = *arg0
-                                                .add(24 + 7 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len13 = l12;
-                                            <_ as From<
-                                                _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l11.cast(), len13, len13))
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                headers: result22,
-                                create_time: l23 as u64,
-                                append_time: match l24 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l25 = *arg0
-                                                .add(40 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l25 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                attempt: l26 as u32,
-                                first_failed_time: match l27 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l28 = *arg0
-                                                .add(64 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l28 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                            })
+                            )
                         };
                         _rt::cabi_dealloc(
                             arg0,
                             72 + 10 * ::core::mem::size_of::<*const u8>(),
                             8,
                         );
-                        let ptr30 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result29 {
+                        let ptr32 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result31 {
                             Ok(e) => {
-                                *ptr30.add(0).cast::<u8>() = (0i32) as u8;
-                                use super::super::super::super::__with_name1::Verdict as V44;
+                                *ptr32.add(0).cast::<u8>() = (0i32) as u8;
+                                use super::super::super::super::__with_name0::Verdict as V47;
                                 match e {
-                                    V44::Done(e) => {
-                                        *ptr30.add(8).cast::<u8>() = (0i32) as u8;
-                                        let vec39 = e;
-                                        let len39 = vec39.len();
-                                        let layout39 = _rt::alloc::Layout::from_size_align(
-                                                vec39.len() * (11 * ::core::mem::size_of::<*const u8>()),
-                                                ::core::mem::size_of::<*const u8>(),
+                                    V47::Done(e) => {
+                                        *ptr32.add(8).cast::<u8>() = (0i32) as u8;
+                                        let vec42 = e;
+                                        let len42 = vec42.len();
+                                        let layout42 = _rt::alloc::Layout::from_size_align(
+                                                vec42.len()
+                                                    * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                                8,
                                             )
                                             .unwrap();
-                                        let (result39, _cleanup39) = wit_bindgen::rt::Cleanup::new(
-                                            layout39,
+                                        let (result42, _cleanup42) = wit_bindgen::rt::Cleanup::new(
+                                            layout42,
                                         );
-                                        if let Some(cleanup) = _cleanup39 {
+                                        if let Some(cleanup) = _cleanup42 {
                                             cleanup.forget();
                                         }
-                                        for (i, e) in vec39.into_iter().enumerate() {
-                                            let base = result39
-                                                .add(i * (11 * ::core::mem::size_of::<*const u8>()));
+                                        for (i, e) in vec42.into_iter().enumerate() {
+                                            let base = result42
+                                                .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
                                             {
-                                                let super::super::super::super::__with_name1::Output {
-                                                    topic: topic31,
-                                                    key: key31,
-                                                    value: value31,
-                                                    headers: headers31,
+                                                let super::super::super::super::__with_name0::Output {
+                                                    topic: topic33,
+                                                    key: key33,
+                                                    value: value33,
+                                                    headers: headers33,
+                                                    create_time: create_time33,
+                                                    deliver_at: deliver_at33,
+                                                    ttl_ms: ttl_ms33,
+                                                    idempotency_key: idempotency_key33,
                                                 } = e;
-                                                match topic31 {
+                                                match topic33 {
                                                     Some(e) => {
                                                         *base.add(0).cast::<u8>() = (1i32) as u8;
-                                                        let vec32 = (e.into_bytes()).into_boxed_slice();
-                                                        let ptr32 = vec32.as_ptr().cast::<u8>();
-                                                        let len32 = vec32.len();
-                                                        ::core::mem::forget(vec32);
+                                                        let vec34 = (e.into_bytes()).into_boxed_slice();
+                                                        let ptr34 = vec34.as_ptr().cast::<u8>();
+                                                        let len34 = vec34.len();
+                                                        ::core::mem::forget(vec34);
                                                         *base
                                                             .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len32;
+                                                            .cast::<usize>() = len34;
                                                         *base
                                                             .add(::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr32.cast_mut();
+                                                            .cast::<*mut u8>() = ptr34.cast_mut();
                                                     }
                                                     None => {
                                                         *base.add(0).cast::<u8>() = (0i32) as u8;
                                                     }
                                                 };
-                                                match key31 {
+                                                match key33 {
                                                     Some(e) => {
                                                         *base
                                                             .add(3 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<u8>() = (1i32) as u8;
-                                                        let vec33 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                        let vec35 = <_ as Into<_rt::Vec<_>>>::into(e)
                                                             .into_boxed_slice();
-                                                        let ptr33 = vec33.as_ptr().cast::<u8>();
-                                                        let len33 = vec33.len();
-                                                        ::core::mem::forget(vec33);
+                                                        let ptr35 = vec35.as_ptr().cast::<u8>();
+                                                        let len35 = vec35.len();
+                                                        ::core::mem::forget(vec35);
                                                         *base
                                                             .add(5 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len33;
+                                                            .cast::<usize>() = len35;
                                                         *base
                                                             .add(4 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr33.cast_mut();
+                                                            .cast::<*mut u8>() = ptr35.cast_mut();
                                                     }
                                                     None => {
                                                         *base
@@ -2658,142 +3301,225 @@ pub mod exports {
                                                             .cast::<u8>() = (0i32) as u8;
                                                     }
                                                 };
-                                                match value31 {
+                                                match value33 {
                                                     Some(e) => {
                                                         *base
                                                             .add(6 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<u8>() = (1i32) as u8;
-                                                        let vec34 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                        let vec36 = <_ as Into<_rt::Vec<_>>>::into(e)
                                                             .into_boxed_slice();
-                                                        let ptr34 = vec34.as_ptr().cast::<u8>();
-                                                        let len34 = vec34.len();
-                                                        ::core::mem::forget(vec34);
-                                                        *base
-                                                            .add(8 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len34;
-                                                        *base
-                                                            .add(7 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr34.cast_mut();
-                                                    }
-                                                    None => {
-                                                        *base
-                                                            .add(6 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<u8>() = (0i32) as u8;
-                                                    }
-                                                };
-                                                let vec38 = headers31;
-                                                let len38 = vec38.len();
-                                                let layout38 = _rt::alloc::Layout::from_size_align(
-                                                        vec38.len() * (4 * ::core::mem::size_of::<*const u8>()),
-                                                        ::core::mem::size_of::<*const u8>(),
-                                                    )
-                                                    .unwrap();
-                                                let (result38, _cleanup38) = wit_bindgen::rt::Cleanup::new(
-                                                    layout38,
-                                                );
-                                                if let Some(cleanup) = _cleanup38 {
-                                                    cleanup.forget();
-                                                }
-                                                for (i, e) in vec38.into_iter().enumerate() {
-                                                    let base = result38
-                                                        .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                                    {
-                                                        let (t35_0, t35_1) = e;
-                                                        let vec36 = (t35_0.into_bytes()).into_boxed_slice();
                                                         let ptr36 = vec36.as_ptr().cast::<u8>();
                                                         let len36 = vec36.len();
                                                         ::core::mem::forget(vec36);
                                                         *base
-                                                            .add(::core::mem::size_of::<*const u8>())
+                                                            .add(8 * ::core::mem::size_of::<*const u8>())
                                                             .cast::<usize>() = len36;
-                                                        *base.add(0).cast::<*mut u8>() = ptr36.cast_mut();
-                                                        let vec37 = <_ as Into<_rt::Vec<_>>>::into(t35_1)
-                                                            .into_boxed_slice();
-                                                        let ptr37 = vec37.as_ptr().cast::<u8>();
-                                                        let len37 = vec37.len();
-                                                        ::core::mem::forget(vec37);
                                                         *base
-                                                            .add(3 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>() = len37;
+                                                            .add(7 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>() = ptr36.cast_mut();
+                                                    }
+                                                    None => {
                                                         *base
-                                                            .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>() = ptr37.cast_mut();
+                                                            .add(6 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                let vec40 = headers33;
+                                                let len40 = vec40.len();
+                                                let layout40 = _rt::alloc::Layout::from_size_align(
+                                                        vec40.len() * (5 * ::core::mem::size_of::<*const u8>()),
+                                                        ::core::mem::size_of::<*const u8>(),
+                                                    )
+                                                    .unwrap();
+                                                let (result40, _cleanup40) = wit_bindgen::rt::Cleanup::new(
+                                                    layout40,
+                                                );
+                                                if let Some(cleanup) = _cleanup40 {
+                                                    cleanup.forget();
+                                                }
+                                                for (i, e) in vec40.into_iter().enumerate() {
+                                                    let base = result40
+                                                        .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                                    {
+                                                        let super::super::super::super::__with_name0::Header {
+                                                            name: name37,
+                                                            value: value37,
+                                                        } = e;
+                                                        let vec38 = (name37.into_bytes()).into_boxed_slice();
+                                                        let ptr38 = vec38.as_ptr().cast::<u8>();
+                                                        let len38 = vec38.len();
+                                                        ::core::mem::forget(vec38);
+                                                        *base
+                                                            .add(::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>() = len38;
+                                                        *base.add(0).cast::<*mut u8>() = ptr38.cast_mut();
+                                                        match value37 {
+                                                            Some(e) => {
+                                                                *base
+                                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<u8>() = (1i32) as u8;
+                                                                let vec39 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                                    .into_boxed_slice();
+                                                                let ptr39 = vec39.as_ptr().cast::<u8>();
+                                                                let len39 = vec39.len();
+                                                                ::core::mem::forget(vec39);
+                                                                *base
+                                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<usize>() = len39;
+                                                                *base
+                                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<*mut u8>() = ptr39.cast_mut();
+                                                            }
+                                                            None => {
+                                                                *base
+                                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<u8>() = (0i32) as u8;
+                                                            }
+                                                        };
                                                     }
                                                 }
                                                 *base
                                                     .add(10 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len38;
+                                                    .cast::<usize>() = len40;
                                                 *base
                                                     .add(9 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = result38;
+                                                    .cast::<*mut u8>() = result40;
+                                                match create_time33 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(16 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match deliver_at33 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(32 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match ttl_ms33 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        *base
+                                                            .add(48 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<i64>() = _rt::as_i64(e);
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                                match idempotency_key33 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        let vec41 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                            .into_boxed_slice();
+                                                        let ptr41 = vec41.as_ptr().cast::<u8>();
+                                                        let len41 = vec41.len();
+                                                        ::core::mem::forget(vec41);
+                                                        *base
+                                                            .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>() = len41;
+                                                        *base
+                                                            .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>() = ptr41.cast_mut();
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
                                             }
                                         }
-                                        *ptr30
-                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len39;
-                                        *ptr30.add(16).cast::<*mut u8>() = result39;
-                                    }
-                                    V44::Retry(e) => {
-                                        *ptr30.add(8).cast::<u8>() = (1i32) as u8;
-                                        let super::super::super::super::__with_name1::RetryRequest {
-                                            after_ms: after_ms40,
-                                            reason: reason40,
-                                        } = e;
-                                        match after_ms40 {
-                                            Some(e) => {
-                                                *ptr30.add(16).cast::<u8>() = (1i32) as u8;
-                                                *ptr30.add(24).cast::<i64>() = _rt::as_i64(e);
-                                            }
-                                            None => {
-                                                *ptr30.add(16).cast::<u8>() = (0i32) as u8;
-                                            }
-                                        };
-                                        let vec41 = (reason40.into_bytes()).into_boxed_slice();
-                                        let ptr41 = vec41.as_ptr().cast::<u8>();
-                                        let len41 = vec41.len();
-                                        ::core::mem::forget(vec41);
-                                        *ptr30
-                                            .add(32 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len41;
-                                        *ptr30.add(32).cast::<*mut u8>() = ptr41.cast_mut();
-                                    }
-                                    V44::DeadLetter(e) => {
-                                        *ptr30.add(8).cast::<u8>() = (2i32) as u8;
-                                        let vec42 = (e.into_bytes()).into_boxed_slice();
-                                        let ptr42 = vec42.as_ptr().cast::<u8>();
-                                        let len42 = vec42.len();
-                                        ::core::mem::forget(vec42);
-                                        *ptr30
+                                        *ptr32
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>() = len42;
-                                        *ptr30.add(16).cast::<*mut u8>() = ptr42.cast_mut();
+                                        *ptr32.add(16).cast::<*mut u8>() = result42;
                                     }
-                                    V44::Drop(e) => {
-                                        *ptr30.add(8).cast::<u8>() = (3i32) as u8;
-                                        let vec43 = (e.into_bytes()).into_boxed_slice();
-                                        let ptr43 = vec43.as_ptr().cast::<u8>();
-                                        let len43 = vec43.len();
-                                        ::core::mem::forget(vec43);
-                                        *ptr30
+                                    V47::Retry(e) => {
+                                        *ptr32.add(8).cast::<u8>() = (1i32) as u8;
+                                        let super::super::super::super::__with_name0::Retry {
+                                            after_ms: after_ms43,
+                                            reason: reason43,
+                                        } = e;
+                                        match after_ms43 {
+                                            Some(e) => {
+                                                *ptr32.add(16).cast::<u8>() = (1i32) as u8;
+                                                *ptr32.add(24).cast::<i64>() = _rt::as_i64(e);
+                                            }
+                                            None => {
+                                                *ptr32.add(16).cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        let vec44 = (reason43.into_bytes()).into_boxed_slice();
+                                        let ptr44 = vec44.as_ptr().cast::<u8>();
+                                        let len44 = vec44.len();
+                                        ::core::mem::forget(vec44);
+                                        *ptr32
+                                            .add(32 + 1 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len44;
+                                        *ptr32.add(32).cast::<*mut u8>() = ptr44.cast_mut();
+                                    }
+                                    V47::DeadLetter(e) => {
+                                        *ptr32.add(8).cast::<u8>() = (2i32) as u8;
+                                        let vec45 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr45 = vec45.as_ptr().cast::<u8>();
+                                        let len45 = vec45.len();
+                                        ::core::mem::forget(vec45);
+                                        *ptr32
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len43;
-                                        *ptr30.add(16).cast::<*mut u8>() = ptr43.cast_mut();
+                                            .cast::<usize>() = len45;
+                                        *ptr32.add(16).cast::<*mut u8>() = ptr45.cast_mut();
+                                    }
+                                    V47::Drop(e) => {
+                                        *ptr32.add(8).cast::<u8>() = (3i32) as u8;
+                                        let vec46 = (e.into_bytes()).into_boxed_slice();
+                                        let ptr46 = vec46.as_ptr().cast::<u8>();
+                                        let len46 = vec46.len();
+                                        ::core::mem::forget(vec46);
+                                        *ptr32
+                                            .add(16 + 1 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len46;
+                                        *ptr32.add(16).cast::<*mut u8>() = ptr46.cast_mut();
                                     }
                                 }
                             }
                             Err(e) => {
-                                *ptr30.add(0).cast::<u8>() = (1i32) as u8;
-                                let vec45 = (e.into_bytes()).into_boxed_slice();
-                                let ptr45 = vec45.as_ptr().cast::<u8>();
-                                let len45 = vec45.len();
-                                ::core::mem::forget(vec45);
-                                *ptr30
+                                *ptr32.add(0).cast::<u8>() = (1i32) as u8;
+                                let vec48 = (e.into_bytes()).into_boxed_slice();
+                                let ptr48 = vec48.as_ptr().cast::<u8>();
+                                let len48 = vec48.len();
+                                ::core::mem::forget(vec48);
+                                *ptr32
                                     .add(8 + 1 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len45;
-                                *ptr30.add(8).cast::<*mut u8>() = ptr45.cast_mut();
+                                    .cast::<usize>() = len48;
+                                *ptr32.add(8).cast::<*mut u8>() = ptr48.cast_mut();
                             }
                         };
-                        ptr30
+                        ptr32
                     }
                 }
                 #[doc(hidden)]
@@ -2810,11 +3536,11 @@ pub mod exports {
                                         let l3 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        let base23 = l2;
-                                        let len23 = l3;
-                                        for i in 0..len23 {
-                                            let base = base23
-                                                .add(i * (11 * ::core::mem::size_of::<*const u8>()));
+                                        let base28 = l2;
+                                        let len28 = l3;
+                                        for i in 0..len28 {
+                                            let base = base28
+                                                .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
                                             {
                                                 let l4 = i32::from(*base.add(0).cast::<u8>());
                                                 match l4 {
@@ -2873,104 +3599,138 @@ pub mod exports {
                                                 let l16 = *base
                                                     .add(10 * ::core::mem::size_of::<*const u8>())
                                                     .cast::<usize>();
-                                                let base22 = l15;
-                                                let len22 = l16;
-                                                for i in 0..len22 {
-                                                    let base = base22
-                                                        .add(i * (4 * ::core::mem::size_of::<*const u8>()));
+                                                let base23 = l15;
+                                                let len23 = l16;
+                                                for i in 0..len23 {
+                                                    let base = base23
+                                                        .add(i * (5 * ::core::mem::size_of::<*const u8>()));
                                                     {
                                                         let l17 = *base.add(0).cast::<*mut u8>();
                                                         let l18 = *base
                                                             .add(::core::mem::size_of::<*const u8>())
                                                             .cast::<usize>();
                                                         _rt::cabi_dealloc(l17, l18, 1);
-                                                        let l19 = *base
-                                                            .add(2 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<*mut u8>();
-                                                        let l20 = *base
-                                                            .add(3 * ::core::mem::size_of::<*const u8>())
-                                                            .cast::<usize>();
-                                                        let base21 = l19;
-                                                        let len21 = l20;
-                                                        _rt::cabi_dealloc(base21, len21 * 1, 1);
+                                                        let l19 = i32::from(
+                                                            *base
+                                                                .add(2 * ::core::mem::size_of::<*const u8>())
+                                                                .cast::<u8>(),
+                                                        );
+                                                        match l19 {
+                                                            0 => {}
+                                                            _ => {
+                                                                let l20 = *base
+                                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<*mut u8>();
+                                                                let l21 = *base
+                                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                                    .cast::<usize>();
+                                                                let base22 = l20;
+                                                                let len22 = l21;
+                                                                _rt::cabi_dealloc(base22, len22 * 1, 1);
+                                                            }
+                                                        }
                                                     }
                                                 }
                                                 _rt::cabi_dealloc(
-                                                    base22,
-                                                    len22 * (4 * ::core::mem::size_of::<*const u8>()),
+                                                    base23,
+                                                    len23 * (5 * ::core::mem::size_of::<*const u8>()),
                                                     ::core::mem::size_of::<*const u8>(),
                                                 );
+                                                let l24 = i32::from(
+                                                    *base
+                                                        .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<u8>(),
+                                                );
+                                                match l24 {
+                                                    0 => {}
+                                                    _ => {
+                                                        let l25 = *base
+                                                            .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>();
+                                                        let l26 = *base
+                                                            .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>();
+                                                        let base27 = l25;
+                                                        let len27 = l26;
+                                                        _rt::cabi_dealloc(base27, len27 * 1, 1);
+                                                    }
+                                                }
                                             }
                                         }
                                         _rt::cabi_dealloc(
-                                            base23,
-                                            len23 * (11 * ::core::mem::size_of::<*const u8>()),
-                                            ::core::mem::size_of::<*const u8>(),
+                                            base28,
+                                            len28 * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                            8,
                                         );
                                     }
                                     1 => {
-                                        let l24 = *arg0.add(32).cast::<*mut u8>();
-                                        let l25 = *arg0
+                                        let l29 = *arg0.add(32).cast::<*mut u8>();
+                                        let l30 = *arg0
                                             .add(32 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l24, l25, 1);
+                                        _rt::cabi_dealloc(l29, l30, 1);
                                     }
                                     2 => {
-                                        let l26 = *arg0.add(16).cast::<*mut u8>();
-                                        let l27 = *arg0
+                                        let l31 = *arg0.add(16).cast::<*mut u8>();
+                                        let l32 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l26, l27, 1);
+                                        _rt::cabi_dealloc(l31, l32, 1);
                                     }
                                     _ => {
-                                        let l28 = *arg0.add(16).cast::<*mut u8>();
-                                        let l29 = *arg0
+                                        let l33 = *arg0.add(16).cast::<*mut u8>();
+                                        let l34 = *arg0
                                             .add(16 + 1 * ::core::mem::size_of::<*const u8>())
                                             .cast::<usize>();
-                                        _rt::cabi_dealloc(l28, l29, 1);
+                                        _rt::cabi_dealloc(l33, l34, 1);
                                     }
                                 }
                             }
                             _ => {
-                                let l30 = *arg0.add(8).cast::<*mut u8>();
-                                let l31 = *arg0
+                                let l35 = *arg0.add(8).cast::<*mut u8>();
+                                let l36 = *arg0
                                     .add(8 + 1 * ::core::mem::size_of::<*const u8>())
                                     .cast::<usize>();
-                                _rt::cabi_dealloc(l30, l31, 1);
+                                _rt::cabi_dealloc(l35, l36, 1);
                             }
                         }
                     }
                 }
                 pub trait Guest {
-                    /// Called once per instance, before any record.
+                    /// Called once for each instance, before any record. An error rejects the deployment. The broker may replace an instance
+                    /// at any time, so its memory is only a cache.
                     #[allow(async_fn_in_trait)]
                     fn init(config: Config) -> Result<(), _rt::String>;
+                    /// Handles a record. An error or a trap fails the attempt.
                     #[allow(async_fn_in_trait)]
-                    fn handle(message: Message) -> Result<Verdict, _rt::String>;
+                    fn handle(
+                        message: Message,
+                        attempt: Attempt,
+                    ) -> Result<Verdict, _rt::String>;
                 }
                 #[doc(hidden)]
                 #[macro_export]
-                macro_rules! __export_logmill_module_consumer_0_1_1_cabi {
+                macro_rules! __export_logmill_module_consumer_1_0_0_cabi {
                     ($ty:ident with_types_in $($path_to_types:tt)*) => {
                         const _ : () = { #[unsafe (export_name =
-                        "logmill:module/consumer@0.1.1#init")] unsafe extern "C" fn
+                        "logmill:module/consumer@1.0.0#init")] unsafe extern "C" fn
                         export_init(arg0 : * mut u8, arg1 : usize,) -> * mut u8 { unsafe
                         { $($path_to_types)*:: _export_init_cabi::<$ty > (arg0, arg1) } }
                         #[unsafe (export_name =
-                        "cabi_post_logmill:module/consumer@0.1.1#init")] unsafe extern
+                        "cabi_post_logmill:module/consumer@1.0.0#init")] unsafe extern
                         "C" fn _post_return_init(arg0 : * mut u8,) { unsafe {
                         $($path_to_types)*:: __post_return_init::<$ty > (arg0) } }
-                        #[unsafe (export_name = "logmill:module/consumer@0.1.1#handle")]
+                        #[unsafe (export_name = "logmill:module/consumer@1.0.0#handle")]
                         unsafe extern "C" fn export_handle(arg0 : * mut u8,) -> * mut u8
                         { unsafe { $($path_to_types)*:: _export_handle_cabi::<$ty >
                         (arg0) } } #[unsafe (export_name =
-                        "cabi_post_logmill:module/consumer@0.1.1#handle")] unsafe extern
+                        "cabi_post_logmill:module/consumer@1.0.0#handle")] unsafe extern
                         "C" fn _post_return_handle(arg0 : * mut u8,) { unsafe {
                         $($path_to_types)*:: __post_return_handle::<$ty > (arg0) } } };
                     };
                 }
                 #[doc(hidden)]
-                pub use __export_logmill_module_consumer_0_1_1_cabi;
+                pub use __export_logmill_module_consumer_1_0_0_cabi;
                 #[repr(align(8))]
                 struct _RetArea(
                     [::core::mem::MaybeUninit<
@@ -2980,6 +3740,902 @@ pub mod exports {
                 static mut _RET_AREA: _RetArea = _RetArea(
                     [::core::mem::MaybeUninit::uninit(); 32
                         + 2 * ::core::mem::size_of::<*const u8>()],
+                );
+            }
+        }
+    }
+}
+#[rustfmt::skip]
+mod _rt {
+    #![allow(dead_code, unused_imports, clippy::all)]
+    #[cfg(target_arch = "wasm32")]
+    pub fn run_ctors_once() {
+        wit_bindgen::rt::run_ctors_once();
+    }
+    pub use alloc_crate::vec::Vec;
+    pub unsafe fn string_lift(bytes: Vec<u8>) -> String {
+        if cfg!(debug_assertions) {
+            String::from_utf8(bytes).unwrap()
+        } else {
+            unsafe { String::from_utf8_unchecked(bytes) }
+        }
+    }
+    pub unsafe fn cabi_dealloc(ptr: *mut u8, size: usize, align: usize) {
+        if size == 0 {
+            return;
+        }
+        unsafe {
+            let layout = alloc::Layout::from_size_align_unchecked(size, align);
+            alloc::dealloc(ptr, layout);
+        }
+    }
+    pub use alloc_crate::string::String;
+    pub unsafe fn invalid_enum_discriminant<T>() -> T {
+        if cfg!(debug_assertions) {
+            panic!("invalid enum discriminant")
+        } else {
+            unsafe { core::hint::unreachable_unchecked() }
+        }
+    }
+    pub unsafe fn bool_lift(val: u8) -> bool {
+        if cfg!(debug_assertions) {
+            match val {
+                0 => false,
+                1 => true,
+                _ => panic!("invalid bool discriminant"),
+            }
+        } else {
+            val != 0
+        }
+    }
+    pub use alloc_crate::alloc;
+    pub fn as_i64<T: AsI64>(t: T) -> i64 {
+        t.as_i64()
+    }
+    pub trait AsI64 {
+        fn as_i64(self) -> i64;
+    }
+    impl<'a, T: Copy + AsI64> AsI64 for &'a T {
+        fn as_i64(self) -> i64 {
+            (*self).as_i64()
+        }
+    }
+    impl AsI64 for i64 {
+        #[inline]
+        fn as_i64(self) -> i64 {
+            self as i64
+        }
+    }
+    impl AsI64 for u64 {
+        #[inline]
+        fn as_i64(self) -> i64 {
+            self as i64
+        }
+    }
+    extern crate alloc as alloc_crate;
+}
+/// Generates `#[unsafe(no_mangle)]` functions to export the specified type as
+/// the root implementation of all generated traits.
+///
+/// For more information see the documentation of `wit_bindgen::generate!`.
+///
+/// ```rust
+/// # macro_rules! export_consumer{ ($($t:tt)*) => (); }
+/// # trait Guest {}
+/// struct MyType;
+///
+/// impl Guest for MyType {
+///     // ...
+/// }
+///
+/// export_consumer!(MyType);
+/// ```
+#[allow(unused_macros)]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __export_consumer_module_impl {
+    ($ty:ident) => {
+        ::logmill_module::guest::consumer::export_consumer!($ty
+        with_types_in::logmill_module::guest::consumer);
+    };
+    ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
+        $($path_to_types_root)*::
+        exports::logmill::module::consumer::__export_logmill_module_consumer_1_0_0_cabi!($ty
+        with_types_in $($path_to_types_root)*:: exports::logmill::module::consumer);
+        const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
+        (link_section =
+        "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:consumer-module:imports and exports")]
+        #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1657] = *
+        b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xf3\x0b\x01A\x02\x01\
+A\x12\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x02\x03\0\
+\0\x08position\x01B\x06\x02\x03\x02\x01\x03\x04\0\x08position\x03\0\0\x01p}\x01k\
+\x01\x01@\x01\x03key\x02\0\x03\x04\0\x05claim\x01\x04\x03\0\x20logmill:module/id\
+empotency@1.0.0\x05\x04\x01B\x08\x01p}\x01k\0\x01@\x01\x04names\0\x01\x04\0\x03g\
+et\x01\x02\x01@\x02\x04names\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x04n\
+ames\x01\0\x04\0\x06delete\x01\x04\x03\0\x1flogmill:module/lane-state@1.0.0\x05\x05\
+\x01B\x16\x01r\x02\x04names\x06prefixs\x04\0\x06secret\x03\0\0\x01q\x02\x04text\x01\
+s\0\x06secret\x01\x01\0\x04\0\x0cheader-value\x03\0\x02\x01o\x02s\x03\x01p\x04\x01\
+p}\x01r\x04\x06methods\x03urls\x07headers\x05\x04body\x06\x04\0\x07request\x03\0\
+\x07\x01o\x02s\x06\x01p\x09\x01r\x03\x06status{\x07headers\x0a\x04body\x06\x04\0\
+\x08response\x03\0\x0b\x01k{\x01r\x03\x06reasons\x06status\x0d\x10may-have-arriv\
+ed\x7f\x04\0\x07failure\x03\0\x0e\x01q\x03\x07pending\0\0\x09responded\x01\x0c\0\
+\x06failed\x01\x0f\0\x04\0\x08progress\x03\0\x10\x01@\x01\x07request\x08\x01\0\x04\
+\0\x04send\x01\x12\x01@\x03\x04names\x07request\x08\x04safe\x7f\0\x11\x04\0\x05f\
+etch\x01\x13\x03\0\x19logmill:module/http@1.0.0\x05\x06\x02\x03\0\0\x07attempt\x02\
+\x03\0\0\x06config\x02\x03\0\0\x07message\x02\x03\0\0\x07verdict\x01B\x0e\x02\x03\
+\x02\x01\x07\x04\0\x07attempt\x03\0\0\x02\x03\x02\x01\x08\x04\0\x06config\x03\0\x02\
+\x02\x03\x02\x01\x09\x04\0\x07message\x03\0\x04\x02\x03\x02\x01\x0a\x04\0\x07ver\
+dict\x03\0\x06\x01j\0\x01s\x01@\x01\x06config\x03\0\x08\x04\0\x04init\x01\x09\x01\
+j\x01\x07\x01s\x01@\x02\x07message\x05\x07attempt\x01\0\x0a\x04\0\x06handle\x01\x0b\
+\x04\0\x1dlogmill:module/consumer@1.0.0\x05\x0b\x04\0$logmill:module/consumer-mo\
+dule@1.0.0\x04\0\x0b\x15\x01\0\x0fconsumer-module\x03\0\0\0G\x09producers\x01\x0c\
+processed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+        };
+    };
+}
+#[doc(inline)]
+pub use __export_consumer_module_impl as export_consumer;
+#[rustfmt::skip]
+#[cfg(target_arch = "wasm32")]
+#[unsafe(
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:consumer-module-with-all-of-its-exports-removed:encoded world"
+)]
+#[doc(hidden)]
+#[allow(clippy::octal_escapes)]
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1499] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xb5\x0a\x01A\x02\x01\
+A\x0c\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x02\x03\0\
+\0\x08position\x01B\x06\x02\x03\x02\x01\x03\x04\0\x08position\x03\0\0\x01p}\x01k\
+\x01\x01@\x01\x03key\x02\0\x03\x04\0\x05claim\x01\x04\x03\0\x20logmill:module/id\
+empotency@1.0.0\x05\x04\x01B\x08\x01p}\x01k\0\x01@\x01\x04names\0\x01\x04\0\x03g\
+et\x01\x02\x01@\x02\x04names\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x04n\
+ames\x01\0\x04\0\x06delete\x01\x04\x03\0\x1flogmill:module/lane-state@1.0.0\x05\x05\
+\x01B\x16\x01r\x02\x04names\x06prefixs\x04\0\x06secret\x03\0\0\x01q\x02\x04text\x01\
+s\0\x06secret\x01\x01\0\x04\0\x0cheader-value\x03\0\x02\x01o\x02s\x03\x01p\x04\x01\
+p}\x01r\x04\x06methods\x03urls\x07headers\x05\x04body\x06\x04\0\x07request\x03\0\
+\x07\x01o\x02s\x06\x01p\x09\x01r\x03\x06status{\x07headers\x0a\x04body\x06\x04\0\
+\x08response\x03\0\x0b\x01k{\x01r\x03\x06reasons\x06status\x0d\x10may-have-arriv\
+ed\x7f\x04\0\x07failure\x03\0\x0e\x01q\x03\x07pending\0\0\x09responded\x01\x0c\0\
+\x06failed\x01\x0f\0\x04\0\x08progress\x03\0\x10\x01@\x01\x07request\x08\x01\0\x04\
+\0\x04send\x01\x12\x01@\x03\x04names\x07request\x08\x04safe\x7f\0\x11\x04\0\x05f\
+etch\x01\x13\x03\0\x19logmill:module/http@1.0.0\x05\x06\x04\0Dlogmill:module/con\
+sumer-module-with-all-of-its-exports-removed@1.0.0\x04\0\x0b5\x01\0/consumer-mod\
+ule-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\
+\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+#[inline(never)]
+#[doc(hidden)]
+pub fn __link_custom_section_describing_imports() {
+    wit_bindgen::rt::maybe_link_cabi_realloc();
+}
+}
+
+pub mod router {
+// Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
+// Options used:
+//   * with "logmill:module/types@1.0.0" = "crate::bindings::common::logmill::module::types"
+//   * with "logmill:module/host@1.0.0" = "crate::bindings::common::logmill::module::host"
+//   * default-bindings-module: "::logmill_module::guest::router"
+//   * export-macro-name: export_router
+//   * pub-export-macro
+#[allow(unfulfilled_lint_expectations, unused_imports)]
+use crate::bindings::common::logmill::module::types as __with_name0;
+#[allow(unfulfilled_lint_expectations, unused_imports)]
+use crate::bindings::common::logmill::module::host as __with_name1;
+#[rustfmt::skip]
+#[allow(dead_code, clippy::all)]
+pub mod exports {
+    pub mod logmill {
+        pub mod module {
+            /// Copies records to further topics while they are produced.
+            #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
+            pub mod router {
+                #[used]
+                #[doc(hidden)]
+                static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
+                use super::super::super::super::_rt;
+                pub type Config = super::super::super::super::__with_name0::Config;
+                pub type Message = super::super::super::super::__with_name0::Message;
+                pub type Output = super::super::super::super::__with_name0::Output;
+                #[doc(hidden)]
+                #[allow(non_snake_case, unused_unsafe)]
+                pub unsafe fn _export_init_cabi<T_: Guest>(
+                    arg0: *mut u8,
+                    arg1: usize,
+                ) -> *mut u8 {
+                    unsafe {
+                        #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
+                        let result7 = {
+                            let base6 = arg0;
+                            let len6 = arg1;
+                            let mut result6 = _rt::Vec::with_capacity(len6);
+                            for i in 0..len6 {
+                                let base = base6
+                                    .add(i * (4 * ::core::mem::size_of::<*const u8>()));
+                                let e6 = {
+                                    let l0 = *base.add(0).cast::<*mut u8>();
+                                    let l1 = *base
+                                        .add(::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>();
+                                    let len2 = l1;
+                                    let bytes2 = _rt::Vec::from_raw_parts(
+                                        l0.cast(),
+                                        len2,
+                                        len2,
+                                    );
+                                    let l3 = *base
+                                        .add(2 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<*mut u8>();
+                                    let l4 = *base
+                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>();
+                                    let len5 = l4;
+                                    let bytes5 = _rt::Vec::from_raw_parts(
+                                        l3.cast(),
+                                        len5,
+                                        len5,
+                                    );
+                                    (_rt::string_lift(bytes2), _rt::string_lift(bytes5))
+                                };
+                                result6.push(e6);
+                            }
+                            _rt::cabi_dealloc(
+                                base6,
+                                len6 * (4 * ::core::mem::size_of::<*const u8>()),
+                                ::core::mem::size_of::<*const u8>(),
+                            );
+                            T_::init(result6)
+                        };
+                        let ptr8 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result7 {
+                            Ok(_) => {
+                                *ptr8.add(0).cast::<u8>() = (0i32) as u8;
+                            }
+                            Err(e) => {
+                                *ptr8.add(0).cast::<u8>() = (1i32) as u8;
+                                let vec9 = (e.into_bytes()).into_boxed_slice();
+                                let ptr9 = vec9.as_ptr().cast::<u8>();
+                                let len9 = vec9.len();
+                                ::core::mem::forget(vec9);
+                                *ptr8
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>() = len9;
+                                *ptr8
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>() = ptr9.cast_mut();
+                            }
+                        };
+                        ptr8
+                    }
+                }
+                #[doc(hidden)]
+                #[allow(non_snake_case)]
+                pub unsafe fn __post_return_init<T_: Guest>(arg0: *mut u8) {
+                    unsafe {
+                        let l0 = i32::from(*arg0.add(0).cast::<u8>());
+                        match l0 {
+                            0 => {}
+                            _ => {
+                                let l1 = *arg0
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l2 = *arg0
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                _rt::cabi_dealloc(l1, l2, 1);
+                            }
+                        }
+                    }
+                }
+                #[doc(hidden)]
+                #[allow(non_snake_case, unused_unsafe)]
+                pub unsafe fn _export_route_cabi<T_: Guest>(
+                    arg0: *mut u8,
+                    arg1: usize,
+                    arg2: i32,
+                    arg3: i32,
+                    arg4: i64,
+                    arg5: i32,
+                    arg6: *mut u8,
+                    arg7: usize,
+                    arg8: i32,
+                    arg9: *mut u8,
+                    arg10: usize,
+                    arg11: *mut u8,
+                    arg12: usize,
+                    arg13: i64,
+                    arg14: i32,
+                    arg15: i64,
+                ) -> *mut u8 {
+                    unsafe {
+                        #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
+                        let result11 = {
+                            let len0 = arg1;
+                            let bytes0 = _rt::Vec::from_raw_parts(
+                                arg0.cast(),
+                                len0,
+                                len0,
+                            );
+                            let base10 = arg11;
+                            let len10 = arg12;
+                            let mut result10 = _rt::Vec::with_capacity(len10);
+                            for i in 0..len10 {
+                                let base = base10
+                                    .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                let e10 = {
+                                    let l3 = *base.add(0).cast::<*mut u8>();
+                                    let l4 = *base
+                                        .add(::core::mem::size_of::<*const u8>())
+                                        .cast::<usize>();
+                                    let len5 = l4;
+                                    let bytes5 = _rt::Vec::from_raw_parts(
+                                        l3.cast(),
+                                        len5,
+                                        len5,
+                                    );
+                                    let l6 = i32::from(
+                                        *base
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>(),
+                                    );
+                                    super::super::super::super::__with_name0::Header {
+                                        name: _rt::string_lift(bytes5),
+                                        value: match l6 {
+                                            0 => None,
+                                            1 => {
+                                                let e = {
+                                                    let l7 = *base
+                                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<*mut u8>();
+                                                    let l8 = *base
+                                                        .add(4 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<usize>();
+                                                    let len9 = l8;
+                                                    <_ as From<
+                                                        _rt::Vec<_>,
+                                                    >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
+                                                };
+                                                Some(e)
+                                            }
+                                            _ => _rt::invalid_enum_discriminant(),
+                                        },
+                                    }
+                                };
+                                result10.push(e10);
+                            }
+                            _rt::cabi_dealloc(
+                                base10,
+                                len10 * (5 * ::core::mem::size_of::<*const u8>()),
+                                ::core::mem::size_of::<*const u8>(),
+                            );
+                            T_::route(super::super::super::super::__with_name0::Message {
+                                topic: _rt::string_lift(bytes0),
+                                partition: arg2 as u32,
+                                offset: match arg3 {
+                                    0 => None,
+                                    1 => {
+                                        let e = arg4 as u64;
+                                        Some(e)
+                                    }
+                                    _ => _rt::invalid_enum_discriminant(),
+                                },
+                                key: match arg5 {
+                                    0 => None,
+                                    1 => {
+                                        let e = {
+                                            let len1 = arg7;
+                                            <_ as From<
+                                                _rt::Vec<_>,
+                                            >>::from(_rt::Vec::from_raw_parts(arg6.cast(), len1, len1))
+                                        };
+                                        Some(e)
+                                    }
+                                    _ => _rt::invalid_enum_discriminant(),
+                                },
+                                value: match arg8 {
+                                    0 => None,
+                                    1 => {
+                                        let e = {
+                                            let len2 = arg10;
+                                            <_ as From<
+                                                _rt::Vec<_>,
+                                            >>::from(_rt::Vec::from_raw_parts(arg9.cast(), len2, len2))
+                                        };
+                                        Some(e)
+                                    }
+                                    _ => _rt::invalid_enum_discriminant(),
+                                },
+                                headers: result10,
+                                create_time: arg13 as u64,
+                                append_time: match arg14 {
+                                    0 => None,
+                                    1 => {
+                                        let e = arg15 as u64;
+                                        Some(e)
+                                    }
+                                    _ => _rt::invalid_enum_discriminant(),
+                                },
+                            })
+                        };
+                        let ptr12 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result11 {
+                            Ok(e) => {
+                                *ptr12.add(0).cast::<u8>() = (0i32) as u8;
+                                let vec22 = e;
+                                let len22 = vec22.len();
+                                let layout22 = _rt::alloc::Layout::from_size_align(
+                                        vec22.len()
+                                            * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                        8,
+                                    )
+                                    .unwrap();
+                                let (result22, _cleanup22) = wit_bindgen::rt::Cleanup::new(
+                                    layout22,
+                                );
+                                if let Some(cleanup) = _cleanup22 {
+                                    cleanup.forget();
+                                }
+                                for (i, e) in vec22.into_iter().enumerate() {
+                                    let base = result22
+                                        .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
+                                    {
+                                        let super::super::super::super::__with_name0::Output {
+                                            topic: topic13,
+                                            key: key13,
+                                            value: value13,
+                                            headers: headers13,
+                                            create_time: create_time13,
+                                            deliver_at: deliver_at13,
+                                            ttl_ms: ttl_ms13,
+                                            idempotency_key: idempotency_key13,
+                                        } = e;
+                                        match topic13 {
+                                            Some(e) => {
+                                                *base.add(0).cast::<u8>() = (1i32) as u8;
+                                                let vec14 = (e.into_bytes()).into_boxed_slice();
+                                                let ptr14 = vec14.as_ptr().cast::<u8>();
+                                                let len14 = vec14.len();
+                                                ::core::mem::forget(vec14);
+                                                *base
+                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>() = len14;
+                                                *base
+                                                    .add(::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>() = ptr14.cast_mut();
+                                            }
+                                            None => {
+                                                *base.add(0).cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        match key13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                let vec15 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                    .into_boxed_slice();
+                                                let ptr15 = vec15.as_ptr().cast::<u8>();
+                                                let len15 = vec15.len();
+                                                ::core::mem::forget(vec15);
+                                                *base
+                                                    .add(5 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>() = len15;
+                                                *base
+                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>() = ptr15.cast_mut();
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(3 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        match value13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(6 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                let vec16 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                    .into_boxed_slice();
+                                                let ptr16 = vec16.as_ptr().cast::<u8>();
+                                                let len16 = vec16.len();
+                                                ::core::mem::forget(vec16);
+                                                *base
+                                                    .add(8 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>() = len16;
+                                                *base
+                                                    .add(7 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>() = ptr16.cast_mut();
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(6 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        let vec20 = headers13;
+                                        let len20 = vec20.len();
+                                        let layout20 = _rt::alloc::Layout::from_size_align(
+                                                vec20.len() * (5 * ::core::mem::size_of::<*const u8>()),
+                                                ::core::mem::size_of::<*const u8>(),
+                                            )
+                                            .unwrap();
+                                        let (result20, _cleanup20) = wit_bindgen::rt::Cleanup::new(
+                                            layout20,
+                                        );
+                                        if let Some(cleanup) = _cleanup20 {
+                                            cleanup.forget();
+                                        }
+                                        for (i, e) in vec20.into_iter().enumerate() {
+                                            let base = result20
+                                                .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                            {
+                                                let super::super::super::super::__with_name0::Header {
+                                                    name: name17,
+                                                    value: value17,
+                                                } = e;
+                                                let vec18 = (name17.into_bytes()).into_boxed_slice();
+                                                let ptr18 = vec18.as_ptr().cast::<u8>();
+                                                let len18 = vec18.len();
+                                                ::core::mem::forget(vec18);
+                                                *base
+                                                    .add(::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>() = len18;
+                                                *base.add(0).cast::<*mut u8>() = ptr18.cast_mut();
+                                                match value17 {
+                                                    Some(e) => {
+                                                        *base
+                                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (1i32) as u8;
+                                                        let vec19 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                            .into_boxed_slice();
+                                                        let ptr19 = vec19.as_ptr().cast::<u8>();
+                                                        let len19 = vec19.len();
+                                                        ::core::mem::forget(vec19);
+                                                        *base
+                                                            .add(4 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>() = len19;
+                                                        *base
+                                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>() = ptr19.cast_mut();
+                                                    }
+                                                    None => {
+                                                        *base
+                                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<u8>() = (0i32) as u8;
+                                                    }
+                                                };
+                                            }
+                                        }
+                                        *base
+                                            .add(10 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>() = len20;
+                                        *base
+                                            .add(9 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>() = result20;
+                                        match create_time13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                *base
+                                                    .add(16 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>() = _rt::as_i64(e);
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(8 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        match deliver_at13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                *base
+                                                    .add(32 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>() = _rt::as_i64(e);
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(24 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        match ttl_ms13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                *base
+                                                    .add(48 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<i64>() = _rt::as_i64(e);
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(40 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                        match idempotency_key13 {
+                                            Some(e) => {
+                                                *base
+                                                    .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (1i32) as u8;
+                                                let vec21 = <_ as Into<_rt::Vec<_>>>::into(e)
+                                                    .into_boxed_slice();
+                                                let ptr21 = vec21.as_ptr().cast::<u8>();
+                                                let len21 = vec21.len();
+                                                ::core::mem::forget(vec21);
+                                                *base
+                                                    .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>() = len21;
+                                                *base
+                                                    .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>() = ptr21.cast_mut();
+                                            }
+                                            None => {
+                                                *base
+                                                    .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<u8>() = (0i32) as u8;
+                                            }
+                                        };
+                                    }
+                                }
+                                *ptr12
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>() = len22;
+                                *ptr12
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>() = result22;
+                            }
+                            Err(e) => {
+                                *ptr12.add(0).cast::<u8>() = (1i32) as u8;
+                                let vec23 = (e.into_bytes()).into_boxed_slice();
+                                let ptr23 = vec23.as_ptr().cast::<u8>();
+                                let len23 = vec23.len();
+                                ::core::mem::forget(vec23);
+                                *ptr12
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>() = len23;
+                                *ptr12
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>() = ptr23.cast_mut();
+                            }
+                        };
+                        ptr12
+                    }
+                }
+                #[doc(hidden)]
+                #[allow(non_snake_case)]
+                pub unsafe fn __post_return_route<T_: Guest>(arg0: *mut u8) {
+                    unsafe {
+                        let l0 = i32::from(*arg0.add(0).cast::<u8>());
+                        match l0 {
+                            0 => {
+                                let l1 = *arg0
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l2 = *arg0
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                let base27 = l1;
+                                let len27 = l2;
+                                for i in 0..len27 {
+                                    let base = base27
+                                        .add(i * (64 + 12 * ::core::mem::size_of::<*const u8>()));
+                                    {
+                                        let l3 = i32::from(*base.add(0).cast::<u8>());
+                                        match l3 {
+                                            0 => {}
+                                            _ => {
+                                                let l4 = *base
+                                                    .add(::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l5 = *base
+                                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                _rt::cabi_dealloc(l4, l5, 1);
+                                            }
+                                        }
+                                        let l6 = i32::from(
+                                            *base
+                                                .add(3 * ::core::mem::size_of::<*const u8>())
+                                                .cast::<u8>(),
+                                        );
+                                        match l6 {
+                                            0 => {}
+                                            _ => {
+                                                let l7 = *base
+                                                    .add(4 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l8 = *base
+                                                    .add(5 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let base9 = l7;
+                                                let len9 = l8;
+                                                _rt::cabi_dealloc(base9, len9 * 1, 1);
+                                            }
+                                        }
+                                        let l10 = i32::from(
+                                            *base
+                                                .add(6 * ::core::mem::size_of::<*const u8>())
+                                                .cast::<u8>(),
+                                        );
+                                        match l10 {
+                                            0 => {}
+                                            _ => {
+                                                let l11 = *base
+                                                    .add(7 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l12 = *base
+                                                    .add(8 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let base13 = l11;
+                                                let len13 = l12;
+                                                _rt::cabi_dealloc(base13, len13 * 1, 1);
+                                            }
+                                        }
+                                        let l14 = *base
+                                            .add(9 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<*mut u8>();
+                                        let l15 = *base
+                                            .add(10 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<usize>();
+                                        let base22 = l14;
+                                        let len22 = l15;
+                                        for i in 0..len22 {
+                                            let base = base22
+                                                .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                            {
+                                                let l16 = *base.add(0).cast::<*mut u8>();
+                                                let l17 = *base
+                                                    .add(::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                _rt::cabi_dealloc(l16, l17, 1);
+                                                let l18 = i32::from(
+                                                    *base
+                                                        .add(2 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<u8>(),
+                                                );
+                                                match l18 {
+                                                    0 => {}
+                                                    _ => {
+                                                        let l19 = *base
+                                                            .add(3 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<*mut u8>();
+                                                        let l20 = *base
+                                                            .add(4 * ::core::mem::size_of::<*const u8>())
+                                                            .cast::<usize>();
+                                                        let base21 = l19;
+                                                        let len21 = l20;
+                                                        _rt::cabi_dealloc(base21, len21 * 1, 1);
+                                                    }
+                                                }
+                                            }
+                                        }
+                                        _rt::cabi_dealloc(
+                                            base22,
+                                            len22 * (5 * ::core::mem::size_of::<*const u8>()),
+                                            ::core::mem::size_of::<*const u8>(),
+                                        );
+                                        let l23 = i32::from(
+                                            *base
+                                                .add(56 + 10 * ::core::mem::size_of::<*const u8>())
+                                                .cast::<u8>(),
+                                        );
+                                        match l23 {
+                                            0 => {}
+                                            _ => {
+                                                let l24 = *base
+                                                    .add(56 + 11 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<*mut u8>();
+                                                let l25 = *base
+                                                    .add(56 + 12 * ::core::mem::size_of::<*const u8>())
+                                                    .cast::<usize>();
+                                                let base26 = l24;
+                                                let len26 = l25;
+                                                _rt::cabi_dealloc(base26, len26 * 1, 1);
+                                            }
+                                        }
+                                    }
+                                }
+                                _rt::cabi_dealloc(
+                                    base27,
+                                    len27 * (64 + 12 * ::core::mem::size_of::<*const u8>()),
+                                    8,
+                                );
+                            }
+                            _ => {
+                                let l28 = *arg0
+                                    .add(::core::mem::size_of::<*const u8>())
+                                    .cast::<*mut u8>();
+                                let l29 = *arg0
+                                    .add(2 * ::core::mem::size_of::<*const u8>())
+                                    .cast::<usize>();
+                                _rt::cabi_dealloc(l28, l29, 1);
+                            }
+                        }
+                    }
+                }
+                pub trait Guest {
+                    /// See `consumer.init`.
+                    #[allow(async_fn_in_trait)]
+                    fn init(config: Config) -> Result<(), _rt::String>;
+                    /// Returns the copies of a record, which are committed together with it. An error or a trap rejects the producer's batch.
+                    #[allow(async_fn_in_trait)]
+                    fn route(message: Message) -> Result<_rt::Vec<Output>, _rt::String>;
+                }
+                #[doc(hidden)]
+                #[macro_export]
+                macro_rules! __export_logmill_module_router_1_0_0_cabi {
+                    ($ty:ident with_types_in $($path_to_types:tt)*) => {
+                        const _ : () = { #[unsafe (export_name =
+                        "logmill:module/router@1.0.0#init")] unsafe extern "C" fn
+                        export_init(arg0 : * mut u8, arg1 : usize,) -> * mut u8 { unsafe
+                        { $($path_to_types)*:: _export_init_cabi::<$ty > (arg0, arg1) } }
+                        #[unsafe (export_name =
+                        "cabi_post_logmill:module/router@1.0.0#init")] unsafe extern "C"
+                        fn _post_return_init(arg0 : * mut u8,) { unsafe {
+                        $($path_to_types)*:: __post_return_init::<$ty > (arg0) } }
+                        #[unsafe (export_name = "logmill:module/router@1.0.0#route")]
+                        unsafe extern "C" fn export_route(arg0 : * mut u8, arg1 : usize,
+                        arg2 : i32, arg3 : i32, arg4 : i64, arg5 : i32, arg6 : * mut u8,
+                        arg7 : usize, arg8 : i32, arg9 : * mut u8, arg10 : usize, arg11 :
+                        * mut u8, arg12 : usize, arg13 : i64, arg14 : i32, arg15 : i64,)
+                        -> * mut u8 { unsafe { $($path_to_types)*::
+                        _export_route_cabi::<$ty > (arg0, arg1, arg2, arg3, arg4, arg5,
+                        arg6, arg7, arg8, arg9, arg10, arg11, arg12, arg13, arg14, arg15)
+                        } } #[unsafe (export_name =
+                        "cabi_post_logmill:module/router@1.0.0#route")] unsafe extern "C"
+                        fn _post_return_route(arg0 : * mut u8,) { unsafe {
+                        $($path_to_types)*:: __post_return_route::<$ty > (arg0) } } };
+                    };
+                }
+                #[doc(hidden)]
+                pub use __export_logmill_module_router_1_0_0_cabi;
+                #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
+                #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
+                struct _RetArea(
+                    [::core::mem::MaybeUninit<
+                        u8,
+                    >; 3 * ::core::mem::size_of::<*const u8>()],
+                );
+                static mut _RET_AREA: _RetArea = _RetArea(
+                    [::core::mem::MaybeUninit::uninit(); 3
+                        * ::core::mem::size_of::<*const u8>()],
                 );
             }
         }
@@ -3049,790 +4705,6 @@ mod _rt {
 /// For more information see the documentation of `wit_bindgen::generate!`.
 ///
 /// ```rust
-/// # macro_rules! export_consumer{ ($($t:tt)*) => (); }
-/// # trait Guest {}
-/// struct MyType;
-///
-/// impl Guest for MyType {
-///     // ...
-/// }
-///
-/// export_consumer!(MyType);
-/// ```
-#[allow(unused_macros)]
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __export_consumer_module_impl {
-    ($ty:ident) => {
-        ::logmill_module::guest::consumer::export_consumer!($ty
-        with_types_in::logmill_module::guest::consumer);
-    };
-    ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
-        $($path_to_types_root)*::
-        exports::logmill::module::consumer::__export_logmill_module_consumer_0_1_1_cabi!($ty
-        with_types_in $($path_to_types_root)*:: exports::logmill::module::consumer);
-        const _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe
-        (link_section =
-        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:consumer-module:imports and exports")]
-        #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1413] = *
-        b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xff\x09\x01A\x02\x01\
-A\x15\x01B\x08\x01p}\x01k\0\x01@\x01\x03keys\0\x01\x04\0\x03get\x01\x02\x01@\x02\
-\x03keys\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x03keys\x01\0\x04\0\x06d\
-elete\x01\x04\x03\0\x1alogmill:module/state@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09t\
-imestamp\x03\0\0\x01p}\x01o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topic\
-s\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01\
-k\x01\x01r\x0a\x05topics\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07\
-headers\x09\x0bcreate-time\x01\x0bappend-time\x0a\x07attempty\x11first-failed-ti\
-me\x0a\x04\0\x07message\x03\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05valu\
-e\x08\x07headers\x09\x04\0\x06output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reaso\
-ns\x04\0\x0dretry-request\x03\0\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\
-\x01\x11\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02\
-ss\x01p\x15\x04\0\x06config\x03\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\
-\x02\x03\0\x01\x08position\x01B\x06\x02\x03\x02\x01\x02\x04\0\x08position\x03\0\0\
-\x01q\x02\x05first\0\0\x04seen\x01\x01\0\x04\0\x05claim\x03\0\x02\x01@\x01\x03ke\
-ys\0\x03\x04\0\x09claim-key\x01\x04\x03\0\x20logmill:module/idempotency@0.1.1\x05\
-\x03\x01B\x0b\x01o\x02ss\x01q\x02\x04text\x01s\0\x06secret\x01\0\0\x04\0\x0chead\
-er-value\x03\0\x01\x01o\x02s\x02\x01p\x03\x01p}\x01ks\x01r\x05\x06methods\x03url\
-s\x07headers\x04\x04body\x05\x08reply-to\x06\x04\0\x07request\x03\0\x07\x01@\x01\
-\x07request\x08\x01\0\x04\0\x04send\x01\x09\x03\0\x19logmill:module/http@0.1.1\x05\
-\x04\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\
-\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18lo\
-gmill:module/log@0.1.1\x05\x05\x02\x03\0\x01\x09timestamp\x01B\x04\x02\x03\x02\x01\
-\x06\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\x02\x03\0\x1alogmi\
-ll:module/clock@0.1.1\x05\x07\x01B\x03\x01p}\x01@\x01\x05county\0\0\x04\0\x05byt\
-es\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x08\x02\x03\0\x01\x07message\
-\x02\x03\0\x01\x07verdict\x02\x03\0\x01\x06config\x01B\x0c\x02\x03\x02\x01\x09\x04\
-\0\x07message\x03\0\0\x02\x03\x02\x01\x0a\x04\0\x07verdict\x03\0\x02\x02\x03\x02\
-\x01\x0b\x04\0\x06config\x03\0\x04\x01j\0\x01s\x01@\x01\x06config\x05\0\x06\x04\0\
-\x04init\x01\x07\x01j\x01\x03\x01s\x01@\x01\x07message\x01\0\x08\x04\0\x06handle\
-\x01\x09\x04\0\x1dlogmill:module/consumer@0.1.1\x05\x0c\x04\0$logmill:module/con\
-sumer-module@0.1.1\x04\0\x0b\x15\x01\0\x0fconsumer-module\x03\0\0\0G\x09producer\
-s\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.6\
-0.0";
-        };
-    };
-}
-#[doc(inline)]
-pub use __export_consumer_module_impl as export_consumer;
-#[rustfmt::skip]
-#[cfg(target_arch = "wasm32")]
-#[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:consumer-module-with-all-of-its-exports-removed:encoded world"
-)]
-#[doc(hidden)]
-#[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 1294] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xe8\x08\x01A\x02\x01\
-A\x10\x01B\x08\x01p}\x01k\0\x01@\x01\x03keys\0\x01\x04\0\x03get\x01\x02\x01@\x02\
-\x03keys\x05value\0\x01\0\x04\0\x03set\x01\x03\x01@\x01\x03keys\x01\0\x04\0\x06d\
-elete\x01\x04\x03\0\x1alogmill:module/state@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09t\
-imestamp\x03\0\0\x01p}\x01o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topic\
-s\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01\
-k\x01\x01r\x0a\x05topics\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07\
-headers\x09\x0bcreate-time\x01\x0bappend-time\x0a\x07attempty\x11first-failed-ti\
-me\x0a\x04\0\x07message\x03\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05valu\
-e\x08\x07headers\x09\x04\0\x06output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reaso\
-ns\x04\0\x0dretry-request\x03\0\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\
-\x01\x11\0\x0bdead-letter\x01s\0\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02\
-ss\x01p\x15\x04\0\x06config\x03\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\
-\x02\x03\0\x01\x08position\x01B\x06\x02\x03\x02\x01\x02\x04\0\x08position\x03\0\0\
-\x01q\x02\x05first\0\0\x04seen\x01\x01\0\x04\0\x05claim\x03\0\x02\x01@\x01\x03ke\
-ys\0\x03\x04\0\x09claim-key\x01\x04\x03\0\x20logmill:module/idempotency@0.1.1\x05\
-\x03\x01B\x0b\x01o\x02ss\x01q\x02\x04text\x01s\0\x06secret\x01\0\0\x04\0\x0chead\
-er-value\x03\0\x01\x01o\x02s\x02\x01p\x03\x01p}\x01ks\x01r\x05\x06methods\x03url\
-s\x07headers\x04\x04body\x05\x08reply-to\x06\x04\0\x07request\x03\0\x07\x01@\x01\
-\x07request\x08\x01\0\x04\0\x04send\x01\x09\x03\0\x19logmill:module/http@0.1.1\x05\
-\x04\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\
-\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18lo\
-gmill:module/log@0.1.1\x05\x05\x02\x03\0\x01\x09timestamp\x01B\x04\x02\x03\x02\x01\
-\x06\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\x02\x03\0\x1alogmi\
-ll:module/clock@0.1.1\x05\x07\x01B\x03\x01p}\x01@\x01\x05county\0\0\x04\0\x05byt\
-es\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x08\x04\0Dlogmill:module/con\
-sumer-module-with-all-of-its-exports-removed@0.1.1\x04\0\x0b5\x01\0/consumer-mod\
-ule-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0cprocessed-by\x02\
-\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
-#[inline(never)]
-#[doc(hidden)]
-pub fn __link_custom_section_describing_imports() {
-    wit_bindgen::rt::maybe_link_cabi_realloc();
-}
-}
-
-pub mod router {
-// Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
-// Options used:
-//   * with "logmill:module/log@0.1.1" = "crate::bindings::common::logmill::module::log"
-//   * with "logmill:module/types@0.1.1" = "crate::bindings::common::logmill::module::types"
-//   * with "logmill:module/clock@0.1.1" = "crate::bindings::common::logmill::module::clock"
-//   * with "logmill:module/random@0.1.1" = "crate::bindings::common::logmill::module::random"
-//   * default-bindings-module: "::logmill_module::guest::router"
-//   * export-macro-name: export_router
-//   * pub-export-macro
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::log as __with_name0;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::types as __with_name1;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::clock as __with_name2;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::random as __with_name3;
-#[rustfmt::skip]
-#[allow(dead_code, clippy::all)]
-pub mod exports {
-    pub mod logmill {
-        pub mod module {
-            /// Routes produced records to additional topics.
-            #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
-            pub mod router {
-                #[used]
-                #[doc(hidden)]
-                static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
-                use super::super::super::super::_rt;
-                pub type Message = super::super::super::super::__with_name1::Message;
-                pub type Output = super::super::super::super::__with_name1::Output;
-                pub type Config = super::super::super::super::__with_name1::Config;
-                #[doc(hidden)]
-                #[allow(non_snake_case, unused_unsafe)]
-                pub unsafe fn _export_init_cabi<T_: Guest>(
-                    arg0: *mut u8,
-                    arg1: usize,
-                ) -> *mut u8 {
-                    unsafe {
-                        #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result7 = {
-                            let base6 = arg0;
-                            let len6 = arg1;
-                            let mut result6 = _rt::Vec::with_capacity(len6);
-                            for i in 0..len6 {
-                                let base = base6
-                                    .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                let e6 = {
-                                    let l0 = *base.add(0).cast::<*mut u8>();
-                                    let l1 = *base
-                                        .add(::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len2 = l1;
-                                    let bytes2 = _rt::Vec::from_raw_parts(
-                                        l0.cast(),
-                                        len2,
-                                        len2,
-                                    );
-                                    let l3 = *base
-                                        .add(2 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<*mut u8>();
-                                    let l4 = *base
-                                        .add(3 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len5 = l4;
-                                    let bytes5 = _rt::Vec::from_raw_parts(
-                                        l3.cast(),
-                                        len5,
-                                        len5,
-                                    );
-                                    (_rt::string_lift(bytes2), _rt::string_lift(bytes5))
-                                };
-                                result6.push(e6);
-                            }
-                            _rt::cabi_dealloc(
-                                base6,
-                                len6 * (4 * ::core::mem::size_of::<*const u8>()),
-                                ::core::mem::size_of::<*const u8>(),
-                            );
-                            T_::init(result6)
-                        };
-                        let ptr8 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result7 {
-                            Ok(_) => {
-                                *ptr8.add(0).cast::<u8>() = (0i32) as u8;
-                            }
-                            Err(e) => {
-                                *ptr8.add(0).cast::<u8>() = (1i32) as u8;
-                                let vec9 = (e.into_bytes()).into_boxed_slice();
-                                let ptr9 = vec9.as_ptr().cast::<u8>();
-                                let len9 = vec9.len();
-                                ::core::mem::forget(vec9);
-                                *ptr8
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len9;
-                                *ptr8
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>() = ptr9.cast_mut();
-                            }
-                        };
-                        ptr8
-                    }
-                }
-                #[doc(hidden)]
-                #[allow(non_snake_case)]
-                pub unsafe fn __post_return_init<T_: Guest>(arg0: *mut u8) {
-                    unsafe {
-                        let l0 = i32::from(*arg0.add(0).cast::<u8>());
-                        match l0 {
-                            0 => {}
-                            _ => {
-                                let l1 = *arg0
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>();
-                                let l2 = *arg0
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>();
-                                _rt::cabi_dealloc(l1, l2, 1);
-                            }
-                        }
-                    }
-                }
-                #[doc(hidden)]
-                #[allow(non_snake_case, unused_unsafe)]
-                pub unsafe fn _export_route_cabi<T_: Guest>(arg0: *mut u8) -> *mut u8 {
-                    unsafe {
-                        #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result29 = {
-                            let l0 = *arg0.add(0).cast::<*mut u8>();
-                            let l1 = *arg0
-                                .add(::core::mem::size_of::<*const u8>())
-                                .cast::<usize>();
-                            let len2 = l1;
-                            let bytes2 = _rt::Vec::from_raw_parts(l0.cast(), len2, len2);
-                            let l3 = *arg0
-                                .add(2 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i32>();
-                            let l4 = i32::from(
-                                *arg0
-                                    .add(8 + 2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l6 = i32::from(
-                                *arg0
-                                    .add(24 + 2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l10 = i32::from(
-                                *arg0
-                                    .add(24 + 5 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l14 = *arg0
-                                .add(24 + 8 * ::core::mem::size_of::<*const u8>())
-                                .cast::<*mut u8>();
-                            let l15 = *arg0
-                                .add(24 + 9 * ::core::mem::size_of::<*const u8>())
-                                .cast::<usize>();
-                            let base22 = l14;
-                            let len22 = l15;
-                            let mut result22 = _rt::Vec::with_capacity(len22);
-                            for i in 0..len22 {
-                                let base = base22
-                                    .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                let e22 = {
-                                    let l16 = *base.add(0).cast::<*mut u8>();
-                                    let l17 = *base
-                                        .add(::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len18 = l17;
-                                    let bytes18 = _rt::Vec::from_raw_parts(
-                                        l16.cast(),
-                                        len18,
-                                        len18,
-                                    );
-                                    let l19 = *base
-                                        .add(2 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<*mut u8>();
-                                    let l20 = *base
-                                        .add(3 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len21 = l20;
-                                    (
-                                        _rt::string_lift(bytes18),
-                                        <_ as From<
-                                            _rt::Vec<_>,
-                                        >>::from(_rt::Vec::from_raw_parts(l19.cast(), len21, len21)),
-                                    )
-                                };
-                                result22.push(e22);
-                            }
-                            _rt::cabi_dealloc(
-                                base22,
-                                len22 * (4 * ::core::mem::size_of::<*const u8>()),
-                                ::core::mem::size_of::<*const u8>(),
-                            );
-                            let l23 = *arg0
-                                .add(24 + 10 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i64>();
-                            let l24 = i32::from(
-                                *arg0
-                                    .add(32 + 10 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l26 = *arg0
-                                .add(48 + 10 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i32>();
-                            let l27 = i32::from(
-                                *arg0
-                                    .add(56 + 10 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            T_::route(super::super::super::super::__with_name1::Message {
-                                topic: _rt::string_lift(bytes2),
-                                partition: l3 as u32,
-                                offset: match l4 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l5 = *arg0
-                                                .add(16 + 2 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l5 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                key: match l6 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l7 = *arg0
-                                                .add(24 + 3 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l8 = *arg0
-                                                .add(24 + 4 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len9 = l8;
-                                            <_ as From<
-                                                _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                value: match l10 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l11 = *arg0
-                                                .add(24 + 6 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l12 = *arg0
-                                                .add(24 + 7 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len13 = l12;
-                                            <_ as From<
-                                                _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l11.cast(), len13, len13))
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                headers: result22,
-                                create_time: l23 as u64,
-                                append_time: match l24 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l25 = *arg0
-                                                .add(40 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l25 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                attempt: l26 as u32,
-                                first_failed_time: match l27 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l28 = *arg0
-                                                .add(64 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l28 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                            })
-                        };
-                        _rt::cabi_dealloc(
-                            arg0,
-                            72 + 10 * ::core::mem::size_of::<*const u8>(),
-                            8,
-                        );
-                        let ptr30 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result29 {
-                            Ok(e) => {
-                                *ptr30.add(0).cast::<u8>() = (0i32) as u8;
-                                let vec39 = e;
-                                let len39 = vec39.len();
-                                let layout39 = _rt::alloc::Layout::from_size_align(
-                                        vec39.len() * (11 * ::core::mem::size_of::<*const u8>()),
-                                        ::core::mem::size_of::<*const u8>(),
-                                    )
-                                    .unwrap();
-                                let (result39, _cleanup39) = wit_bindgen::rt::Cleanup::new(
-                                    layout39,
-                                );
-                                if let Some(cleanup) = _cleanup39 {
-                                    cleanup.forget();
-                                }
-                                for (i, e) in vec39.into_iter().enumerate() {
-                                    let base = result39
-                                        .add(i * (11 * ::core::mem::size_of::<*const u8>()));
-                                    {
-                                        let super::super::super::super::__with_name1::Output {
-                                            topic: topic31,
-                                            key: key31,
-                                            value: value31,
-                                            headers: headers31,
-                                        } = e;
-                                        match topic31 {
-                                            Some(e) => {
-                                                *base.add(0).cast::<u8>() = (1i32) as u8;
-                                                let vec32 = (e.into_bytes()).into_boxed_slice();
-                                                let ptr32 = vec32.as_ptr().cast::<u8>();
-                                                let len32 = vec32.len();
-                                                ::core::mem::forget(vec32);
-                                                *base
-                                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len32;
-                                                *base
-                                                    .add(::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = ptr32.cast_mut();
-                                            }
-                                            None => {
-                                                *base.add(0).cast::<u8>() = (0i32) as u8;
-                                            }
-                                        };
-                                        match key31 {
-                                            Some(e) => {
-                                                *base
-                                                    .add(3 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<u8>() = (1i32) as u8;
-                                                let vec33 = <_ as Into<_rt::Vec<_>>>::into(e)
-                                                    .into_boxed_slice();
-                                                let ptr33 = vec33.as_ptr().cast::<u8>();
-                                                let len33 = vec33.len();
-                                                ::core::mem::forget(vec33);
-                                                *base
-                                                    .add(5 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len33;
-                                                *base
-                                                    .add(4 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = ptr33.cast_mut();
-                                            }
-                                            None => {
-                                                *base
-                                                    .add(3 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<u8>() = (0i32) as u8;
-                                            }
-                                        };
-                                        match value31 {
-                                            Some(e) => {
-                                                *base
-                                                    .add(6 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<u8>() = (1i32) as u8;
-                                                let vec34 = <_ as Into<_rt::Vec<_>>>::into(e)
-                                                    .into_boxed_slice();
-                                                let ptr34 = vec34.as_ptr().cast::<u8>();
-                                                let len34 = vec34.len();
-                                                ::core::mem::forget(vec34);
-                                                *base
-                                                    .add(8 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len34;
-                                                *base
-                                                    .add(7 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = ptr34.cast_mut();
-                                            }
-                                            None => {
-                                                *base
-                                                    .add(6 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<u8>() = (0i32) as u8;
-                                            }
-                                        };
-                                        let vec38 = headers31;
-                                        let len38 = vec38.len();
-                                        let layout38 = _rt::alloc::Layout::from_size_align(
-                                                vec38.len() * (4 * ::core::mem::size_of::<*const u8>()),
-                                                ::core::mem::size_of::<*const u8>(),
-                                            )
-                                            .unwrap();
-                                        let (result38, _cleanup38) = wit_bindgen::rt::Cleanup::new(
-                                            layout38,
-                                        );
-                                        if let Some(cleanup) = _cleanup38 {
-                                            cleanup.forget();
-                                        }
-                                        for (i, e) in vec38.into_iter().enumerate() {
-                                            let base = result38
-                                                .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                            {
-                                                let (t35_0, t35_1) = e;
-                                                let vec36 = (t35_0.into_bytes()).into_boxed_slice();
-                                                let ptr36 = vec36.as_ptr().cast::<u8>();
-                                                let len36 = vec36.len();
-                                                ::core::mem::forget(vec36);
-                                                *base
-                                                    .add(::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len36;
-                                                *base.add(0).cast::<*mut u8>() = ptr36.cast_mut();
-                                                let vec37 = <_ as Into<_rt::Vec<_>>>::into(t35_1)
-                                                    .into_boxed_slice();
-                                                let ptr37 = vec37.as_ptr().cast::<u8>();
-                                                let len37 = vec37.len();
-                                                ::core::mem::forget(vec37);
-                                                *base
-                                                    .add(3 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>() = len37;
-                                                *base
-                                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>() = ptr37.cast_mut();
-                                            }
-                                        }
-                                        *base
-                                            .add(10 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>() = len38;
-                                        *base
-                                            .add(9 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<*mut u8>() = result38;
-                                    }
-                                }
-                                *ptr30
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len39;
-                                *ptr30
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>() = result39;
-                            }
-                            Err(e) => {
-                                *ptr30.add(0).cast::<u8>() = (1i32) as u8;
-                                let vec40 = (e.into_bytes()).into_boxed_slice();
-                                let ptr40 = vec40.as_ptr().cast::<u8>();
-                                let len40 = vec40.len();
-                                ::core::mem::forget(vec40);
-                                *ptr30
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len40;
-                                *ptr30
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>() = ptr40.cast_mut();
-                            }
-                        };
-                        ptr30
-                    }
-                }
-                #[doc(hidden)]
-                #[allow(non_snake_case)]
-                pub unsafe fn __post_return_route<T_: Guest>(arg0: *mut u8) {
-                    unsafe {
-                        let l0 = i32::from(*arg0.add(0).cast::<u8>());
-                        match l0 {
-                            0 => {
-                                let l1 = *arg0
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>();
-                                let l2 = *arg0
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>();
-                                let base22 = l1;
-                                let len22 = l2;
-                                for i in 0..len22 {
-                                    let base = base22
-                                        .add(i * (11 * ::core::mem::size_of::<*const u8>()));
-                                    {
-                                        let l3 = i32::from(*base.add(0).cast::<u8>());
-                                        match l3 {
-                                            0 => {}
-                                            _ => {
-                                                let l4 = *base
-                                                    .add(::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>();
-                                                let l5 = *base
-                                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>();
-                                                _rt::cabi_dealloc(l4, l5, 1);
-                                            }
-                                        }
-                                        let l6 = i32::from(
-                                            *base
-                                                .add(3 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<u8>(),
-                                        );
-                                        match l6 {
-                                            0 => {}
-                                            _ => {
-                                                let l7 = *base
-                                                    .add(4 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>();
-                                                let l8 = *base
-                                                    .add(5 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>();
-                                                let base9 = l7;
-                                                let len9 = l8;
-                                                _rt::cabi_dealloc(base9, len9 * 1, 1);
-                                            }
-                                        }
-                                        let l10 = i32::from(
-                                            *base
-                                                .add(6 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<u8>(),
-                                        );
-                                        match l10 {
-                                            0 => {}
-                                            _ => {
-                                                let l11 = *base
-                                                    .add(7 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>();
-                                                let l12 = *base
-                                                    .add(8 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>();
-                                                let base13 = l11;
-                                                let len13 = l12;
-                                                _rt::cabi_dealloc(base13, len13 * 1, 1);
-                                            }
-                                        }
-                                        let l14 = *base
-                                            .add(9 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<*mut u8>();
-                                        let l15 = *base
-                                            .add(10 * ::core::mem::size_of::<*const u8>())
-                                            .cast::<usize>();
-                                        let base21 = l14;
-                                        let len21 = l15;
-                                        for i in 0..len21 {
-                                            let base = base21
-                                                .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                            {
-                                                let l16 = *base.add(0).cast::<*mut u8>();
-                                                let l17 = *base
-                                                    .add(::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>();
-                                                _rt::cabi_dealloc(l16, l17, 1);
-                                                let l18 = *base
-                                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<*mut u8>();
-                                                let l19 = *base
-                                                    .add(3 * ::core::mem::size_of::<*const u8>())
-                                                    .cast::<usize>();
-                                                let base20 = l18;
-                                                let len20 = l19;
-                                                _rt::cabi_dealloc(base20, len20 * 1, 1);
-                                            }
-                                        }
-                                        _rt::cabi_dealloc(
-                                            base21,
-                                            len21 * (4 * ::core::mem::size_of::<*const u8>()),
-                                            ::core::mem::size_of::<*const u8>(),
-                                        );
-                                    }
-                                }
-                                _rt::cabi_dealloc(
-                                    base22,
-                                    len22 * (11 * ::core::mem::size_of::<*const u8>()),
-                                    ::core::mem::size_of::<*const u8>(),
-                                );
-                            }
-                            _ => {
-                                let l23 = *arg0
-                                    .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>();
-                                let l24 = *arg0
-                                    .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>();
-                                _rt::cabi_dealloc(l23, l24, 1);
-                            }
-                        }
-                    }
-                }
-                pub trait Guest {
-                    #[allow(async_fn_in_trait)]
-                    fn init(config: Config) -> Result<(), _rt::String>;
-                    #[allow(async_fn_in_trait)]
-                    fn route(message: Message) -> Result<_rt::Vec<Output>, _rt::String>;
-                }
-                #[doc(hidden)]
-                #[macro_export]
-                macro_rules! __export_logmill_module_router_0_1_1_cabi {
-                    ($ty:ident with_types_in $($path_to_types:tt)*) => {
-                        const _ : () = { #[unsafe (export_name =
-                        "logmill:module/router@0.1.1#init")] unsafe extern "C" fn
-                        export_init(arg0 : * mut u8, arg1 : usize,) -> * mut u8 { unsafe
-                        { $($path_to_types)*:: _export_init_cabi::<$ty > (arg0, arg1) } }
-                        #[unsafe (export_name =
-                        "cabi_post_logmill:module/router@0.1.1#init")] unsafe extern "C"
-                        fn _post_return_init(arg0 : * mut u8,) { unsafe {
-                        $($path_to_types)*:: __post_return_init::<$ty > (arg0) } }
-                        #[unsafe (export_name = "logmill:module/router@0.1.1#route")]
-                        unsafe extern "C" fn export_route(arg0 : * mut u8,) -> * mut u8 {
-                        unsafe { $($path_to_types)*:: _export_route_cabi::<$ty > (arg0) }
-                        } #[unsafe (export_name =
-                        "cabi_post_logmill:module/router@0.1.1#route")] unsafe extern "C"
-                        fn _post_return_route(arg0 : * mut u8,) { unsafe {
-                        $($path_to_types)*:: __post_return_route::<$ty > (arg0) } } };
-                    };
-                }
-                #[doc(hidden)]
-                pub use __export_logmill_module_router_0_1_1_cabi;
-                #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
-                #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
-                struct _RetArea(
-                    [::core::mem::MaybeUninit<
-                        u8,
-                    >; 3 * ::core::mem::size_of::<*const u8>()],
-                );
-                static mut _RET_AREA: _RetArea = _RetArea(
-                    [::core::mem::MaybeUninit::uninit(); 3
-                        * ::core::mem::size_of::<*const u8>()],
-                );
-            }
-        }
-    }
-}
-#[rustfmt::skip]
-mod _rt {
-    #![allow(dead_code, unused_imports, clippy::all)]
-    #[cfg(target_arch = "wasm32")]
-    pub fn run_ctors_once() {
-        wit_bindgen::rt::run_ctors_once();
-    }
-    pub use alloc_crate::vec::Vec;
-    pub unsafe fn string_lift(bytes: Vec<u8>) -> String {
-        if cfg!(debug_assertions) {
-            String::from_utf8(bytes).unwrap()
-        } else {
-            unsafe { String::from_utf8_unchecked(bytes) }
-        }
-    }
-    pub unsafe fn cabi_dealloc(ptr: *mut u8, size: usize, align: usize) {
-        if size == 0 {
-            return;
-        }
-        unsafe {
-            let layout = alloc::Layout::from_size_align_unchecked(size, align);
-            alloc::dealloc(ptr, layout);
-        }
-    }
-    pub use alloc_crate::string::String;
-    pub unsafe fn invalid_enum_discriminant<T>() -> T {
-        if cfg!(debug_assertions) {
-            panic!("invalid enum discriminant")
-        } else {
-            unsafe { core::hint::unreachable_unchecked() }
-        }
-    }
-    pub use alloc_crate::alloc;
-    extern crate alloc as alloc_crate;
-}
-/// Generates `#[unsafe(no_mangle)]` functions to export the specified type as
-/// the root implementation of all generated traits.
-///
-/// For more information see the documentation of `wit_bindgen::generate!`.
-///
-/// ```rust
 /// # macro_rules! export_router{ ($($t:tt)*) => (); }
 /// # trait Guest {}
 /// struct MyType;
@@ -3853,38 +4725,39 @@ macro_rules! __export_router_module_impl {
     };
     ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
         $($path_to_types_root)*::
-        exports::logmill::module::router::__export_logmill_module_router_0_1_1_cabi!($ty
+        exports::logmill::module::router::__export_logmill_module_router_1_0_0_cabi!($ty
         with_types_in $($path_to_types_root)*:: exports::logmill::module::router); const
         _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section
         =
-        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:router-module:imports and exports")]
+        "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:router-module:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1009] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1036] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xed\x06\x01A\x02\x01\
-A\x0e\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05leve\
-l\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18l\
-ogmill:module/log@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01\
-o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\
-\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\
-\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-ti\
-me\x01\x0bappend-time\x0a\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\
-\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06\
-output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\
-\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\
-\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\
-\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\x02\x03\0\x01\x09timestamp\x01\
-B\x04\x02\x03\x02\x01\x02\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\
-\x02\x03\0\x1alogmill:module/clock@0.1.1\x05\x03\x01B\x03\x01p}\x01@\x01\x05coun\
-ty\0\0\x04\0\x05bytes\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x04\x02\x03\
-\0\x01\x07message\x02\x03\0\x01\x06output\x02\x03\0\x01\x06config\x01B\x0d\x02\x03\
-\x02\x01\x05\x04\0\x07message\x03\0\0\x02\x03\x02\x01\x06\x04\0\x06output\x03\0\x02\
-\x02\x03\x02\x01\x07\x04\0\x06config\x03\0\x04\x01j\0\x01s\x01@\x01\x06config\x05\
-\0\x06\x04\0\x04init\x01\x07\x01p\x03\x01j\x01\x08\x01s\x01@\x01\x07message\x01\0\
-\x09\x04\0\x05route\x01\x0a\x04\0\x1blogmill:module/router@0.1.1\x05\x08\x04\0\"\
-logmill:module/router-module@0.1.1\x04\0\x0b\x13\x01\0\x0drouter-module\x03\0\0\0\
-G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindge\
-n-rust\x060.60.0";
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\x88\x07\x01A\x02\x01\
+A\x0a\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x02\x03\0\
+\0\x06config\x02\x03\0\0\x07message\x02\x03\0\0\x06output\x01B\x0d\x02\x03\x02\x01\
+\x03\x04\0\x06config\x03\0\0\x02\x03\x02\x01\x04\x04\0\x07message\x03\0\x02\x02\x03\
+\x02\x01\x05\x04\0\x06output\x03\0\x04\x01j\0\x01s\x01@\x01\x06config\x01\0\x06\x04\
+\0\x04init\x01\x07\x01p\x05\x01j\x01\x08\x01s\x01@\x01\x07message\x03\0\x09\x04\0\
+\x05route\x01\x0a\x04\0\x1blogmill:module/router@1.0.0\x05\x06\x04\0\"logmill:mo\
+dule/router-module@1.0.0\x04\0\x0b\x13\x01\0\x0drouter-module\x03\0\0\0G\x09prod\
+ucers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x06\
+0.60.0";
         };
     };
 }
@@ -3893,30 +4766,31 @@ pub use __export_router_module_impl as export_router;
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:router-module-with-all-of-its-exports-removed:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:router-module-with-all-of-its-exports-removed:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 892] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xd8\x05\x01A\x02\x01\
-A\x09\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05leve\
-l\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18l\
-ogmill:module/log@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01\
-o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\
-\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\
-\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-ti\
-me\x01\x0bappend-time\x0a\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\
-\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06\
-output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\
-\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\
-\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\
-\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\x02\x03\0\x01\x09timestamp\x01\
-B\x04\x02\x03\x02\x01\x02\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\
-\x02\x03\0\x1alogmill:module/clock@0.1.1\x05\x03\x01B\x03\x01p}\x01@\x01\x05coun\
-ty\0\0\x04\0\x05bytes\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x04\x04\0\
-Blogmill:module/router-module-with-all-of-its-exports-removed@0.1.1\x04\0\x0b3\x01\
-\0-router-module-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0c\
-processed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 919] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xf3\x05\x01A\x02\x01\
+A\x05\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x04\0Blo\
+gmill:module/router-module-with-all-of-its-exports-removed@1.0.0\x04\0\x0b3\x01\0\
+-router-module-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0cpr\
+ocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {
@@ -3927,35 +4801,29 @@ pub fn __link_custom_section_describing_imports() {
 pub mod filter {
 // Generated by `wit-bindgen` 0.60.0. DO NOT EDIT!
 // Options used:
-//   * with "logmill:module/log@0.1.1" = "crate::bindings::common::logmill::module::log"
-//   * with "logmill:module/types@0.1.1" = "crate::bindings::common::logmill::module::types"
-//   * with "logmill:module/clock@0.1.1" = "crate::bindings::common::logmill::module::clock"
-//   * with "logmill:module/random@0.1.1" = "crate::bindings::common::logmill::module::random"
+//   * with "logmill:module/types@1.0.0" = "crate::bindings::common::logmill::module::types"
+//   * with "logmill:module/host@1.0.0" = "crate::bindings::common::logmill::module::host"
 //   * default-bindings-module: "::logmill_module::guest::filter"
 //   * export-macro-name: export_filter
 //   * pub-export-macro
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::log as __with_name0;
+use crate::bindings::common::logmill::module::types as __with_name0;
 #[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::types as __with_name1;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::clock as __with_name2;
-#[allow(unfulfilled_lint_expectations, unused_imports)]
-use crate::bindings::common::logmill::module::random as __with_name3;
+use crate::bindings::common::logmill::module::host as __with_name1;
 #[rustfmt::skip]
 #[allow(dead_code, clippy::all)]
 pub mod exports {
     pub mod logmill {
         pub mod module {
-            /// Selects the records that a subscriber gets.
+            /// Selects the records that a subscriber, queue or webhook gets.
             #[allow(dead_code, async_fn_in_trait, unused_imports, clippy::all)]
             pub mod filter {
                 #[used]
                 #[doc(hidden)]
                 static __FORCE_SECTION_REF: fn() = super::super::super::super::__link_custom_section_describing_imports;
                 use super::super::super::super::_rt;
-                pub type Message = super::super::super::super::__with_name1::Message;
-                pub type Config = super::super::super::super::__with_name1::Config;
+                pub type Config = super::super::super::super::__with_name0::Config;
+                pub type Message = super::super::super::super::__with_name0::Message;
                 #[doc(hidden)]
                 #[allow(non_snake_case, unused_unsafe)]
                 pub unsafe fn _export_init_cabi<T_: Guest>(
@@ -4048,189 +4916,139 @@ pub mod exports {
                 }
                 #[doc(hidden)]
                 #[allow(non_snake_case, unused_unsafe)]
-                pub unsafe fn _export_matches_cabi<T_: Guest>(arg0: *mut u8) -> *mut u8 {
+                pub unsafe fn _export_matches_cabi<T_: Guest>(
+                    arg0: *mut u8,
+                    arg1: usize,
+                    arg2: i32,
+                    arg3: i32,
+                    arg4: i64,
+                    arg5: i32,
+                    arg6: *mut u8,
+                    arg7: usize,
+                    arg8: i32,
+                    arg9: *mut u8,
+                    arg10: usize,
+                    arg11: *mut u8,
+                    arg12: usize,
+                    arg13: i64,
+                    arg14: i32,
+                    arg15: i64,
+                ) -> *mut u8 {
                     unsafe {
                         #[cfg(target_arch = "wasm32")] _rt::run_ctors_once();
-                        let result29 = {
-                            let l0 = *arg0.add(0).cast::<*mut u8>();
-                            let l1 = *arg0
-                                .add(::core::mem::size_of::<*const u8>())
-                                .cast::<usize>();
-                            let len2 = l1;
-                            let bytes2 = _rt::Vec::from_raw_parts(l0.cast(), len2, len2);
-                            let l3 = *arg0
-                                .add(2 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i32>();
-                            let l4 = i32::from(
-                                *arg0
-                                    .add(8 + 2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
+                        let result11 = {
+                            let len0 = arg1;
+                            let bytes0 = _rt::Vec::from_raw_parts(
+                                arg0.cast(),
+                                len0,
+                                len0,
                             );
-                            let l6 = i32::from(
-                                *arg0
-                                    .add(24 + 2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l10 = i32::from(
-                                *arg0
-                                    .add(24 + 5 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l14 = *arg0
-                                .add(24 + 8 * ::core::mem::size_of::<*const u8>())
-                                .cast::<*mut u8>();
-                            let l15 = *arg0
-                                .add(24 + 9 * ::core::mem::size_of::<*const u8>())
-                                .cast::<usize>();
-                            let base22 = l14;
-                            let len22 = l15;
-                            let mut result22 = _rt::Vec::with_capacity(len22);
-                            for i in 0..len22 {
-                                let base = base22
-                                    .add(i * (4 * ::core::mem::size_of::<*const u8>()));
-                                let e22 = {
-                                    let l16 = *base.add(0).cast::<*mut u8>();
-                                    let l17 = *base
+                            let base10 = arg11;
+                            let len10 = arg12;
+                            let mut result10 = _rt::Vec::with_capacity(len10);
+                            for i in 0..len10 {
+                                let base = base10
+                                    .add(i * (5 * ::core::mem::size_of::<*const u8>()));
+                                let e10 = {
+                                    let l3 = *base.add(0).cast::<*mut u8>();
+                                    let l4 = *base
                                         .add(::core::mem::size_of::<*const u8>())
                                         .cast::<usize>();
-                                    let len18 = l17;
-                                    let bytes18 = _rt::Vec::from_raw_parts(
-                                        l16.cast(),
-                                        len18,
-                                        len18,
+                                    let len5 = l4;
+                                    let bytes5 = _rt::Vec::from_raw_parts(
+                                        l3.cast(),
+                                        len5,
+                                        len5,
                                     );
-                                    let l19 = *base
-                                        .add(2 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<*mut u8>();
-                                    let l20 = *base
-                                        .add(3 * ::core::mem::size_of::<*const u8>())
-                                        .cast::<usize>();
-                                    let len21 = l20;
-                                    (
-                                        _rt::string_lift(bytes18),
-                                        <_ as From<
-                                            _rt::Vec<_>,
-                                        >>::from(_rt::Vec::from_raw_parts(l19.cast(), len21, len21)),
-                                    )
+                                    let l6 = i32::from(
+                                        *base
+                                            .add(2 * ::core::mem::size_of::<*const u8>())
+                                            .cast::<u8>(),
+                                    );
+                                    super::super::super::super::__with_name0::Header {
+                                        name: _rt::string_lift(bytes5),
+                                        value: match l6 {
+                                            0 => None,
+                                            1 => {
+                                                let e = {
+                                                    let l7 = *base
+                                                        .add(3 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<*mut u8>();
+                                                    let l8 = *base
+                                                        .add(4 * ::core::mem::size_of::<*const u8>())
+                                                        .cast::<usize>();
+                                                    let len9 = l8;
+                                                    <_ as From<
+                                                        _rt::Vec<_>,
+                                                    >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
+                                                };
+                                                Some(e)
+                                            }
+                                            _ => _rt::invalid_enum_discriminant(),
+                                        },
+                                    }
                                 };
-                                result22.push(e22);
+                                result10.push(e10);
                             }
                             _rt::cabi_dealloc(
-                                base22,
-                                len22 * (4 * ::core::mem::size_of::<*const u8>()),
+                                base10,
+                                len10 * (5 * ::core::mem::size_of::<*const u8>()),
                                 ::core::mem::size_of::<*const u8>(),
                             );
-                            let l23 = *arg0
-                                .add(24 + 10 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i64>();
-                            let l24 = i32::from(
-                                *arg0
-                                    .add(32 + 10 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            let l26 = *arg0
-                                .add(48 + 10 * ::core::mem::size_of::<*const u8>())
-                                .cast::<i32>();
-                            let l27 = i32::from(
-                                *arg0
-                                    .add(56 + 10 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<u8>(),
-                            );
-                            T_::matches(super::super::super::super::__with_name1::Message {
-                                topic: _rt::string_lift(bytes2),
-                                partition: l3 as u32,
-                                offset: match l4 {
+                            T_::matches(super::super::super::super::__with_name0::Message {
+                                topic: _rt::string_lift(bytes0),
+                                partition: arg2 as u32,
+                                offset: match arg3 {
                                     0 => None,
                                     1 => {
-                                        let e = {
-                                            let l5 = *arg0
-                                                .add(16 + 2 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l5 as u64
-                                        };
+                                        let e = arg4 as u64;
                                         Some(e)
                                     }
                                     _ => _rt::invalid_enum_discriminant(),
                                 },
-                                key: match l6 {
+                                key: match arg5 {
                                     0 => None,
                                     1 => {
                                         let e = {
-                                            let l7 = *arg0
-                                                .add(24 + 3 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l8 = *arg0
-                                                .add(24 + 4 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len9 = l8;
+                                            let len1 = arg7;
                                             <_ as From<
                                                 _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l7.cast(), len9, len9))
+                                            >>::from(_rt::Vec::from_raw_parts(arg6.cast(), len1, len1))
                                         };
                                         Some(e)
                                     }
                                     _ => _rt::invalid_enum_discriminant(),
                                 },
-                                value: match l10 {
+                                value: match arg8 {
                                     0 => None,
                                     1 => {
                                         let e = {
-                                            let l11 = *arg0
-                                                .add(24 + 6 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<*mut u8>();
-                                            let l12 = *arg0
-                                                .add(24 + 7 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<usize>();
-                                            let len13 = l12;
+                                            let len2 = arg10;
                                             <_ as From<
                                                 _rt::Vec<_>,
-                                            >>::from(_rt::Vec::from_raw_parts(l11.cast(), len13, len13))
+                                            >>::from(_rt::Vec::from_raw_parts(arg9.cast(), len2, len2))
                                         };
                                         Some(e)
                                     }
                                     _ => _rt::invalid_enum_discriminant(),
                                 },
-                                headers: result22,
-                                create_time: l23 as u64,
-                                append_time: match l24 {
+                                headers: result10,
+                                create_time: arg13 as u64,
+                                append_time: match arg14 {
                                     0 => None,
                                     1 => {
-                                        let e = {
-                                            let l25 = *arg0
-                                                .add(40 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l25 as u64
-                                        };
-                                        Some(e)
-                                    }
-                                    _ => _rt::invalid_enum_discriminant(),
-                                },
-                                attempt: l26 as u32,
-                                first_failed_time: match l27 {
-                                    0 => None,
-                                    1 => {
-                                        let e = {
-                                            let l28 = *arg0
-                                                .add(64 + 10 * ::core::mem::size_of::<*const u8>())
-                                                .cast::<i64>();
-                                            l28 as u64
-                                        };
+                                        let e = arg15 as u64;
                                         Some(e)
                                     }
                                     _ => _rt::invalid_enum_discriminant(),
                                 },
                             })
                         };
-                        _rt::cabi_dealloc(
-                            arg0,
-                            72 + 10 * ::core::mem::size_of::<*const u8>(),
-                            8,
-                        );
-                        let ptr30 = (&raw mut _RET_AREA.0).cast::<u8>();
-                        match result29 {
+                        let ptr12 = (&raw mut _RET_AREA.0).cast::<u8>();
+                        match result11 {
                             Ok(e) => {
-                                *ptr30.add(0).cast::<u8>() = (0i32) as u8;
-                                *ptr30
+                                *ptr12.add(0).cast::<u8>() = (0i32) as u8;
+                                *ptr12
                                     .add(::core::mem::size_of::<*const u8>())
                                     .cast::<u8>() = (match e {
                                     true => 1,
@@ -4238,20 +5056,20 @@ pub mod exports {
                                 }) as u8;
                             }
                             Err(e) => {
-                                *ptr30.add(0).cast::<u8>() = (1i32) as u8;
-                                let vec31 = (e.into_bytes()).into_boxed_slice();
-                                let ptr31 = vec31.as_ptr().cast::<u8>();
-                                let len31 = vec31.len();
-                                ::core::mem::forget(vec31);
-                                *ptr30
+                                *ptr12.add(0).cast::<u8>() = (1i32) as u8;
+                                let vec13 = (e.into_bytes()).into_boxed_slice();
+                                let ptr13 = vec13.as_ptr().cast::<u8>();
+                                let len13 = vec13.len();
+                                ::core::mem::forget(vec13);
+                                *ptr12
                                     .add(2 * ::core::mem::size_of::<*const u8>())
-                                    .cast::<usize>() = len31;
-                                *ptr30
+                                    .cast::<usize>() = len13;
+                                *ptr12
                                     .add(::core::mem::size_of::<*const u8>())
-                                    .cast::<*mut u8>() = ptr31.cast_mut();
+                                    .cast::<*mut u8>() = ptr13.cast_mut();
                             }
                         };
-                        ptr30
+                        ptr12
                     }
                 }
                 #[doc(hidden)]
@@ -4274,34 +5092,41 @@ pub mod exports {
                     }
                 }
                 pub trait Guest {
+                    /// See `consumer.init`.
                     #[allow(async_fn_in_trait)]
                     fn init(config: Config) -> Result<(), _rt::String>;
+                    /// Returns whether the reader gets the record.
                     #[allow(async_fn_in_trait)]
                     fn matches(message: Message) -> Result<bool, _rt::String>;
                 }
                 #[doc(hidden)]
                 #[macro_export]
-                macro_rules! __export_logmill_module_filter_0_1_1_cabi {
+                macro_rules! __export_logmill_module_filter_1_0_0_cabi {
                     ($ty:ident with_types_in $($path_to_types:tt)*) => {
                         const _ : () = { #[unsafe (export_name =
-                        "logmill:module/filter@0.1.1#init")] unsafe extern "C" fn
+                        "logmill:module/filter@1.0.0#init")] unsafe extern "C" fn
                         export_init(arg0 : * mut u8, arg1 : usize,) -> * mut u8 { unsafe
                         { $($path_to_types)*:: _export_init_cabi::<$ty > (arg0, arg1) } }
                         #[unsafe (export_name =
-                        "cabi_post_logmill:module/filter@0.1.1#init")] unsafe extern "C"
+                        "cabi_post_logmill:module/filter@1.0.0#init")] unsafe extern "C"
                         fn _post_return_init(arg0 : * mut u8,) { unsafe {
                         $($path_to_types)*:: __post_return_init::<$ty > (arg0) } }
-                        #[unsafe (export_name = "logmill:module/filter@0.1.1#matches")]
-                        unsafe extern "C" fn export_matches(arg0 : * mut u8,) -> * mut u8
-                        { unsafe { $($path_to_types)*:: _export_matches_cabi::<$ty >
-                        (arg0) } } #[unsafe (export_name =
-                        "cabi_post_logmill:module/filter@0.1.1#matches")] unsafe extern
+                        #[unsafe (export_name = "logmill:module/filter@1.0.0#matches")]
+                        unsafe extern "C" fn export_matches(arg0 : * mut u8, arg1 :
+                        usize, arg2 : i32, arg3 : i32, arg4 : i64, arg5 : i32, arg6 : *
+                        mut u8, arg7 : usize, arg8 : i32, arg9 : * mut u8, arg10 : usize,
+                        arg11 : * mut u8, arg12 : usize, arg13 : i64, arg14 : i32, arg15
+                        : i64,) -> * mut u8 { unsafe { $($path_to_types)*::
+                        _export_matches_cabi::<$ty > (arg0, arg1, arg2, arg3, arg4, arg5,
+                        arg6, arg7, arg8, arg9, arg10, arg11, arg12, arg13, arg14, arg15)
+                        } } #[unsafe (export_name =
+                        "cabi_post_logmill:module/filter@1.0.0#matches")] unsafe extern
                         "C" fn _post_return_matches(arg0 : * mut u8,) { unsafe {
                         $($path_to_types)*:: __post_return_matches::<$ty > (arg0) } } };
                     };
                 }
                 #[doc(hidden)]
-                pub use __export_logmill_module_filter_0_1_1_cabi;
+                pub use __export_logmill_module_filter_1_0_0_cabi;
                 #[cfg_attr(target_pointer_width = "64", repr(align(8)))]
                 #[cfg_attr(target_pointer_width = "32", repr(align(4)))]
                 struct _RetArea(
@@ -4378,37 +5203,38 @@ macro_rules! __export_filter_module_impl {
     };
     ($ty:ident with_types_in $($path_to_types_root:tt)*) => {
         $($path_to_types_root)*::
-        exports::logmill::module::filter::__export_logmill_module_filter_0_1_1_cabi!($ty
+        exports::logmill::module::filter::__export_logmill_module_filter_1_0_0_cabi!($ty
         with_types_in $($path_to_types_root)*:: exports::logmill::module::filter); const
         _ : () = { #[rustfmt::skip] #[cfg(target_arch = "wasm32")] #[unsafe (link_section
         =
-        "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:filter-module:imports and exports")]
+        "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:filter-module:imports and exports")]
         #[doc(hidden)] #[allow(clippy::octal_escapes)] pub static
-        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 980] = *
+        __WIT_BINDGEN_COMPONENT_TYPE : [u8; 1007] = *
         b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xd0\x06\x01A\x02\x01\
-A\x0d\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05leve\
-l\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18l\
-ogmill:module/log@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01\
-o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\
-\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\
-\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-ti\
-me\x01\x0bappend-time\x0a\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\
-\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06\
-output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\
-\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\
-\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\
-\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\x02\x03\0\x01\x09timestamp\x01\
-B\x04\x02\x03\x02\x01\x02\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\
-\x02\x03\0\x1alogmill:module/clock@0.1.1\x05\x03\x01B\x03\x01p}\x01@\x01\x05coun\
-ty\0\0\x04\0\x05bytes\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x04\x02\x03\
-\0\x01\x07message\x02\x03\0\x01\x06config\x01B\x0a\x02\x03\x02\x01\x05\x04\0\x07\
-message\x03\0\0\x02\x03\x02\x01\x06\x04\0\x06config\x03\0\x02\x01j\0\x01s\x01@\x01\
-\x06config\x03\0\x04\x04\0\x04init\x01\x05\x01j\x01\x7f\x01s\x01@\x01\x07message\
-\x01\0\x06\x04\0\x07matches\x01\x07\x04\0\x1blogmill:module/filter@0.1.1\x05\x07\
-\x04\0\"logmill:module/filter-module@0.1.1\x04\0\x0b\x13\x01\0\x0dfilter-module\x03\
-\0\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-\
-bindgen-rust\x060.60.0";
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xeb\x06\x01A\x02\x01\
+A\x09\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x02\x03\0\
+\0\x06config\x02\x03\0\0\x07message\x01B\x0a\x02\x03\x02\x01\x03\x04\0\x06config\
+\x03\0\0\x02\x03\x02\x01\x04\x04\0\x07message\x03\0\x02\x01j\0\x01s\x01@\x01\x06\
+config\x01\0\x04\x04\0\x04init\x01\x05\x01j\x01\x7f\x01s\x01@\x01\x07message\x03\
+\0\x06\x04\0\x07matches\x01\x07\x04\0\x1blogmill:module/filter@1.0.0\x05\x05\x04\
+\0\"logmill:module/filter-module@1.0.0\x04\0\x0b\x13\x01\0\x0dfilter-module\x03\0\
+\0\0G\x09producers\x01\x0cprocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bi\
+ndgen-rust\x060.60.0";
         };
     };
 }
@@ -4417,30 +5243,31 @@ pub use __export_filter_module_impl as export_filter;
 #[rustfmt::skip]
 #[cfg(target_arch = "wasm32")]
 #[unsafe(
-    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@0.1.1:filter-module-with-all-of-its-exports-removed:encoded world"
+    link_section = "component-type:wit-bindgen:0.60.0:logmill:module@1.0.0:filter-module-with-all-of-its-exports-removed:encoded world"
 )]
 #[doc(hidden)]
 #[allow(clippy::octal_escapes)]
-pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 892] = *b"\
-\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xd8\x05\x01A\x02\x01\
-A\x09\x01B\x04\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05leve\
-l\x03\0\0\x01@\x02\x05level\x01\x04texts\x01\0\x04\0\x05write\x01\x02\x03\0\x18l\
-ogmill:module/log@0.1.1\x05\0\x01B\x18\x01w\x04\0\x09timestamp\x03\0\0\x01p}\x01\
-o\x02s\x02\x04\0\x06header\x03\0\x03\x01r\x03\x05topics\x09partitiony\x06offsetw\
-\x04\0\x08position\x03\0\x05\x01kw\x01k\x02\x01p\x04\x01k\x01\x01r\x0a\x05topics\
-\x09partitiony\x06offset\x07\x03key\x08\x05value\x08\x07headers\x09\x0bcreate-ti\
-me\x01\x0bappend-time\x0a\x07attempty\x11first-failed-time\x0a\x04\0\x07message\x03\
-\0\x0b\x01ks\x01r\x04\x05topic\x0d\x03key\x08\x05value\x08\x07headers\x09\x04\0\x06\
-output\x03\0\x0e\x01r\x02\x08after-ms\x07\x06reasons\x04\0\x0dretry-request\x03\0\
-\x10\x01p\x0f\x01q\x04\x04done\x01\x12\0\x05retry\x01\x11\0\x0bdead-letter\x01s\0\
-\x04drop\x01s\0\x04\0\x07verdict\x03\0\x13\x01o\x02ss\x01p\x15\x04\0\x06config\x03\
-\0\x16\x03\0\x1alogmill:module/types@0.1.1\x05\x01\x02\x03\0\x01\x09timestamp\x01\
-B\x04\x02\x03\x02\x01\x02\x04\0\x09timestamp\x03\0\0\x01@\0\0\x01\x04\0\x03now\x01\
-\x02\x03\0\x1alogmill:module/clock@0.1.1\x05\x03\x01B\x03\x01p}\x01@\x01\x05coun\
-ty\0\0\x04\0\x05bytes\x01\x01\x03\0\x1blogmill:module/random@0.1.1\x05\x04\x04\0\
-Blogmill:module/filter-module-with-all-of-its-exports-removed@0.1.1\x04\0\x0b3\x01\
-\0-filter-module-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0c\
-processed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
+pub static __WIT_BINDGEN_COMPONENT_TYPE: [u8; 919] = *b"\
+\0asm\x0d\0\x01\0\0\x19\x16wit-component-encoding\x04\0\x07\xf3\x05\x01A\x02\x01\
+A\x05\x01B\x1a\x01w\x04\0\x09timestamp\x03\0\0\x01o\x02ss\x01p\x02\x04\0\x06conf\
+ig\x03\0\x03\x01p}\x01k\x05\x01r\x02\x04names\x05value\x06\x04\0\x06header\x03\0\
+\x07\x01r\x03\x05topics\x09partitiony\x06offsetw\x04\0\x08position\x03\0\x09\x01\
+kw\x01p\x08\x01k\x01\x01r\x08\x05topics\x09partitiony\x06offset\x0b\x03key\x06\x05\
+value\x06\x07headers\x0c\x0bcreate-time\x01\x0bappend-time\x0d\x04\0\x07message\x03\
+\0\x0e\x01r\x03\x06numbery\x07is-last\x7f\x11first-failed-time\x0d\x04\0\x07atte\
+mpt\x03\0\x10\x01ks\x01r\x08\x05topic\x12\x03key\x06\x05value\x06\x07headers\x0c\
+\x0bcreate-time\x0d\x0adeliver-at\x0d\x06ttl-ms\x0b\x0fidempotency-key\x06\x04\0\
+\x06output\x03\0\x13\x01r\x02\x08after-ms\x0b\x06reasons\x04\0\x05retry\x03\0\x15\
+\x01p\x14\x01q\x04\x04done\x01\x17\0\x05retry\x01\x16\0\x0bdead-letter\x01s\0\x04\
+drop\x01s\0\x04\0\x07verdict\x03\0\x18\x03\0\x1alogmill:module/types@1.0.0\x05\0\
+\x02\x03\0\0\x09timestamp\x01B\x0e\x02\x03\x02\x01\x01\x04\0\x09timestamp\x03\0\0\
+\x01m\x05\x05trace\x05debug\x04info\x04warn\x05error\x04\0\x05level\x03\0\x02\x01\
+@\x02\x05level\x03\x04texts\x01\0\x04\0\x03log\x01\x04\x01@\0\0\x01\x04\0\x03now\
+\x01\x05\x01p}\x01@\x01\x05county\0\x06\x04\0\x06random\x01\x07\x01k\x06\x01@\0\0\
+\x08\x04\0\x06source\x01\x09\x03\0\x19logmill:module/host@1.0.0\x05\x02\x04\0Blo\
+gmill:module/filter-module-with-all-of-its-exports-removed@1.0.0\x04\0\x0b3\x01\0\
+-filter-module-with-all-of-its-exports-removed\x03\0\0\0G\x09producers\x01\x0cpr\
+ocessed-by\x02\x0dwit-component\x070.254.2\x10wit-bindgen-rust\x060.60.0";
 #[inline(never)]
 #[doc(hidden)]
 pub fn __link_custom_section_describing_imports() {

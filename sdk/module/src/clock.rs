@@ -1,7 +1,8 @@
 //! The time of the call.
 
-/// The current time in milliseconds since the Unix epoch. It does not advance during a call, so
-/// that a repeated attempt makes the same decisions.
+/// The current time in milliseconds since the Unix epoch. It stands still while the handler runs,
+/// so that a repeated attempt makes the same decisions. It moves only when
+/// [`fetch`](crate::http::Request::fetch) returns a result.
 ///
 /// ```
 /// use logmill_module::{clock, testing::TestHost};

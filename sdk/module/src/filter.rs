@@ -43,7 +43,7 @@ macro_rules! filter {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::Filter, filter, export_filter,
-            matches -> bool, std::convert::identity
+            matches() -> bool, std::convert::identity
         }
     };
 }

@@ -5,25 +5,25 @@ use std::cell::{Cell, RefCell};
 use std::panic;
 
 use crate::batch::{Subject, Times};
-use crate::bindings::common::logmill::module::log;
-use crate::bindings::memory::logmill::module::{http, idempotency};
-use crate::bindings::timers::logmill::module::keyed;
-use crate::http::{HeaderValue, Request};
+use crate::bindings::common::logmill::module::host;
+use crate::bindings::effects::logmill::module::{http, idempotency};
+use crate::bindings::timers::logmill::module::keyed_state;
+use crate::http::{CallError, FetchError, HeaderValue, Request, Response};
 use crate::log::Level;
 use crate::stream::{Due, Entry, TimeDomain, Timer};
 use crate::{Claim, Config, Error, Header, Message, Output, Position, Result, Retry, Verdict};
 
-pub(crate) use crate::bindings::common::logmill::module::clock::now as now_ms;
-pub(crate) use crate::bindings::common::logmill::module::random::bytes as random_bytes;
+pub(crate) use crate::bindings::common::logmill::module::host::{
+    now as now_ms, random as random_bytes,
+};
 pub use crate::bindings::common::logmill::module::types;
-pub(crate) use crate::bindings::memory::logmill::module::state::{
+pub(crate) use crate::bindings::effects::logmill::module::lane_state::{
     delete as state_delete, get as state_get, set as state_set,
 };
 pub use crate::bindings::timers::exports::logmill::module::timers::Timer as RawTimer;
-pub(crate) use crate::bindings::timers::logmill::module::keyed::{
-    delete as keyed_delete, get as keyed_get,
+pub(crate) use crate::bindings::timers::logmill::module::keyed_state::{
+    delete as keyed_delete, get as keyed_get, lookup as table_get,
 };
-pub(crate) use crate::bindings::timers::logmill::module::tables::get as table_get;
 pub use crate::bindings::{batch, consumer, filter, router, timers};
 
 thread_local! {
@@ -32,15 +32,15 @@ thread_local! {
 }
 
 pub(crate) fn event_time_ms() -> u64 {
-    TIMES.get().map_or_else(keyed::event_time, |[time, _, _]| time)
+    TIMES.get().map_or_else(|| keyed_state::get_clocks().event_time, |[time, _, _]| time)
 }
 
 pub(crate) fn watermark_ms() -> u64 {
-    TIMES.get().map_or_else(keyed::watermark, |[_, time, _]| time)
+    TIMES.get().map_or_else(|| keyed_state::get_clocks().watermark, |[_, time, _]| time)
 }
 
 pub(crate) fn processing_time_ms() -> u64 {
-    TIMES.get().map_or_else(keyed::processing_time, |[_, _, time]| time)
+    TIMES.get().map_or_else(|| keyed_state::get_clocks().processing_time, |[_, _, time]| time)
 }
 
 /// A module, created by `init`. Guests have a single thread.
@@ -87,19 +87,19 @@ impl<T> Instance<T> {
                 Subject::Timer(timer) => on_timer(module, timer),
             })
         };
-        crate::batch::run(first, call, batch::logmill::module::batch_source::settle);
+        crate::batch::run(first, call, batch::logmill::batch::batch_source::settle);
         TIMES.set(None);
     }
 }
 
-/// Exports a module: `$call` is its per-record function, and `$convert` converts the result. Each
-/// `$extra` adds an interface.
+/// Exports a module: `$call` is its per-record function, and `$convert` converts the result.
+/// `$attempt` is given if that function has such a parameter. Each `$extra` adds an interface.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
     (
         $module:ty: $trait:path, $world:ident, $export:ident,
-        $call:ident -> $output:ty, $convert:expr $(, $extra:ident)*
+        $call:ident($($attempt:ident)?) -> $output:ty, $convert:expr $(, $extra:ident)*
     ) => {
         const _: () = {
             std::thread_local! {
@@ -114,9 +114,14 @@ macro_rules! __export {
                     INSTANCE.with(|instance| instance.init(config, <$module as $trait>::init))
                 }
 
-                fn $call(message: $crate::guest::types::Message) -> Result<$output, String> {
+                fn $call(
+                    message: $crate::guest::types::Message,
+                    $($attempt: $crate::guest::types::Attempt,)?
+                ) -> Result<$output, String> {
+                    let message = $crate::Message::from(message);
+                    $(let message = $crate::guest::message_in_attempt(message, $attempt);)?
                     let call = |module: &mut $module| {
-                        <$module as $trait>::$call(module, message.into()).map($convert)
+                        <$module as $trait>::$call(module, message).map($convert)
                     };
                     INSTANCE.with(|instance| instance.call(call))
                 }
@@ -130,7 +135,7 @@ macro_rules! __export {
         $crate::__export!(@batch $module: $trait, |_, _| unreachable!("a consumer has no timers"));
     };
     (@batch $module:ty: $trait:path, $on_timer:expr) => {
-        impl $crate::guest::batch::exports::logmill::module::batch_handler::Guest for Export {
+        impl $crate::guest::batch::exports::logmill::batch::batch_handler::Guest for Export {
             fn handle_batch(first: Vec<u8>) {
                 INSTANCE.with(|instance| instance.call_batch(first, <$module as $trait>::handle, $on_timer));
             }
@@ -144,9 +149,11 @@ macro_rules! __export {
         impl $crate::guest::timers::exports::logmill::module::timers::Guest for Export {
             fn on_timer(
                 timer: $crate::guest::RawTimer,
+                attempt: $crate::guest::types::Attempt,
             ) -> Result<$crate::guest::types::Verdict, String> {
+                let timer = $crate::guest::timer_in_attempt(timer, attempt);
                 let call = |module: &mut $module| {
-                    <$module as $trait>::on_timer(module, timer.into()).map(Into::into)
+                    <$module as $trait>::on_timer(module, timer).map(Into::into)
                 };
                 INSTANCE.with(|instance| instance.call(call))
             }
@@ -158,87 +165,137 @@ macro_rules! __export {
 
 pub(crate) fn write_log(level: Level, text: &str) {
     let level = match level {
-        Level::Trace => log::Level::Trace,
-        Level::Debug => log::Level::Debug,
-        Level::Info => log::Level::Info,
-        Level::Warn => log::Level::Warn,
-        Level::Error => log::Level::Error,
+        Level::Trace => host::Level::Trace,
+        Level::Debug => host::Level::Debug,
+        Level::Info => host::Level::Info,
+        Level::Warn => host::Level::Warn,
+        Level::Error => host::Level::Error,
     };
-    log::write(level, text);
+    host::log(level, text);
 }
 
 pub(crate) fn claim_key(key: &str) -> Claim {
-    match idempotency::claim_key(key) {
-        idempotency::Claim::First => Claim::First,
-        idempotency::Claim::Seen(types::Position { topic, partition, offset }) => {
+    match idempotency::claim(key.as_bytes()) {
+        None => Claim::First,
+        Some(types::Position { topic, partition, offset }) => {
             Claim::Seen(Position { topic, partition, offset })
         }
     }
 }
 
 pub(crate) fn http_send(request: Request) {
-    let Request { method, url, headers, body, reply_to } = request;
-    let headers = headers.into_iter().map(|(header, value)| match value {
-        HeaderValue::Text(text) => (header, http::HeaderValue::Text(text)),
-        HeaderValue::Secret { prefix, name } => (header, http::HeaderValue::Secret((prefix, name))),
-    });
-    http::send(&http::Request { method, url, headers: headers.collect(), body, reply_to });
+    http::send(&request.into());
+}
+
+pub(crate) fn http_fetch(name: &str, request: Request) -> Result<Response, FetchError> {
+    let is_safe = request.is_safe;
+    match http::fetch(name, &request.into(), is_safe) {
+        http::Progress::Pending => Err(FetchError::Pending),
+        http::Progress::Responded(http::Response { status, headers, body }) => {
+            let mut response = Response::new(status, body);
+            for (name, value) in headers {
+                response = response.with_header(&name, value);
+            }
+            Ok(response)
+        }
+        http::Progress::Failed(http::Failure { reason, status, may_have_arrived }) => {
+            Err(FetchError::Failed(CallError { reason, status, may_have_arrived }))
+        }
+    }
+}
+
+impl From<Request> for http::Request {
+    fn from(Request { method, url, headers, body, .. }: Request) -> Self {
+        let headers = headers.into_iter().map(|(header, value)| match value {
+            HeaderValue::Text(text) => (header, http::HeaderValue::Text(text)),
+            HeaderValue::Secret { prefix, name } => {
+                (header, http::HeaderValue::Secret(http::Secret { name, prefix }))
+            }
+        });
+        Self { method, url, headers: headers.collect(), body }
+    }
 }
 
 pub(crate) fn keyed_set(name: &str, value: &[u8], due: Option<Due>) {
-    let due = due.map(|Due { domain, at_ms, is_timer }| {
-        let time = match domain {
-            TimeDomain::Processing => keyed::Time::Processing,
-            TimeDomain::Event => keyed::Time::Event,
+    let lifetime = due.map_or(keyed_state::Lifetime::Permanent, |due| {
+        let time = match due.domain {
+            TimeDomain::Processing => keyed_state::Due::ProcessingTime(due.at_ms),
+            TimeDomain::Event => keyed_state::Due::EventTime(due.at_ms),
         };
-        keyed::Due { time, at: at_ms, call: is_timer }
+        if due.is_timer {
+            keyed_state::Lifetime::Timer(time)
+        } else {
+            keyed_state::Lifetime::Expires(time)
+        }
     });
-    keyed::set(name, value, due);
+    keyed_state::set(name, value, lifetime);
 }
 
 pub(crate) fn keyed_scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Entry> {
-    let entries = keyed::scan(prefix, after, max).into_iter();
-    entries.map(|keyed::Entry { name, value }| Entry { name, value }).collect()
+    let entries = keyed_state::scan(prefix, after, max).into_iter();
+    entries.map(|keyed_state::Entry { name, value }| Entry { name, value }).collect()
 }
 
-impl From<RawTimer> for Timer {
-    fn from(RawTimer { key, entry, due, attempt }: RawTimer) -> Self {
-        let domain = match due.time {
-            keyed::Time::Processing => TimeDomain::Processing,
-            keyed::Time::Event => TimeDomain::Event,
-        };
-        Self { key, name: entry.name, value: entry.value, domain, at_ms: due.at, attempt }
+/// Converts the arguments of `on-timer`.
+#[must_use]
+pub fn timer_in_attempt(RawTimer { key, entry, due }: RawTimer, attempt: types::Attempt) -> Timer {
+    let (domain, at_ms) = match due {
+        keyed_state::Due::ProcessingTime(at_ms) => (TimeDomain::Processing, at_ms),
+        keyed_state::Due::EventTime(at_ms) => (TimeDomain::Event, at_ms),
+    };
+    Timer {
+        key,
+        name: entry.name,
+        value: entry.value,
+        domain,
+        at_ms,
+        attempt: attempt.number,
+        is_last_attempt: attempt.is_last,
+    }
+}
+
+/// Adds the attempt of a consumer to its message.
+#[must_use]
+pub fn message_in_attempt(message: Message, attempt: types::Attempt) -> Message {
+    Message {
+        attempt: attempt.number,
+        is_last_attempt: attempt.is_last,
+        first_failed_time_ms: attempt.first_failed_time,
+        ..message
     }
 }
 
 impl From<types::Message> for Message {
     fn from(message: types::Message) -> Self {
+        let headers = message.headers.into_iter();
         Self {
             topic: message.topic,
             partition: message.partition,
             offset: message.offset,
             key: message.key,
             value: message.value,
-            headers: message
-                .headers
-                .into_iter()
-                .map(|(name, value)| Header { name, value })
-                .collect(),
+            headers: headers.map(|types::Header { name, value }| Header { name, value }).collect(),
             create_time_ms: message.create_time,
             append_time_ms: message.append_time,
-            attempt: message.attempt,
-            first_failed_time_ms: message.first_failed_time,
+            attempt: 1,
+            is_last_attempt: false,
+            first_failed_time_ms: None,
         }
     }
 }
 
 impl From<Output> for types::Output {
     fn from(output: Output) -> Self {
+        let headers = output.headers.into_iter();
         Self {
             topic: output.topic,
             key: output.key,
             value: output.value,
-            headers: output.headers.into_iter().map(|header| (header.name, header.value)).collect(),
+            headers: headers.map(|Header { name, value }| types::Header { name, value }).collect(),
+            create_time: output.create_time_ms,
+            deliver_at: output.deliver_at_ms,
+            ttl_ms: output.ttl_ms,
+            idempotency_key: output.idempotency_key,
         }
     }
 }
@@ -253,7 +310,7 @@ impl From<Verdict> for types::Verdict {
     fn from(verdict: Verdict) -> Self {
         match verdict {
             Verdict::Done(list) => Self::Done(outputs(list)),
-            Verdict::Retry(Retry { after, reason }) => Self::Retry(types::RetryRequest {
+            Verdict::Retry(Retry { after, reason }) => Self::Retry(types::Retry {
                 // The broker rejects more than seven days.
                 after_ms: after.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
                 reason,

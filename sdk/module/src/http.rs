@@ -1,36 +1,42 @@
-//! Lets a consumer send HTTP requests.
+//! Lets a consumer make HTTP requests. The broker sends them, retries them, and keeps them within
+//! the deployment's rate limit.
 //!
-//! The broker sends them once the verdict [`done`](crate::Verdict::done) is durable; any other
-//! verdict discards them. It retries until the receiver responds, always with the same
-//! `idempotency-key` header, so that the receiver can detect duplicates.
+//! - [`Request::fetch`] makes a *call*: it returns the response to the handler.
+//! - [`Request::send`] returns nothing. The request is sent after the verdict
+//!   [`done`](crate::Verdict::done) is durable.
 //!
 //! ```
 //! use logmill_module::prelude::*;
+//! use logmill_module::testing::TestHost;
 //!
-//! /// Notifies the shop of each order.
+//! /// Charges each order.
 //! fn handle(message: Message) -> Result<Verdict> {
-//!     http::post("https://shop.example.com/orders")
-//!         .header("content-type", "application/json")
-//!         .secret_header("authorization", "Bearer ", "shop-token")
+//!     let response = http::post("https://pay.example.com/charges")
+//!         .secret_header("authorization", "Bearer ", "pay-token")
 //!         .body(message.text()?)
-//!         .reply_to("confirmed")
-//!         .send();
-//!     Ok(Verdict::done([]))
+//!         .fetch("charge")?;
+//!     let topic = if response.is_ok() { "paid" } else { "declined" };
+//!     Ok(Verdict::done([Output::to(topic).value(response.body)]))
 //! }
 //!
-//! let host = logmill_module::testing::TestHost::new();
-//! handle(Message::new("{}"))?;
-//! assert_eq!(host.requests()[0].url, "https://shop.example.com/orders");
+//! let host = TestHost::new();
+//! host.respond("charge", Ok(http::Response::new(402, "no funds")));
+//! let verdict = handle(Message::new("tea"))?;
+//! assert_eq!(verdict, Verdict::done([Output::to("declined").value("no funds")]));
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! The deployment grants the hosts with `--allow-http HOST`, and the secrets with `--secret NAME=env:VARIABLE`.
-//! A request to another host fails the attempt as `not-granted`. Requests to one host for records of the same
-//! key are sent in order. One that fails too often, or that the receiver rejects, becomes a dead letter of the
-//! deployment.
+//! The deployment grants the hosts with `--allow-http HOST`, and the secrets with
+//! `--secret NAME=env:VARIABLE`. A request to another host fails the attempt as `not-granted`. All
+//! tries of a request have the same `idempotency-key` header, by which the receiver can recognize
+//! duplicates.
 
-/// A request. [`send`](Self::send) passes it to the broker.
-#[must_use = "a request is sent by `send`"]
+use std::{fmt, str};
+
+use crate::{Context, Result};
+
+/// A request, for [`fetch`](Self::fetch) or [`send`](Self::send).
+#[must_use = "a request is made by `fetch` or `send`"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// The method.
@@ -41,11 +47,11 @@ pub struct Request {
     pub headers: Vec<(String, HeaderValue)>,
     /// The body.
     pub body: Vec<u8>,
-    /// The output that receives the response: an alias or topic that the deployment grants.
-    pub reply_to: Option<String>,
+    /// Whether the request has no effect on its receiver. See [`safe`](Self::safe).
+    pub is_safe: bool,
 }
 
-/// The value of a header.
+/// The value of a request's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeaderValue {
     /// A text.
@@ -59,33 +65,37 @@ pub enum HeaderValue {
     },
 }
 
-/// A GET request.
+/// Creates a GET request.
 pub fn get(url: impl Into<String>) -> Request {
     Request::new("GET", url)
 }
 
-/// A POST request.
+/// Creates a POST request.
 pub fn post(url: impl Into<String>) -> Request {
     Request::new("POST", url)
 }
 
-/// A PUT request.
+/// Creates a PUT request.
 pub fn put(url: impl Into<String>) -> Request {
     Request::new("PUT", url)
 }
 
-/// A DELETE request.
+/// Creates a PATCH request.
+pub fn patch(url: impl Into<String>) -> Request {
+    Request::new("PATCH", url)
+}
+
+/// Creates a DELETE request.
 pub fn delete(url: impl Into<String>) -> Request {
     Request::new("DELETE", url)
 }
 
 impl Request {
-    /// A request with this method.
+    /// Creates a request with this method. It is safe if the method is GET or HEAD.
     pub fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
-        let headers = Vec::new();
-        let body = Vec::new();
-        let reply_to = None;
-        Self { method: method.into(), url: url.into(), headers, body, reply_to }
+        let method = method.into();
+        let is_safe = method.eq_ignore_ascii_case("GET") || method.eq_ignore_ascii_case("HEAD");
+        Self { method, url: url.into(), headers: Vec::new(), body: Vec::new(), is_safe }
     }
 
     /// Adds a header.
@@ -112,17 +122,156 @@ impl Request {
         self
     }
 
-    /// Writes the response to an output: its body becomes the record's value, and its status the
-    /// `http-status` header. The headers `http-source-topic`, `http-source-partition` and
-    /// `http-source-offset` name the source record; `http-request-index`, `http-request-method` and
-    /// `http-request-url` name this request.
-    pub fn reply_to(mut self, output: impl Into<String>) -> Self {
-        self.reply_to = Some(output.into());
+    /// Declares whether a call has no effect on its receiver, as with a search that uses POST. The
+    /// broker may repeat a safe call, and a later attempt may change or omit it.
+    pub fn safe(mut self, is_safe: bool) -> Self {
+        self.is_safe = is_safe;
         self
     }
 
-    /// Queues the request. It is sent if this record's verdict is `done`.
+    /// Makes a call, and returns its final response, which may have a 3xx or 4xx status. `name`
+    /// identifies the call within its record or timer, and has 1 to 128 bytes.
+    ///
+    /// **The handler runs again after each response.** The first time, this method returns
+    /// [`FetchError::Pending`], which you pass on with `?`. The broker discards the effects of that
+    /// run and sends the request. It then calls the handler again from its start, and this method
+    /// returns the stored response. So the code before a call runs several times, and must build the
+    /// same request each time. State changes and outputs are committed once, by the last run.
+    ///
+    /// An unsafe call that may have had an effect is *pinned*: later attempts and versions get its
+    /// stored response. If they change or omit it, the record becomes the dead letter
+    /// `call-changed`, and nothing is sent.
+    ///
+    /// The attempt fails as `invalid-call` if the request is malformed, or if this run has already
+    /// used the name or made 32 calls. In a deployment that is ordered by key, it also fails if the
+    /// run has read [`state`](crate::state), which other keys could change during the wait.
+    ///
+    /// # Errors
+    /// [`FetchError::Pending`] until the result is known. [`FetchError::Failed`] if the call has no
+    /// response.
+    pub fn fetch(self, name: &str) -> Result<Response, FetchError> {
+        crate::host::http_fetch(name, self)
+    }
+
+    /// Queues the request, which is sent if this record's verdict is `done`. The module does not get
+    /// the response; use [`fetch`](Self::fetch) for that.
+    ///
+    /// Requests to one host for records of the same key are sent in order. A request that the
+    /// receiver rejects, or whose tries run out, becomes a dead letter of the deployment.
     pub fn send(self) {
         crate::host::http_send(self);
+    }
+}
+
+/// The final response to a call. Redirects are not followed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Response {
+    /// The status. It is never 408, 425, 429 or 5xx, which the broker retries.
+    pub status: u16,
+    /// The headers, with lowercase names. A value that is not UTF-8 is decoded as Latin-1.
+    pub headers: Vec<(String, String)>,
+    /// The body.
+    pub body: Vec<u8>,
+}
+
+impl Response {
+    /// Creates a response without headers, for a test.
+    pub fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
+        Self { status, headers: Vec::new(), body: body.into() }
+    }
+
+    /// Adds a header.
+    #[must_use]
+    pub fn with_header(mut self, name: &str, value: impl Into<Vec<u8>>) -> Self {
+        let text = String::from_utf8(value.into())
+            .unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect());
+        self.headers.push((name.to_ascii_lowercase(), text));
+        self
+    }
+
+    /// Whether the status is 2xx.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    /// The value of a header, whose name may have any letter case. The values of a repeated header
+    /// are joined with `, `.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<String> {
+        let matching = self.headers.iter().filter(|header| header.0.eq_ignore_ascii_case(name));
+        let values: Vec<&str> = matching.map(|(_, value)| value.as_str()).collect();
+        (!values.is_empty()).then(|| values.join(", "))
+    }
+
+    /// The body as text.
+    ///
+    /// # Errors
+    /// If it is not UTF-8.
+    #[track_caller]
+    pub fn text(&self) -> Result<&str> {
+        str::from_utf8(&self.body).ok().context("the response's body is not UTF-8")
+    }
+}
+
+/// Why [`Request::fetch`] has no response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FetchError {
+    /// The request has yet to be sent. Return from the handler, usually with `?`. The broker ignores
+    /// what the handler returns, and calls it again once the result is known.
+    Pending,
+    /// The call has ended without a response.
+    Failed(CallError),
+}
+
+/// A call without a response: its tries ran out, the response was too large, or it was rejected
+/// after a try that may have arrived.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CallError {
+    /// A description for people.
+    pub reason: String,
+    /// The status of the last try, if the receiver responded to it.
+    pub status: Option<u16>,
+    /// Whether the receiver may have acted on the request. If so, return an error or a retry: the
+    /// next attempt sends the same request with the same idempotency key.
+    pub may_have_arrived: bool,
+}
+
+impl fmt::Display for FetchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pending => f.write_str("the call is pending; return this error from the handler"),
+            Self::Failed(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for FetchError {}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let effect = if self.may_have_arrived { "may have arrived" } else { "had no effect" };
+        write!(f, "the call failed, and {effect}: {}", self.reason)
+    }
+}
+
+impl std::error::Error for CallError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_get_and_head_are_safe_by_default() {
+        for (method, is_safe) in [("GET", true), ("head", true), ("POST", false), ("PUT", false)] {
+            assert_eq!(Request::new(method, "https://example.com").is_safe, is_safe, "{method}");
+        }
+    }
+
+    #[test]
+    fn repeated_headers_are_joined_and_any_bytes_are_text() {
+        let response = Response::new(200, "").with_header("Link", "a").with_header("link", [0xe9]);
+        assert_eq!(response.header("LINK").as_deref(), Some("a, é"));
+        assert_eq!(response.header("etag"), None);
     }
 }

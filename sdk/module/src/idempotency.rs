@@ -40,7 +40,8 @@ pub struct Position {
 
 /// Claims a key of at most 1 KiB for this record; an empty key fails the attempt. The claim is
 /// committed together with the verdict if that is [`done`](crate::Verdict::done) or
-/// [`drop`](crate::Verdict::drop); any other verdict releases the key. Keys are shared by all
+/// [`drop`](crate::Verdict::drop); any other verdict releases the key, unless the record has since
+/// made an [unsafe call](crate::http::Request::fetch) that may have had an effect. Keys are shared by all
 /// topics and partitions of the deployment, or with `idempotency_scope = "key"` by the records with
 /// the same key. Claiming a key again for the same record returns [`Claim::First`] again.
 ///

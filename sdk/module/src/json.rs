@@ -7,6 +7,7 @@ use std::ops::{Deref, DerefMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::http::{Request, Response};
 use crate::stream::Codec;
 use crate::{Context, Message, Output, Result};
 
@@ -79,6 +80,35 @@ impl Output {
     #[track_caller]
     pub fn json(self, value: &impl Serialize) -> Result<Self> {
         Ok(self.value(serde_json::to_vec(value)?))
+    }
+}
+
+impl Request {
+    /// Sets the body to this JSON, and the header `content-type` unless the request has one. Needs
+    /// the feature `json`.
+    ///
+    /// # Errors
+    /// If the value has no JSON form, such as a map whose keys are lists.
+    #[track_caller]
+    pub fn json(self, value: &impl Serialize) -> Result<Self> {
+        let request = self.body(serde_json::to_vec(value)?);
+        if request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-type")) {
+            return Ok(request);
+        }
+        Ok(request.header("content-type", "application/json"))
+    }
+}
+
+impl Response {
+    /// Parses the body as JSON. Needs the feature `json`.
+    ///
+    /// # Errors
+    /// If it is not a `T`.
+    #[track_caller]
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
+        let status = self.status;
+        serde_json::from_slice(&self.body)
+            .context(format_args!("invalid body in a response with status {status}"))
     }
 }
 

@@ -55,10 +55,11 @@
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! A consumer stores data in [`state`], uses [`idempotency`] to do something only once, and sends requests with
+//! A consumer stores data in [`state`], uses [`idempotency`] to do something only once, and calls APIs with
 //! [`http`]. The [`stream`](mod@stream) module has state per key, timers, windows, joins and tables.
 //!
-//! The feature `json` adds `Message::json`, `Output::json` and `stream::Json`, for types that implement serde's traits.
+//! The feature `json` adds `stream::Json`, and a method `json` to messages, outputs, requests and responses,
+//! for types that implement serde's traits.
 //! The feature `calendar` adds `stream::Calendar`, for windows in a time zone.
 //! The default feature `allocator` sets a module's global allocator; disable it to set your own.
 //!

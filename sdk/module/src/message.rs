@@ -9,14 +9,20 @@ use crate::{Context, Result};
 pub struct Header {
     /// The name. Names can repeat and keep their order.
     pub name: String,
-    /// Any bytes.
-    pub value: Vec<u8>,
+    /// Any bytes. None is a null value, which only Kafka clients can distinguish from an empty one.
+    pub value: Option<Vec<u8>>,
 }
 
 impl Header {
     /// Creates a header.
     pub fn new(name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
-        Self { name: name.into(), value: value.into() }
+        Self { name: name.into(), value: Some(value.into()) }
+    }
+
+    /// The value, which is empty if it is null.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        self.value.as_deref().unwrap_or_default()
     }
 }
 
@@ -54,6 +60,8 @@ pub struct Message {
     pub append_time_ms: Option<u64>,
     /// 1 for the first attempt at this record.
     pub attempt: u32,
+    /// Whether the record becomes a dead letter if this attempt fails.
+    pub is_last_attempt: bool,
     /// When the first attempt failed; None in the first.
     pub first_failed_time_ms: Option<u64>,
 }
@@ -72,6 +80,7 @@ impl Message {
             create_time_ms: 0,
             append_time_ms: Some(0),
             attempt: 1,
+            is_last_attempt: false,
             first_failed_time_ms: None,
         }
     }
@@ -129,10 +138,10 @@ impl Message {
         str::from_utf8(self.key.as_deref()?).ok()
     }
 
-    /// The value of the first header with this name.
+    /// The value of the first header with this name. A null value is empty.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
-        self.headers.iter().find(|header| header.name == name).map(|header| &header.value[..])
+        self.headers.iter().find(|header| header.name == name).map(Header::bytes)
     }
 
     /// The value of the first header with this name as text; None if there is no such header, or it

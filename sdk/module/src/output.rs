@@ -1,6 +1,9 @@
 //! A record that a module produces.
 
+use std::time::Duration;
+
 use crate::Header;
+use crate::stream::as_ms;
 
 /// A record that a module produces, committed together with the outcome of its input.
 ///
@@ -21,6 +24,14 @@ pub struct Output {
     pub value: Option<Vec<u8>>,
     /// The record's headers.
     pub headers: Vec<Header>,
+    /// See [`create_time`](Self::create_time).
+    pub create_time_ms: Option<u64>,
+    /// See [`deliver_at`](Self::deliver_at).
+    pub deliver_at_ms: Option<u64>,
+    /// See [`ttl`](Self::ttl).
+    pub ttl_ms: Option<u64>,
+    /// See [`idempotency_key`](Self::idempotency_key).
+    pub idempotency_key: Option<Vec<u8>>,
 }
 
 impl Output {
@@ -50,25 +61,42 @@ impl Output {
     }
 
     /// Delays delivery until this Unix time in milliseconds, at most 365 days after the call. Past
-    /// times deliver immediately. Sets the `deliver-at` header, which the broker removes.
+    /// times deliver immediately.
     ///
     /// ```
     /// use logmill_module::Output;
     ///
     /// let now_ms = 1_700_000_000_000;
     /// let reminder = Output::to("reminders").value(b"pay").deliver_at(now_ms + 60_000);
-    /// assert_eq!(reminder.headers[0].name, "deliver-at");
+    /// assert_eq!(reminder.deliver_at_ms, Some(1_700_000_060_000));
     /// ```
     #[must_use]
-    pub fn deliver_at(self, ms: u64) -> Self {
-        self.header("deliver-at", ms.to_string())
+    pub fn deliver_at(mut self, ms: u64) -> Self {
+        self.deliver_at_ms = Some(ms);
+        self
     }
 
     /// Sets the create time, in Unix milliseconds. By default, an output has the time of its input, or its
-    /// [delivery time](Self::deliver_at). Sets the `create-time` header, which the broker removes.
+    /// [delivery time](Self::deliver_at).
     #[must_use]
-    pub fn create_time(self, ms: u64) -> Self {
-        self.header("create-time", ms.to_string())
+    pub fn create_time(mut self, ms: u64) -> Self {
+        self.create_time_ms = Some(ms);
+        self
+    }
+
+    /// Sets the time to live. Queues and modules skip the record once it has expired.
+    #[must_use]
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl_ms = Some(as_ms(ttl));
+        self
+    }
+
+    /// Sets a key that must not be empty. A topic with a dedupe window stores only the first record
+    /// with this key.
+    #[must_use]
+    pub fn idempotency_key(mut self, key: impl Into<Vec<u8>>) -> Self {
+        self.idempotency_key = Some(key.into());
+        self
     }
 
     /// Adds a header. Names that begin with `dlq-` or `logmill-` are reserved for the broker and
@@ -81,7 +109,7 @@ impl Output {
 
     /// The size of its topic, key, value and headers.
     pub(crate) fn bytes(&self) -> usize {
-        let headers = self.headers.iter().map(|header| header.name.len() + header.value.len());
+        let headers = self.headers.iter().map(|header| header.name.len() + header.bytes().len());
         let parts = [&self.key, &self.value].into_iter().flatten().map(Vec::len);
         self.topic.as_ref().map_or(0, String::len) + parts.chain(headers).sum::<usize>()
     }

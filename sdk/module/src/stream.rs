@@ -128,7 +128,7 @@ macro_rules! stream {
     ($module:ty) => {
         $crate::__export! {
             $module: $crate::stream::StreamModule, consumer, export_consumer,
-            handle -> $crate::guest::types::Verdict, Into::into, timers
+            handle(attempt) -> $crate::guest::types::Verdict, Into::into, timers
         }
     };
 }
@@ -148,6 +148,8 @@ pub struct Timer {
     pub at_ms: u64,
     /// 1 for the first attempt.
     pub attempt: u32,
+    /// Whether the timer becomes a dead letter if this attempt fails.
+    pub is_last_attempt: bool,
 }
 
 impl Timer {

@@ -13,29 +13,31 @@
 //! each test in its own thread.
 //!
 //! A [`TestHost`] serves direct calls of a handler. A [`TestDriver`] also makes the calls, as the
-//! broker does: it passes records of several topics, fires timers, applies verdicts and returns
-//! HTTP responses. Stream modules need it.
+//! broker does: it passes records of several topics, fires timers, applies verdicts, and runs the
+//! handler again after each HTTP call. Stream modules need it.
 
+mod calls;
 mod checks;
 mod driver;
 mod entries;
-mod reply;
+#[cfg(test)]
+mod tests;
 mod times;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
-use crate::http::Request;
+use crate::http::{CallError, FetchError, Request, Response};
 use crate::log::Level;
 use crate::{Claim, Position};
 
+pub use calls::Fetch;
 pub use driver::{Call, EventTime, Failure, Input, TestDriver};
 pub(crate) use entries::{
     event_time_ms, keyed_delete, keyed_get, keyed_scan, keyed_set, processing_time_ms, table_get,
     watermark_ms,
 };
-pub use reply::Response;
 
 struct State {
     now_ms: u64,
@@ -48,6 +50,8 @@ struct State {
     /// Keys claimed by the test.
     claims: Vec<String>,
     requests: Vec<Request>,
+    fetches: Vec<Fetch>,
+    responses: calls::Responses,
     lane: entries::Lane,
 }
 
@@ -60,6 +64,8 @@ impl State {
         claimed: BTreeMap::new(),
         claims: Vec::new(),
         requests: Vec::new(),
+        fetches: Vec::new(),
+        responses: calls::Responses::EMPTY,
         lane: entries::Lane::EMPTY,
     };
 }
@@ -131,7 +137,22 @@ impl TestHost {
         with_state(|state| state.claims.clone())
     }
 
-    /// The HTTP requests so far, in order.
+    /// Supplies the result of a later call with this name. A final `*` in the name matches any rest.
+    ///
+    /// Each call that is sent takes the oldest unused result that matches it, or else the last one
+    /// again. A call without any result makes the test panic. A response with a status that the
+    /// broker would retry (408, 425, 429 or 5xx) becomes a [`CallError`], as if its tries had run out.
+    pub fn respond(&self, name: &str, result: Result<Response, CallError>) {
+        with_state(|state| state.responses.push(name, result));
+    }
+
+    /// The calls that have been sent with [`Request::fetch`], in order.
+    #[must_use]
+    pub fn fetches(&self) -> Vec<Fetch> {
+        with_state(|state| state.fetches.clone())
+    }
+
+    /// The requests of [`Request::send`] so far, in order.
     #[must_use]
     pub fn requests(&self) -> Vec<Request> {
         with_state(|state| state.requests.clone())
@@ -182,12 +203,21 @@ pub(crate) fn write_log(level: Level, text: &str) {
 }
 
 pub(crate) fn now_ms() -> u64 {
-    with_state(|state| state.now_ms)
+    with_state(|state| match &state.lane.attempt {
+        Some(attempt) => attempt.run.now_ms(state.now_ms),
+        None => state.now_ms,
+    })
 }
 
 pub(crate) fn state_get(key: &str) -> Option<Vec<u8>> {
     entries::check_state_key(key);
-    with_state(|state| state.state.get(key).cloned())
+    with_state(|state| {
+        if let Some(attempt) = &mut state.lane.attempt {
+            // Only a stream module is ordered by key.
+            attempt.run.has_read_shared_state = attempt.is_stream;
+        }
+        state.state.get(key).cloned()
+    })
 }
 
 pub(crate) fn state_set(key: &str, value: &[u8]) {
@@ -209,14 +239,15 @@ pub(crate) fn state_delete(key: &str) {
 pub(crate) fn claim_key(key: &str) -> Claim {
     entries::check_claim(key);
     assert!(!key.is_empty(), "an empty key was claimed; a broker would fail the attempt");
-    with_state(|state| match state.claimed.get(key) {
-        Some(by) => Claim::Seen(by.clone()),
-        None => {
-            if state.log.is_some() && !state.claims.iter().any(|claim| claim == key) {
-                state.claims.push(key.to_owned());
-            }
-            Claim::First
+    with_state(|state| {
+        if let Some(by) = state.claimed.get(key) {
+            let own = state.lane.attempt.as_ref().and_then(|attempt| attempt.position.as_ref());
+            return if own == Some(by) { Claim::First } else { Claim::Seen(by.clone()) };
         }
+        if state.log.is_some() && !state.claims.iter().any(|claim| claim == key) {
+            state.claims.push(key.to_owned());
+        }
+        Claim::First
     })
 }
 
@@ -226,6 +257,22 @@ pub(crate) fn http_send(request: Request) {
             state.requests.push(request);
         }
     });
+}
+
+/// In a driver's run, returns the stored result. Otherwise the call is answered at once.
+pub(crate) fn http_fetch(name: &str, request: Request) -> Result<Response, FetchError> {
+    let fetch = Fetch { name: name.to_owned(), request };
+    with_state(|state| {
+        let Some(attempt) = &mut state.lane.attempt else {
+            state.fetches.push(fetch);
+            return state.responses.take(name).map_err(FetchError::Failed);
+        };
+        let claims = &state.claims[attempt.claims_before..];
+        match attempt.run.fetch(fetch, state.now_ms, claims) {
+            Ok(result) => result,
+            Err(Failure { reason, detail }) => entries::fail(reason, detail),
+        }
+    })
 }
 
 /// SplitMix64, one byte per step.
@@ -241,54 +288,4 @@ pub(crate) fn random_bytes(count: u32) -> Vec<u8> {
         };
         (0..count).map(|_| next()).collect()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{clock, idempotency, random, state, warn};
-
-    #[test]
-    fn a_host_applies_until_it_is_dropped() {
-        let host = TestHost::new().at_ms(5).with_seed(1);
-        warn!("odd: {}", 3);
-        let first = random::bytes(8);
-        assert_eq!(clock::now_ms(), 5);
-        host.set_now_ms(6);
-        assert_eq!(clock::now_ms(), 6);
-        assert_eq!(host.take_log(), [(Level::Warn, "odd: 3".to_owned())]);
-        assert_eq!(host.log(), []);
-        assert_ne!(random::bytes(8), first);
-        drop(host);
-        assert_eq!(clock::now_ms(), 0);
-        warn!("discarded");
-        let host = TestHost::new().with_seed(1);
-        assert_eq!((host.log(), random::bytes(8)), (vec![], first));
-    }
-
-    #[test]
-    fn a_host_keeps_state_until_it_is_dropped() {
-        state::set("discarded", "x");
-        let by = Position { topic: "t".to_owned(), partition: 1, offset: 2 };
-        let host = TestHost::new().with_state("a", "1").with_claimed("old", by.clone());
-        assert_eq!(state::get("discarded"), None);
-        assert_eq!(state::get_text("a").unwrap().as_deref(), Some("1"));
-        state::set("b", [0xff]);
-        assert!(state::get_text("b").is_err());
-        state::delete("a");
-        assert_eq!(host.state().into_iter().collect::<Vec<_>>(), [("b".to_owned(), vec![0xff])]);
-        assert_eq!(idempotency::claim_key("old"), Claim::Seen(by));
-        assert_eq!(idempotency::claim_key("new"), Claim::First);
-        assert_eq!(idempotency::claim_key("new"), Claim::First);
-        assert_eq!(host.claims(), ["new"]);
-        drop(host);
-        assert_eq!(state::get("b"), None);
-        assert_eq!(idempotency::claim_key("old"), Claim::First);
-    }
-
-    #[test]
-    #[should_panic(expected = "an empty key was claimed")]
-    fn an_empty_key_is_rejected() {
-        let _claim = idempotency::claim_key("");
-    }
 }

@@ -321,7 +321,10 @@ async fn requests_are_retried(broker: &Broker, receiver: &Receiver, manifest: &M
 
     broker.run("module resume caller").await.ok();
     ends_with(broker, "replies", &["reply"]).await;
-    assert_eq!(receiver.received(2).await[1].headers["authorization"], format!("Bearer {SECRET}"));
+    // The module has one waiting call, and one request without a response.
+    for request in &receiver.received(3).await[1..] {
+        assert_eq!(request.headers["authorization"], format!("Bearer {SECRET}"));
+    }
     produce(broker, "calls", "k", &["a duplicate key"]).await;
     broker.described("caller", |caller| caller.counts.duplicates == 1).await;
 }

@@ -53,7 +53,7 @@ async fn long_running_resources_stay_flat_once_retention_applies() {
     let mut broker = Broker::start_with(PROGRAM, setup.clone()).await;
     let provider = Box::pin(deploy(&project, &broker)).await;
     Box::pin(pipeline::deploy(&broker, &["events"], "1s", "")).await;
-    for topic in ["orders", "payments", "charges", "results", "events", "mid", "out"] {
+    for topic in ["orders", "payments", "results", "events", "mid", "out"] {
         let time = if topic == "payments" { "3d" } else { "1d" };
         broker.run(&format!("topic alter {topic} --retention-time {time} --yes")).await.ok();
     }

@@ -93,10 +93,7 @@ async fn run_growing(project: &Project) -> Outcome {
     let broker = Broker::start(PROGRAM).await;
     let provider = deploy(project, &broker).await;
     trade(&broker, 0).await;
-    until("no request is pending", async || {
-        (broker.values("charges").await.len() == CUSTOMERS).then_some(())
-    })
-    .await;
+    broker.settled("billing").await;
     let data = broker.kill().await;
     let from = format!("--restore-from={}", data.path().display());
     let key = format!("--secrets-key={}", data.path().join("server/secrets.key").display());
@@ -116,8 +113,7 @@ async fn run_growing(project: &Project) -> Outcome {
 pub(super) async fn deploy(project: &Project, broker: &Broker) -> Receiver {
     let provider = Receiver::start(|request, _| {
         let charge: Value = serde_json::from_str(&request.body).unwrap();
-        let status = if charge["method"] == "card" { "pending" } else { "declined" };
-        Reply::Status(200, "", json!({"order": charge["order"], "status": status}).to_string())
+        Reply::status(if charge["method"] == "card" { 202 } else { 402 })
     })
     .await;
     let mut apply = project.logmill(&["apply"]);
@@ -199,10 +195,7 @@ fn accepted(HttpResponse { status, body, .. }: HttpResponse) -> Option<String> {
 }
 
 async fn outcome(broker: &Broker, provider: &Receiver) -> Outcome {
-    until("every charge has a reply", async || {
-        (broker.values("charges").await.len() >= ORDERS).then_some(())
-    })
-    .await;
+    provider.received(ORDERS).await;
     assert_eq!(broker.settled("billing").await.counts.dead_lettered, 0);
     let mut balances = Vec::new();
     for customer in 0..CUSTOMERS {

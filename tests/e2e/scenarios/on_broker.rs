@@ -1,6 +1,6 @@
 //! Runs a scenario on a broker, and compares what it has recorded with the expected results after each step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use logmill_client::{
@@ -8,7 +8,7 @@ use logmill_client::{
 };
 use logmill_model::{Timer, parse_duration};
 use logmill_tests::{DEADLINE, Receiver, Reply, read_all, until, within};
-use logmill_wire::BytesJson;
+use logmill_wire::{BytesJson, TracedVerdict};
 use serde_json::{Value, json};
 
 use super::component::{Component, Deployment};
@@ -38,8 +38,6 @@ struct Run<'a> {
     deployment: Deployment,
     receiver: Receiver,
     expected: History,
-    /// The last request, which any response is for.
-    request: Value,
 }
 
 pub(super) async fn run(component: &Component, scenario: &Scenario) {
@@ -52,48 +50,69 @@ pub(super) async fn run(component: &Component, scenario: &Scenario) {
     }
     let deployment = Deployment::start(component, &settings).await;
     let client = deployment.broker.client().await;
-    let (expected, request) = Default::default();
-    let mut run = Run { scenario, client, deployment, receiver, expected, request };
-    let mut is_waiting = false;
+    let mut run = Run { scenario, client, deployment, receiver, expected: History::default() };
     for (line, step) in (1..).zip(&scenario.steps) {
         let result = scenario.expected.iter().find(|result| result["line"] == line);
         let result = result.unwrap_or(&Value::Null);
         run.step(line, step, result).await;
-        is_waiting |= items(&result["attempts"]).any(|attempt| attempt["after_ms"].is_u64())
-            || result["response"]["attempts"][0]["verdict"] == "retry";
-        // The broker sends a request without waiting for the step that responds to it.
-        if scenario.steps.get(line).is_none_or(|next| next.get("respond").is_none()) {
-            run.compare(line, std::mem::take(&mut is_waiting)).await;
-        }
+        let is_waiting = items(&result["attempts"]).any(|attempt| attempt["after_ms"].is_u64());
+        run.compare(line, is_waiting).await;
     }
 }
 
-/// Starts a receiver that returns the scenario's responses in order.
+/// Starts a receiver that gives each call the responses that the scenario has for its name. The
+/// header `x-test` has that name.
 async fn start_receiver(scenario: &Scenario) -> Receiver {
-    let responses = scenario.steps.iter().filter(|step| step.get("respond").is_some());
-    let replies = responses.map(|step| {
-        let header = step["content_type"].as_str().map(|text| format!("content-type: {text}\r\n"));
-        let status = step["status"].as_u64().unwrap().try_into().unwrap();
-        let body = step["body"].as_str().unwrap_or_default().to_owned();
-        Reply::Status(status, header.unwrap_or_default().leak(), body)
-    });
-    let replies = std::sync::Mutex::new(replies.collect::<Vec<_>>().into_iter());
-    Receiver::start(move |_, _| replies.lock().unwrap().next().unwrap_or(Reply::Hang)).await
+    // The driver and the broker send the same calls, so each gets the response that it got there.
+    let mut unused = BTreeMap::<&str, VecDeque<&Value>>::new();
+    let mut last = BTreeMap::new();
+    let mut replies = VecDeque::new();
+    for (line, step) in (1..).zip(&scenario.steps) {
+        if let Some(name) = step["respond"].as_str() {
+            unused.entry(name).or_default().push_back(step);
+        }
+        let Some(result) = scenario.expected.iter().find(|result| result["line"] == line) else {
+            continue;
+        };
+        let inputs = [result].into_iter().chain(items(&result["timers"]));
+        let attempts = inputs.flat_map(|input| items(&input["attempts"]));
+        for call in attempts.flat_map(|attempt| items(&attempt["calls"])) {
+            let name = call["name"].as_str().unwrap();
+            last.extend(
+                unused.get_mut(name).and_then(VecDeque::pop_front).map(|step| (name, step)),
+            );
+            replies.push_back(reply(last[name]));
+        }
+    }
+    let replies = parking_lot::Mutex::new(replies);
+    Receiver::start(move |request, _| match request.headers["x-test"].as_str() {
+        "yes" => Reply::Status(200, "", String::new()),
+        _ => replies.lock().pop_front().unwrap_or(Reply::Hang),
+    })
+    .await
+}
+
+/// The reply that a step `respond` describes.
+fn reply(step: &Value) -> Reply {
+    if step.get("error").is_some() {
+        return Reply::Reset;
+    }
+    let status = step["status"].as_u64().unwrap_or(200).try_into().unwrap();
+    let line =
+        |pair: &Value| format!("{}: {}\r\n", pair[0].as_str().unwrap(), pair[1].as_str().unwrap());
+    let headers: String = items(&step["headers"]).map(line).collect();
+    Reply::Status(status, headers.leak(), step["body"].as_str().unwrap_or_default().to_owned())
 }
 
 impl Run<'_> {
     /// Takes a step, and adds its result to the expected history.
     async fn step(&mut self, line: usize, step: &Value, result: &Value) {
         let now = self.deployment.clock.now();
-        let mut source = &step["topic"];
+        let source = &step["topic"];
         if let Some(topic) = source.as_str() {
             let producer = self.client.producer(topic.parse().unwrap()).await.unwrap();
             let delivery = producer.send(record(step, now)).await.unwrap();
             within("an ack", delivery.wait()).await.unwrap();
-        } else if step.get("respond").is_some() {
-            self.expected.requests.push(self.request.clone());
-            self.expect_outputs(&result["response"]);
-            source = &result["response"]["outputs"][0]["topic"];
         } else if let Some(key) = step["read_state"]["key"].as_str() {
             let entries = self.client.admin().state(NAME.parse().unwrap(), key).await.unwrap();
             let found =
@@ -132,7 +151,13 @@ impl Run<'_> {
         self.deployment.clock.advance_to(now.plus_ms(by_ms.unwrap_or(0)));
     }
 
+    /// Expects the calls of a record or timer, and then its outputs and requests.
     fn expect_outputs(&mut self, result: &Value) {
+        for call in items(&result["attempts"]).flat_map(|attempt| items(&attempt["calls"])) {
+            let path = call["url"].as_str().unwrap().strip_prefix(URL).unwrap();
+            let target = format!("{} {path}", call["method"].as_str().unwrap());
+            self.expected.requests.push(json!([target, call["name"], call["body"]]));
+        }
         for output in items(&result["outputs"]) {
             let topic = output["topic"].as_str().unwrap();
             if topic == REQUESTS {
@@ -143,9 +168,9 @@ impl Run<'_> {
                 };
                 let path = header("http-url").strip_prefix(URL).unwrap();
                 let target = format!("{} {path}", header("http-method"));
-                self.request = json!([target, header("x-test"), output["value"]]);
+                self.expected.requests.push(json!([target, header("x-test"), output["value"]]));
             } else {
-                let output = comparable_output(output, URL);
+                let output = json!([output["key"], output["value"], output["headers"]]);
                 self.expected.outputs.entry(topic.to_owned()).or_default().push(output);
             }
         }
@@ -171,7 +196,10 @@ impl Run<'_> {
         let mut history = History::default();
         let mut attempts = BTreeMap::<_, Vec<Value>>::new();
         for TracedDecision { topic, offset, verdict, reason, .. } in self.decisions().await {
-            attempts.entry((topic, offset)).or_default().push(json!([verdict, failure(reason)]));
+            if verdict != TracedVerdict::Waiting {
+                let attempt = json!([verdict, failure(reason)]);
+                attempts.entry((topic, offset)).or_default().push(attempt);
+            }
         }
         for fired in read_all(&self.client, TIMERS).await {
             let Timer { key, entry, domain, at, .. } = Timer::try_from(&fired.record).unwrap();
@@ -190,8 +218,7 @@ impl Run<'_> {
                 let headers =
                     headers.into_iter().map(|header| json!([header.name, BytesJson(header.value)]));
                 let headers: Value = headers.collect();
-                let output = json!({"key": key.map(BytesJson), "value": value.map(BytesJson), "headers": headers});
-                let output = comparable_output(&output, &self.receiver.url(""));
+                let output = json!([key.map(BytesJson), value.map(BytesJson), headers]);
                 history.outputs.entry(topic.to_owned()).or_default().push(output);
             }
         }
@@ -238,20 +265,6 @@ fn expected_attempts(result: &Value) -> Value {
 /// None for a module's own verdict, because a decision does not have the reason that the module gave.
 fn failure(reason: Option<FailureReason>) -> Option<FailureReason> {
     reason.filter(|reason| !matches!(reason, FailureReason::Retry | FailureReason::Rejected))
-}
-
-/// An output without the parts of a reply that depend on the broker and on the receiver at `url`.
-fn comparable_output(output: &Value, url: &str) -> Value {
-    let header = |pair: &Value| match pair[0].as_str() {
-        Some("idempotency-key") => pair[0].clone(),
-        Some("http-request-url") => json!([pair[0], pair[1].as_str().unwrap().replace(url, "")]),
-        _ => pair.clone(),
-    };
-    json!([
-        output["key"],
-        output["value"],
-        items(&output["headers"]).map(header).collect::<Value>()
-    ])
 }
 
 fn record(step: &Value, now: Timestamp) -> Record {

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{
-    Clocks, Due, EncodedRecord, Entry, Header, LogLevel, Message, ModuleLimits, Offset, Record,
-    TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef, World,
+    CallResponse, Clocks, Due, EncodedRecord, Entry, Header, HttpCall, LogLevel, Message,
+    ModuleLimits, Offset, Record, TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef,
+    World,
 };
 use logmill_tests::{caches, soaks};
 use logmill_wasm::{
-    Attempt, BatchDriver, CallContext, Called, CancelFlag, Claim, Failure, Instance,
+    Attempt, BatchDriver, CallContext, CallProgress, Called, CancelFlag, Claim, Failure, Instance,
     InstanceOptions, Limits, Module, Runtime, Seed, Settings, SharedStateBackend, StateBackend,
     StateError, StateLimitExceeded,
 };
@@ -60,7 +61,7 @@ pub(super) fn each_function_moves_more_than_the_memory_limit(component: &Compone
         run(&module, Export::Handle, 1, &json!(["repeat", values, ["entropy", VALUE_BYTES]]));
     }
     // The limit of a call's output allows four requests.
-    let requests = json!(["repeat", 4, ["http", "POST", "https://example.com", value, null]]);
+    let requests = json!(["repeat", 4, ["http", "POST", "https://example.com", value]]);
     run(&module, Export::Handle, values.div_ceil(4), &requests);
     run(&module, Export::Handle, values, &json!(["echo"]));
     run(&module, Export::HandleBatch(1), values, &json!(["echo"]));
@@ -185,8 +186,13 @@ impl StateBackend for ConstantState {
         Ok(())
     }
 
-    fn claim(&mut self, _: &str) -> Result<Claim, StateLimitExceeded> {
+    fn claim(&mut self, _: &[u8]) -> Result<Claim, StateLimitExceeded> {
         Ok(Claim::First)
+    }
+
+    fn fetch(&mut self, _: HttpCall) -> StateResult<CallProgress> {
+        let response = CallResponse { status: 200, headers: Vec::new(), body: self.0.clone() };
+        Ok(CallProgress::Answered { result: Ok(response), now: NOW })
     }
 
     fn get_entry(&mut self, name: &str) -> StateResult<Option<&[u8]>> {

@@ -59,14 +59,14 @@ async fn check_module(broker: &Broker) {
     broker.logmill(&["produce", "t", "a once k", "--partition", "1"]).await.ok();
     until("the claim has halted its lane", async || {
         let described = broker.run("module describe count -o json").await;
-        described.stdout.contains("calls claim-key").then_some(())
+        described.stdout.contains("claims idempotency keys").then_some(())
     })
     .await;
     let halted = broker.describe("count").await;
     assert_eq!((halted.lag(), halted.open_dead_letters), (1, 0));
     let claiming = guest("claiming").await;
     let deployed = broker.try_deploy("claiming", World::Consumer, &claiming, "--on t").await;
-    deployed.rejected(1, "calls claim-key");
+    deployed.rejected(1, "claims idempotency keys");
 }
 
 async fn check_queue(broker: &Broker) {

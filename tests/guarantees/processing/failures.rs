@@ -106,7 +106,7 @@ async fn an_endless_loop_is_dead_lettered_while_another_deployment_keeps_working
 }
 
 #[tokio::test]
-async fn a_record_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
+async fn a_record_in_a_loop_of_topics_becomes_a_dead_letter_after_sixteen_hops() {
     let component = guest(SCRIPTED).await;
     let broker = Broker::start(PROGRAM).await;
     broker.create_topic("circle", 1).await;
@@ -114,13 +114,16 @@ async fn a_record_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
     broker
         .deploy("c", World::Consumer, &component, "--on circle --out circle --from earliest")
         .await;
-    let counts = broker.described("c", |status| status.counts.dropped > 0).await.counts;
-    assert_eq!((counts.done, counts.dropped, counts.dead_lettered), (17, 1, 0));
-    assert_eq!(
-        read_all(&broker.client().await, "circle").await.len(),
-        18,
-        "the dropped record stays in the topic"
-    );
+    let counts = broker.described("c", |status| status.counts.dead_lettered > 0).await.counts;
+    assert_eq!((counts.done, counts.dropped, counts.dead_lettered), (17, 0, 1));
+    assert_eq!(broker.values("circle").await.len(), 18);
+    let letters: Vec<Value> = broker.run("dlq show c -o json").await.ok().json();
+    assert_eq!(letters[0]["dlq"]["reason"], "hops");
+
+    // A redrive starts the count over.
+    broker.run("dlq redrive c").await.ok();
+    let counts = broker.described("c", |status| status.counts.dead_lettered > 1).await.counts;
+    assert_eq!((counts.done, counts.dropped), (34, 0));
 }
 
 #[tokio::test]
@@ -134,20 +137,21 @@ async fn a_dead_letter_in_a_loop_of_topics_is_dropped_after_sixteen_hops() {
         broker.running(name).await;
     }
     broker.produce("a", &["0 reject"]).await;
-    let last = broker.described("mb", |status| status.counts.dropped > 0).await.counts;
-    let first = broker.settled("ma").await.counts;
-    assert_eq!((first.dead_lettered, last.dead_lettered, last.dropped), (9, 8, 1));
+    // `mb` makes the record a dead letter for its hops, and `ma` drops that one.
+    let first = broker.described("ma", |status| status.counts.dropped > 0).await.counts;
+    let last = broker.settled("mb").await.counts;
+    assert_eq!((first.dead_lettered, last.dead_lettered, first.dropped), (9, 9, 1));
     let client = broker.client().await;
-    assert_eq!((read_all(&client, "a").await.len(), read_all(&client, "b").await.len()), (9, 9));
+    assert_eq!((read_all(&client, "a").await.len(), read_all(&client, "b").await.len()), (10, 9));
     // Trace, log and metrics have the reason.
-    let lines: Vec<Value> = broker.run("trace b 0 8 -o json").await.ok().json();
+    let lines: Vec<Value> = broker.run("trace a 0 9 -o json").await.ok().json();
     let (trace, sources) = lines.split_last().unwrap();
-    assert_eq!(sources.len(), 17, "the record's lineage");
+    assert_eq!(sources.len(), 18, "the record's lineage");
     assert_eq!((&trace["verdict"], &trace["reason"]), (&json!("drop"), &json!("hops")));
-    let logs = broker.run("module logs mb --level warn").await.ok().stdout;
-    assert_eq!(logs.matches("b/0@8: dropped: hops: ").count(), 1, "{logs}");
+    let logs = broker.run("module logs ma --level warn").await.ok().stdout;
+    assert_eq!(logs.matches("a/0@9: dropped a dead letter: ").count(), 1, "{logs}");
     let metrics = scrape(&broker).await;
-    let line = r#"{deployment="mb",outcome="dropped",reason="hops"} 1"#;
+    let line = r#"{deployment="ma",outcome="dropped",reason="hops"} 1"#;
     assert!(metrics.contains(line), "{metrics}");
 }
 

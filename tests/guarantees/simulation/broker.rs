@@ -63,7 +63,12 @@ impl Machine {
     }
 
     pub(crate) fn for_another_shard(&self) -> Self {
-        Self { clock: self.clock.clone(), receiver: self.receiver.clone(), ..Self::new() }
+        Self {
+            clock: self.clock.clone(),
+            receiver: self.receiver.clone(),
+            http_client: self.http_client.clone(),
+            ..Self::new()
+        }
     }
 
     fn options(&self, disk: &Disk) -> Options {

@@ -12,6 +12,7 @@
 
 mod backfill;
 pub(crate) mod bindings;
+mod calls;
 pub(crate) mod catalog;
 pub(crate) mod churn;
 pub(crate) mod declared;

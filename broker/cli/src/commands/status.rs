@@ -17,24 +17,34 @@ struct Report<'a> {
     status: &'a BrokerStatus,
     /// Total lag of all consumers.
     lag: u64,
+    /// The HTTP requests and calls of all modules that have no result yet.
+    waiting_requests: u64,
 }
 
 /// Shows the state of the broker.
 pub(crate) async fn run(session: &mut Session) -> Result<()> {
     let status = session.admin().await?.status().await?;
     let lag = status.deployments.iter().map(DeploymentDescription::lag).sum();
-    show(&mut session.output, &Report { status: &status, lag })
+    let waiting_requests =
+        status.deployments.iter().map(DeploymentDescription::waiting_requests).sum();
+    show(&mut session.output, &Report { status: &status, lag, waiting_requests })
 }
 
 fn show(output: &mut Output, report: &Report<'_>) -> Result<()> {
-    let Report { status, lag } = report;
+    let Report { status, lag, waiting_requests } = report;
     let BrokerStatus { version, epoch, cluster, .. } = status;
     let up = format_duration(status.uptime_ms);
     let text = format!("logmill {version}, up {up}, epoch {epoch}, cluster {cluster}");
     output.show(report, text)?;
     output.lines(disk(status))?;
     let BrokerStatus { open_dead_letters: open, durable_csn: commits, .. } = status;
-    output.text(format_args!("lag {lag}, open dead letters {open}, durable commits {commits}"))?;
+    let requests = match waiting_requests {
+        0 => String::new(),
+        waiting => format!(", waiting HTTP requests {waiting}"),
+    };
+    output.text(format_args!(
+        "lag {lag}{requests}, open dead letters {open}, durable commits {commits}"
+    ))?;
     for Problem { kind, deployment, text } in status.problems() {
         match deployment {
             Some(name) => output.block(format_args!("{kind}: {name}: {text}"))?,

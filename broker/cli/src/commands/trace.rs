@@ -246,9 +246,13 @@ fn format_attempt(
 }
 
 fn format_waiting(waiting: &Waiting) -> String {
-    let Waiting { deployment, attempts, retry_at, leased_until, unselected } = waiting;
+    let Waiting { deployment, attempts, retry_at, leased_until, unselected, calling } = waiting;
     if *unselected {
         return format!("{deployment}: will drop this record, which does not match its expression");
+    }
+    if *calling {
+        let attempt = attempts.saturating_add(1);
+        return format!("{deployment}: attempt {attempt} waits for the result of its HTTP call");
     }
     if let Some(until) = leased_until {
         let attempt = attempts.saturating_add(1);
@@ -265,11 +269,15 @@ fn format_waiting(waiting: &Waiting) -> String {
 }
 
 fn show_attempt(output: &mut Output, traced: &TracedAttempt, record: &str) -> Result<()> {
-    let TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs } =
-        traced;
+    let TracedAttempt {
+        deployment, version, attempt, redriven, verdict, reason, ts, outputs, ..
+    } = traced;
     let outcome = format_attempt(*attempt, *redriven, *verdict, *reason);
     let ts = format_time(*ts);
     output.text(format!("{ts}  {record}{deployment} v{version}{outcome}"))?;
+    for line in traced.call_lines() {
+        output.text(format_args!("    {line}"))?;
+    }
     for traced in outputs {
         let TracedOutput {
             delayed,
@@ -329,6 +337,9 @@ fn show(output: &mut Output, trace: &Trace) -> Result<()> {
         });
         if let Some(until) = waiting.leased_until {
             object["leased_until"] = json!(until);
+        }
+        if waiting.calling {
+            object["calling"] = true.into();
         }
         output.show(&object, format_waiting(waiting))?;
     }
@@ -393,6 +404,7 @@ mod tests {
             retry_at: None,
             leased_until: None,
             unselected: true,
+            calling: false,
         };
         let expected = "q: will drop this record, which does not match its expression";
         assert_eq!(format_waiting(&unselected), expected);
@@ -408,6 +420,7 @@ mod tests {
             retry_at: None,
             leased_until: Some(until),
             unselected: false,
+            calling: false,
         };
         let expected = format!("q: leased for attempt 1, until {}", format_time(until));
         assert_eq!(format_waiting(&leased), expected);

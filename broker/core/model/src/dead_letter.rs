@@ -7,7 +7,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, Timestamp, limits};
+use crate::{
+    FailureReason, Header, LaterFailure, ModuleDigest, Offset, Record, RecordView, Timestamp,
+    limits,
+};
 
 const PREFIX: &str = "dlq-";
 const REASON: &str = "dlq-reason";
@@ -25,14 +28,17 @@ const ATTEMPTS: &str = "dlq-attempts";
 const FIRST_FAILED: &str = "dlq-first-failed-ts";
 const LAST_FAILED: &str = "dlq-last-failed-ts";
 const HISTORY: &str = "dlq-history";
-const HISTORY_MAX: usize = 15;
+const HISTORY_MAX: usize = 14;
+/// The calls that the record had made at its latest failure, one on each line.
+const CALLS: &str = "dlq-calls";
+const CALLS_BYTES_MAX: usize = 8 << 10;
 const EDITED_FROM: &str = "dlq-edited-from";
 const EDITED_TS: &str = "dlq-edited-ts";
 /// A [`RecordOrigin`] as `TOPIC/PARTITION@OFFSET APPEND_TS#TOPIC_ID`. The last two are omitted, with their
 /// separators, if they are unknown.
 const ORIGIN: &str = "dlq-origin";
-/// Headers added by the first failure and by an edit.
-const OTHER_HEADERS: usize = 17;
+/// Headers added by the first failure and by an edit, and the list of calls.
+const OTHER_HEADERS: usize = 18;
 
 const _: () = assert!(OTHER_HEADERS + HISTORY_MAX <= limits::BROKER_HEADERS_MAX);
 
@@ -45,6 +51,18 @@ pub struct RecordSource {
     pub partition: u32,
     /// The offset.
     pub offset: Offset,
+}
+
+/// `orders/0@17`. A module's HTTP request is in an internal topic, and is shown as `HTTP request 17`.
+impl std::fmt::Display for RecordSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { topic, partition, offset } = self;
+        if topic == crate::HttpOutput::TOPIC {
+            write!(f, "HTTP request {offset}")
+        } else {
+            write!(f, "{topic}/{partition}@{offset}")
+        }
+    }
 }
 
 /// The record that a chain of dead letters began with.
@@ -165,7 +183,7 @@ impl DeadLetter {
     }
 
     /// Returns `record` with this provenance in its headers. If it is already a dead letter, its
-    /// first provenance stays and this one is added to its history, which keeps the last 15. That is
+    /// first provenance stays and this one is added to its history, which keeps the last 14. That is
     /// meant for a redriven record; for any other, use [`replace_in`](Self::replace_in).
     pub fn attach_to(&self, record: &Record) -> Record {
         let mut encoded = record.clone();
@@ -231,6 +249,36 @@ impl DeadLetter {
     pub fn is_probable_duplicate(&self) -> bool {
         let mut later = self.history.iter().filter_map(|entry| LaterFailure::parse(entry));
         later.any(|failure| failure.reason == FailureReason::ProbableDuplicate.as_str())
+    }
+
+    /// Follows the name of a pinned call in the list of [calls](Self::calls).
+    pub const PINNED_LABEL: &str = " (pinned)";
+
+    /// Replaces the list of the calls that a dead letter's record has made. `calls` has a line for each.
+    pub fn set_calls(dead_letter: &mut Record, calls: &str) {
+        dead_letter.headers.retain(|header| !header.is_control(CALLS));
+        if !calls.is_empty() {
+            let calls = truncated(calls, CALLS_BYTES_MAX);
+            dead_letter.headers.push(Header::new(CALLS, calls.to_owned()));
+        }
+    }
+
+    /// The calls that a dead letter's record has made, each as a line for people.
+    pub fn calls(dead_letter: &Record) -> Vec<String> {
+        let calls = dead_letter.control(CALLS).map(|calls| String::from_utf8_lossy(calls));
+        calls.unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
+    /// Whether the [calls](Self::calls) of a dead letter include a pinned one. A list that was cut short counts as one that does.
+    pub fn lists_pinned_call(dead_letter: &Record) -> bool {
+        let Some(calls) = dead_letter.control(CALLS) else { return false };
+        let is_cut_short = calls.len() + char::MAX_LEN_UTF8 > CALLS_BYTES_MAX;
+        is_cut_short || String::from_utf8_lossy(calls).contains(Self::PINNED_LABEL)
+    }
+
+    /// Whether a record is the dead letter of one that had passed through too many modules, or a copy of it.
+    pub fn is_for_hops(record: &impl RecordView) -> bool {
+        record.find_control(REASON) == Some(FailureReason::Hops.as_str().as_bytes())
     }
 
     /// Restores the original record.
@@ -401,13 +449,13 @@ mod tests {
             encoded = later.attach_to(&encoded);
             let read = DeadLetter::from_record(&encoded).unwrap();
             assert_eq!((read.reason.as_str(), read.last_failed_ts), ("trap", Timestamp(9)));
-            assert_eq!(read.history.len() as u64, failure.min(15));
+            assert_eq!(read.history.len() as u64, failure.min(14));
             let last = format!("{failure} error of triage v2 at t/3@77 after 4: why");
             assert_eq!(read.history.last(), Some(&last));
         }
         let read = DeadLetter::from_record(&encoded).unwrap();
         assert!(
-            read.history[0].starts_with("6 error"),
+            read.history[0].starts_with("7 error"),
             "the oldest is removed: {:?}",
             read.history
         );

@@ -297,6 +297,12 @@ pub struct Counts {
     /// Records dropped because their TTL expired.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired: u64,
+    /// Calls that a module has made with `http.fetch`. The broker's retries of a call do not count.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub calls: u64,
+    /// Calls that have ended without a response.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub failed_calls: u64,
 }
 
 impl Counts {
@@ -325,6 +331,8 @@ impl Counts {
         self.timed_out += other.timed_out;
         self.lost += other.lost;
         self.expired += other.expired;
+        self.calls += other.calls;
+        self.failed_calls += other.failed_calls;
     }
 }
 

@@ -68,11 +68,7 @@ impl HeaderRole {
 
 impl Header {
     /// The names of the headers with which applications control the broker.
-    pub const CONTROLS: [&str; 4] =
-        [TTL_HEADER, DeliverAt::HEADER, Self::CREATE_TIME, Idempotency::HEADER];
-    /// The control with which a module sets the create time of an output: milliseconds since 1970, or a time
-    /// in RFC 3339. The broker removes it.
-    pub const CREATE_TIME: &str = "create-time";
+    pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
     /// The reserved header of a copy whose binding is a [subscription](crate::SnsSubscription): the
     /// binding's source topic, a space and the mark.
     pub const MARK: &str = "logmill-mark";
@@ -252,9 +248,6 @@ pub(crate) fn check_produced(
         }
         DeliverAt::HEADER => {
             "deliver-at has no effect here; schedule each record on its own, as `logmill produce --delay` does"
-        }
-        Header::CREATE_TIME => {
-            "create-time applies only to the outputs of modules; set the record's create_ts instead"
         }
         _ => return Ok(()),
     };

@@ -3,24 +3,23 @@
 //! | part of the record | content |
 //! |---|---|
 //! | value | the body |
-//! | headers `http-method`, `http-url`, `http-reply-to` | method, URL, topic for the response |
+//! | headers `http-method`, `http-url` | the method and the URL |
 //! | header `http-secret` | `NAME: PREFIX$SECRET`: a header with the value of a secret after a prefix |
 //! | other headers | those of the request |
 //!
 //! So a request that failed can be read, and its body edited, like any other dead letter.
 
 use bytes::Bytes;
-use serde::{Deserialize as _, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{Error, Header, Output, Record, TopicName};
 
 const METHOD: &str = "http-method";
 const URL: &str = "http-url";
-const REPLY_TO: &str = "http-reply-to";
 const SECRET: &str = "http-secret";
 
 /// An HTTP request from a module.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HttpOutput {
     /// The method.
     pub method: String,
@@ -30,12 +29,10 @@ pub struct HttpOutput {
     pub headers: Vec<(String, HttpHeaderValue)>,
     /// The body.
     pub body: Bytes,
-    /// Where the response is written: an alias or topic that the deployment grants.
-    pub reply_to: Option<String>,
 }
 
 /// The value of a request's header.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HttpHeaderValue {
     /// A literal value.
     Text(Bytes),
@@ -76,11 +73,33 @@ impl HttpOutput {
         format!("{} {}", self.method, self.url)
     }
 
+    /// Its method and URL without the query, which often has credentials.
+    pub fn line_without_query(&self) -> String {
+        format!("{} {}", self.method, self.url_without_query())
+    }
+
+    /// The URL up to its query or fragment.
+    pub fn url_without_query(&self) -> &str {
+        self.url.split(['?', '#']).next().unwrap_or_default()
+    }
+
+    /// The size of its method, URL and headers, in bytes. A secret counts with its name instead of its value.
+    pub fn head_bytes(&self) -> usize {
+        let mut bytes = self.method.len() + self.url.len();
+        for (name, value) in &self.headers {
+            bytes += name.len();
+            bytes += match value {
+                HttpHeaderValue::Text(text) => text.len(),
+                HttpHeaderValue::Secret { prefix, name } => prefix.len() + name.len(),
+            };
+        }
+        bytes
+    }
+
     /// The request as an output of its module.
     pub fn into_output(self) -> Output {
-        let Self { method, url, headers, body, reply_to } = self;
-        let own = [(METHOD, Some(method)), (URL, Some(url)), (REPLY_TO, reply_to)];
-        let own = own.into_iter().filter_map(|(name, value)| Some(Header::new(name, value?)));
+        let Self { method, url, headers, body } = self;
+        let own = [Header::new(METHOD, method), Header::new(URL, url)];
         let headers = headers.into_iter().map(|(header, value)| match value {
             HttpHeaderValue::Text(value) => Header::data(header, value),
             HttpHeaderValue::Secret { prefix, name } => {
@@ -89,9 +108,9 @@ impl HttpOutput {
         });
         Output {
             topic: Some(Self::TOPIC.to_owned()),
-            key: None,
             value: Some(body),
-            headers: own.chain(headers).collect(),
+            headers: own.into_iter().chain(headers).collect(),
+            ..Output::default()
         }
     }
 
@@ -110,7 +129,6 @@ impl HttpOutput {
             match name.as_str() {
                 METHOD => request.method = text()?,
                 URL => request.url = text()?,
-                REPLY_TO => request.reply_to = Some(text()?),
                 SECRET => request.headers.push(secret(&text()?).ok_or_else(invalid)?),
                 _ => request.headers.push((name.clone(), HttpHeaderValue::Text(value.clone()))),
             }
@@ -145,7 +163,6 @@ mod tests {
                 ("x-key".to_owned(), secret("")),
             ],
             body: "body".into(),
-            reply_to: Some("answers".to_owned()),
         };
         let Output { key, value, headers, .. } = request.clone().into_output();
         let record = Record { key, value, headers, ..Record::default() };

@@ -27,6 +27,7 @@ mod expiry;
 mod foreign_name;
 mod forms;
 mod header;
+mod http_call;
 mod http_grants;
 mod http_limits;
 mod http_output;
@@ -95,6 +96,7 @@ pub use expiry::{TTL_HEADER, expiry};
 pub use foreign_name::{ForeignName, ReaderNaming, ReaderScope};
 pub use forms::{UnknownName, find_by_name, is_default};
 pub use header::{Header, HeaderRef, HeaderRole};
+pub use http_call::{CallFailure, CallResponse, CallResult, ChangedCalls, HttpCall};
 pub use http_grants::HttpGrants;
 pub use http_limits::HttpLimits;
 pub use http_output::{HttpHeaderValue, HttpOutput};
@@ -109,8 +111,8 @@ pub use labels::{LabelChange, TopicLabels};
 pub use later_failure::LaterFailure;
 pub use message::{MessageAttribute, as_uuid};
 pub use module::{
-    Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, OutputRef, RetryRequest,
-    Verdict, VerdictRef, World,
+    Failure, FailureReason, LogLevel, Message, ModuleDescription, Output, OutputOptions, OutputRef,
+    RetryRequest, Verdict, VerdictRef, World,
 };
 pub use names::{
     CronName, DeploymentName, EnvironmentName, GroupName, ProducerName, ProjectName, TokenName,

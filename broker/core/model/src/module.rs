@@ -90,8 +90,30 @@ pub struct Output {
     pub key: Option<Bytes>,
     /// The record's value.
     pub value: Option<Bytes>,
-    /// The record's headers.
+    /// The record's headers. Those that are named like a [control](Header::CONTROLS) are data.
     pub headers: Vec<Header>,
+    /// `None` if the module has set no option, as for most outputs.
+    pub options: Option<Box<OutputOptions>>,
+}
+
+/// The fields of an output that control its delivery.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct OutputOptions {
+    /// The create time. The default is `deliver_at`, or else the time of the input.
+    pub create_ts: Option<Timestamp>,
+    /// The time until which the output is delayed.
+    pub deliver_at: Option<Timestamp>,
+    /// The time to live, in milliseconds.
+    pub ttl_ms: Option<u64>,
+    /// The key by which a topic with a dedupe window recognizes duplicates.
+    pub idempotency_key: Option<Bytes>,
+}
+
+impl OutputOptions {
+    /// The value of [`Output::options`].
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
 }
 
 /// A borrowed [`Output`].
@@ -101,6 +123,8 @@ pub struct OutputRef<'a> {
     pub topic: Option<&'a str>,
     /// Its create time is not set yet.
     pub record: RecordParts<'a>,
+    /// See [`Output::options`].
+    pub options: Option<Box<OutputOptions>>,
 }
 
 impl Output {
@@ -112,7 +136,7 @@ impl Output {
             headers: self.headers.iter().map(Header::borrowed).collect(),
             create_ts: Timestamp::ZERO,
         };
-        OutputRef { topic: self.topic.as_deref(), record }
+        OutputRef { topic: self.topic.as_deref(), record, options: self.options.clone() }
     }
 }
 
@@ -120,7 +144,8 @@ impl OutputRef<'_> {
     /// Copies its parts.
     pub fn to_output(&self) -> Output {
         let Record { key, value, headers, .. } = self.record.to_owned_record();
-        Output { topic: self.topic.map(str::to_owned), key, value, headers }
+        let options = self.options.clone();
+        Output { topic: self.topic.map(str::to_owned), key, value, headers, options }
     }
 }
 
@@ -205,7 +230,7 @@ named_enum! {
         /// The record has no idempotency key although its deployment declares one, or the module
         /// claimed an empty key.
         MissingKey = "missing-key",
-        /// The record has passed through too many modules, and is dropped.
+        /// The record has passed through too many modules, which suggests a loop.
         Hops = "hops",
         /// The broker's process repeatedly crashed while handling the record.
         Crash = "crash",
@@ -224,10 +249,29 @@ named_enum! {
         /// A repair has found that another record took effect with this record's idempotency key, outside the window.
         /// Or the record itself took effect, before a repair made it fail.
         ProbableDuplicate = "probable-duplicate",
+        /// The module did not repeat a call that the record had sent and that may have had an effect.
+        CallChanged = "call-changed",
+        /// The module made a call that is malformed, or that breaks a rule of `http.fetch`.
+        InvalidCall = "invalid-call",
+        /// In a replay, the module made a call that has no recorded result.
+        UnrecordedCall = "unrecorded-call",
     }
 }
 
 impl FailureReason {
+    /// Whether another attempt could not succeed, so that the record becomes a dead letter at once.
+    pub fn is_permanent(self) -> bool {
+        self.is_undelivered()
+            || matches!(
+                self,
+                Self::Rejected
+                    | Self::Crash
+                    | Self::Hops
+                    | Self::CallChanged
+                    | Self::UnrecordedCall
+            )
+    }
+
     /// Whether the broker has given the record up without passing it to a module, worker or receiver.
     pub fn is_undelivered(self) -> bool {
         matches!(

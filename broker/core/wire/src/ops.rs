@@ -500,6 +500,10 @@ operations! {
         /// The impacts that the user has accepted. A dead letter that has another one is skipped.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub accept: std::collections::BTreeSet<crate::RepairImpact>,
+        /// What to do about the HTTP calls that the module no longer repeats. With a choice, a dead letter is skipped unless
+        /// its latest reason is `call-changed`. `forget` needs the impact `repeated-calls`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub changed_calls: Option<logmill_model::ChangedCalls>,
     } -> DeadLettersMarked, Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Purges dead letters.
     "dlq.purge" DlqPurge {

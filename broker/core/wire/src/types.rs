@@ -29,10 +29,11 @@ pub use dead_letter_status::{
 };
 pub use deploy::{ComponentChunk, DeployRequest, Deployed, SettingChange, StartOffset};
 pub use describe::{
-    BackupProgress, BrokerStatus, BudgetUsage, ClockJump, DeploymentDescription, DeploymentStatus,
-    ExpressionFailures, ForwardingQueue, HistoryHold, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription, SkippedLane,
-    StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock, WaitingReplay,
+    BackupProgress, BrokerStatus, BudgetUsage, CallsDescription, ClockJump, DeploymentDescription,
+    DeploymentStatus, ExpressionFailures, ForwardingQueue, HistoryHold, LaneDescription, LaneState,
+    LostOffsets, ModuleLogLine, OpenTransaction, PartitionDescription, RequestsDescription,
+    SkippedLane, StreamLaneDescription, TaskPanics, TopicDescription, UnconfirmedClock,
+    WaitingCall, WaitingReplay,
 };
 pub use group::{
     GroupAssignment, GroupDescription, GroupMember, GroupPartition, GroupPoll, GroupReset,
@@ -64,7 +65,8 @@ pub use timeline::{
     TimelinePage, TimelineQuery, TimelineValue, TimelineWriter,
 };
 pub use trace::{
-    Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCopy, TracedDecision,
-    TracedForwarding, TracedOutput, TracedSource, TracedVerdict, Waiting,
+    Decision, DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCall, TracedCallResult,
+    TracedCopy, TracedDecision, TracedForwarding, TracedOutput, TracedSource, TracedVerdict,
+    Waiting,
 };
 pub use version::VersionDescription;

@@ -39,7 +39,7 @@ pub use logmill_history::Error as HistoryError;
 pub use logmill_history::backward::ScanQuota;
 pub use logmill_history::replay::Replays;
 pub use logmill_history::replay::module_test::{
-    ModuleTest, TestResponse, TestedAttempt, TestedRecord, TestedTimer,
+    ModuleTest, TestResponse, TestResponses, TestedAttempt, TestedRecord, TestedTimer,
 };
 pub use logmill_history::trace::Traces;
 pub use logmill_history::trace::timeline::TimelinePart;

@@ -1,27 +1,17 @@
 //! Tests that the bindings, dedupe window and TTL of a topic apply to the records that the broker writes.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::Bytes;
 use logmill_engine::clock::Clock;
-use logmill_engine::{
-    Ack, BoxError, Engine, HttpClient, HttpError, HttpRequest, HttpResponse, Options, Polled,
-    Principal, Subscribe, WaitReason,
-};
-use logmill_log::TaskFuture;
+use logmill_engine::{Ack, Engine, Options, Polled, Principal, Subscribe, WaitReason};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    Backoff, DeploymentPatch, Header, Offset, OnExpired, OutputGrant, Record, RecordBatch,
-    RecordConditions, Secret, StartPosition, TopicName, TopicPolicy, World,
+    DeploymentPatch, Header, Offset, OnExpired, OutputGrant, Record, RecordBatch, RecordConditions,
+    StartPosition, TopicName, TopicPolicy,
 };
 use logmill_state::testing::MockClock;
 use logmill_wire::{
     CronEntry, DeadLetterEdit, DeployRequest, Disposition, QueuePoll, SettleOutcome, ops,
 };
 use tempfile::TempDir;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
 
 use crate::dedupe::values;
 use crate::harness::changes::Changes;
@@ -29,43 +19,15 @@ use crate::harness::{options, topic, until};
 
 /// A stored build of `tests/guests/stateful`.
 pub(crate) const STATEFUL: &[u8] =
-    include_bytes!("../../../../tests/golden/modules/stateful-0.1.0.wasm");
+    include_bytes!("../../../../tests/golden/modules/stateful-1.0.0.wasm");
 const WINDOW_MS: u64 = 90_000;
 const TTL_MS: u64 = 300_000;
-const WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// The idempotency key of a request, and the channel for the body of its response.
-type Exchange = (String, oneshot::Sender<&'static str>);
-
-/// Lets the test respond to each request.
-struct Receiver(mpsc::Sender<Exchange>);
-
-impl HttpClient for Receiver {
-    fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>> {
-        let key = request.headers["idempotency-key"].to_str().unwrap().to_owned();
-        Box::pin(async move {
-            let (respond, response) = oneshot::channel();
-            self.0.send((key, respond)).await.unwrap();
-            let body = Bytes::from(response.await.unwrap());
-            Ok(HttpResponse { status: 200, body, ..HttpResponse::default() })
-        })
-    }
-
-    fn check(&self, _: &url::Url, _: bool) -> Result<(), BoxError> {
-        Ok(())
-    }
-
-    fn read_secret(&self, _: &str) -> Result<Secret, BoxError> {
-        Ok(Secret::new("hunter2"))
-    }
-}
 
 /// The topic `t` with a dedupe window, a TTL, and a binding to `copies`. The queue `q` moves its expired
 /// records to `q.dlq`.
 struct Bench {
     engine: Engine,
     mock_clock: MockClock,
-    requests: mpsc::Receiver<Exchange>,
     _modules: TempDir,
 }
 
@@ -95,11 +57,9 @@ impl Bench {
     async fn new() -> Self {
         let modules = tempfile::tempdir().unwrap();
         let mock_clock = MockClock::new();
-        let (sender, requests) = mpsc::channel(1);
         let options = Options {
             clock: Clock::new(Box::new(mock_clock.clone())),
             create_topics: true,
-            http_client: Some(Arc::new(Receiver(sender))),
             ..options(&FaultyStorage::new(), modules.path())
         };
         let engine = Engine::open(options).await.unwrap();
@@ -113,7 +73,7 @@ impl Bench {
         for other in ["in", "copies", "q.dlq"] {
             engine.topics().create(&name(other), 1, TopicPolicy::default()).await.unwrap();
         }
-        let bench = Self { engine, mock_clock, requests, _modules: modules };
+        let bench = Self { engine, mock_clock, _modules: modules };
         let all = RecordConditions::default();
         bench
             .deploy(DeployRequest::binding("b".parse().unwrap(), all, piping("t", "copies")))
@@ -135,10 +95,6 @@ impl Bench {
         self.engine.queues().poll(&Principal::Operator, poll, &WaitReason::to_string).await.unwrap()
     }
 
-    async fn next_request(&mut self) -> Exchange {
-        timeout(WAIT_MAX, self.requests.recv()).await.expect("a request is sent").unwrap()
-    }
-
     /// Waits until a topic has as many records as expected, and compares their values.
     async fn expect_values(&self, topic: &str, expected: &[&str]) {
         let topic = name(topic);
@@ -152,41 +108,6 @@ impl Bench {
         self.expect_values("t", expected).await;
         self.expect_values("copies", expected).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_rules_of_a_topic_apply_to_http_replies() {
-    let mut bench = Bench::new().await;
-    let uploaded = bench.engine.components().upload(Bytes::from_static(STATEFUL)).await;
-    let patch = DeploymentPatch {
-        allow_http: Some(vec!["example.com".to_owned()]),
-        secrets: Some(vec![("token".to_owned(), "env:TOKEN".to_owned())]),
-        backoff: Some(Backoff::Fixed(0)),
-        ..piping("in", "t")
-    };
-    let request = DeployRequest::new("m".parse().unwrap(), uploaded.unwrap().digest);
-    bench.deploy(DeployRequest { world: Some(World::Consumer), patch, ..request }).await;
-    for id in ["1", "2", "3"] {
-        bench.produce("in", record(&format!("{id} http https://example.com/ t"), id)).await;
-    }
-
-    // The window remembers the key of a reply.
-    let (key, respond) = bench.next_request().await;
-    respond.send("first").unwrap();
-    bench.expect_stored_and_copied(&["first"]).await;
-    assert_eq!(bench.produce("t", record("late", &key)).await.duplicates.len(), 1);
-
-    // It drops a reply whose key it has seen, with its copy.
-    let (key, respond) = bench.next_request().await;
-    bench.produce("t", record("early", &key)).await;
-    respond.send("second").unwrap();
-    let (_, respond) = bench.next_request().await;
-    respond.send("third").unwrap();
-    bench.expect_stored_and_copied(&["first", "early", "third"]).await;
-
-    bench.mock_clock.advance(TTL_MS);
-    bench.expect_values("q.dlq", &["first", "early", "third"]).await;
-    bench.engine.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

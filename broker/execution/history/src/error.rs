@@ -27,9 +27,9 @@ pub enum Error {
     /// Retention or compaction has removed history that a replay needs.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     HistoryGone { why: String, earliest: Timestamp },
-    /// A repair's range begins before a setting that its version depends on.
+    /// A repair's range includes commits that its version cannot repeat: they had other settings, or made other HTTP calls.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
-    SettingTooNew { why: String, earliest: Timestamp },
+    StartTooEarly { why: String, earliest: Timestamp },
     /// The deployment has changed in a way that invalidates a replay's work, so the replay starts over. This error
     /// never reaches a client.
     #[error("the deployment has changed during the replay")]
@@ -56,7 +56,7 @@ impl Error {
     /// The earliest possible start of a replay, if its start is the cause.
     pub(crate) fn earliest_start(&self) -> Option<Timestamp> {
         match self {
-            Self::HistoryGone { earliest, .. } | Self::SettingTooNew { earliest, .. } => {
+            Self::HistoryGone { earliest, .. } | Self::StartTooEarly { earliest, .. } => {
                 Some(*earliest)
             }
             _ => None,
@@ -113,7 +113,7 @@ impl From<Error> for Fault {
             Error::Runtime(error) => return error.into(),
             Error::ReplayRejected(_)
             | Error::HistoryGone { .. }
-            | Error::SettingTooNew { .. }
+            | Error::StartTooEarly { .. }
             | Error::Outdated
             | Error::InvalidParameter(_) => ErrorCode::BadRequest,
         };

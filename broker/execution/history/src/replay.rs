@@ -20,6 +20,7 @@
 
 mod amendments;
 mod analysis;
+mod calls;
 mod claims;
 mod clocks;
 mod compare;

@@ -32,8 +32,8 @@ use logmill_state::internal::{
     AttemptOutcome, DecisionsRecord, RecordPosition, RecordedAttempt, StoredOutput,
 };
 use logmill_wire::{
-    DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedDecision, TracedForwarding,
-    TracedOutput, TracedSource,
+    DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCall, TracedCallResult,
+    TracedDecision, TracedForwarding, TracedOutput, TracedSource,
 };
 
 use crate::backward::{ScanQuota, batch_bytes};
@@ -379,11 +379,20 @@ impl Search<'_> {
                 forwarding,
             });
         }
-        let verdict = found.decision.into();
-        let reason = found.decision.reason();
-        let attempt = found.attempt;
-        let redriven = found.is_redriven;
-        Ok(TracedAttempt { deployment, version, attempt, redriven, verdict, reason, ts, outputs })
+        let calls = found.calls.unwrap_or_default();
+        let call_result = TracedCallResult { status: calls.status, failed: calls.has_failed };
+        Ok(TracedAttempt {
+            deployment,
+            version,
+            attempt: found.attempt,
+            redriven: found.is_redriven,
+            verdict: found.decision.into(),
+            reason: found.decision.reason(),
+            ts,
+            outputs,
+            call_result: calls.is_resumed.then_some(call_result),
+            call: calls.awaited.map(|(name, host)| TracedCall { name, host: Some(host) }),
+        })
     }
 }
 

@@ -9,6 +9,7 @@
 pub mod blocker;
 pub mod breaker;
 pub mod call;
+pub(crate) mod calls;
 mod claim_wait;
 pub mod claims;
 mod clocks;
@@ -56,6 +57,7 @@ use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
 use blocker::Blocker;
 use call::LaneContext;
+use calls::LaneCalls;
 use commits::InFlightCommit;
 use driver::{Event, LaneDriver, Redriven};
 use pipeline::CommitPipeline;
@@ -83,6 +85,7 @@ pub(crate) struct Lane {
     arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
+    calls: LaneCalls,
     /// Holds the instance between runs.
     instance: Arc<InstanceSlot<Box<dyn Handler>>>,
     /// By input.
@@ -139,6 +142,7 @@ impl Lane {
             observed_ts: Timestamp::ZERO,
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id),
+            calls: LaneCalls::new(&context.deployment_store.calls, id.source),
             instance: Arc::default(),
             read_ahead: HashMap::new(),
             unsent: None,
@@ -167,6 +171,8 @@ impl Lane {
     fn reload(&mut self) {
         self.drivers.iter_mut().for_each(LaneDriver::reload);
         self.store.reload();
+        // The reloaded records no longer know that their calls have results.
+        self.calls.inbox.announce();
     }
 
     /// Runs until the lane is stopped, committing handled records before it returns.
@@ -181,6 +187,7 @@ impl Lane {
 
     /// Takes the most urgent action. Breaks when the lane must exit.
     async fn step(&mut self) -> ControlFlow<()> {
+        self.collect_results();
         align_keys(&mut self.drivers);
         self.drivers[0].account.held_bytes = self.store.due.charge_held();
         self.drivers.iter_mut().for_each(LaneDriver::charge);
@@ -239,6 +246,7 @@ impl Lane {
         (self.accepts_new() && self.sources().any(|(_, driver)| driver.has_unread()))
             || self.next_due() == Some(Duration::ZERO)
             || self.has_stream_work()
+            || self.calls.next_deletion() == Some(Duration::ZERO)
     }
 
     /// The time until the next parked record is due.
@@ -339,7 +347,9 @@ impl Lane {
             self.home().status.report(Some(why.into()));
         }
         let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
-        let timer = [self.next_due(), self.next_check(), room].into_iter().flatten().min();
+        let timers = [self.next_due(), self.next_check(), room, self.calls.next_deletion()];
+        let timer = timers.into_iter().flatten().min();
+        let inbox = Arc::clone(&self.calls.inbox);
         let arrivals = self.wait_for_arrivals();
         let tables = self.wait_for_tables();
         let mut changes = std::mem::take(&mut self.changes);
@@ -347,6 +357,7 @@ impl Lane {
             tokio::select! {
                 () = arrivals => {}
                 () = tables => {}
+                () = inbox.wait() => {}
                 () = changes.wait() => {}
             }
         };
@@ -504,6 +515,7 @@ impl Lane {
             ),
             failed: self.failed.take(),
             suspects: self.poison.ranges.clone(),
+            obsolete_histories: self.calls.take_obsolete(),
             order: RunOrder::default(),
             disk_level: self.db.space_level(),
             db: Arc::clone(&self.db),
@@ -541,9 +553,15 @@ impl Lane {
             }
         };
         match run {
-            Ok(run) => {
+            Ok(mut run) => {
                 // The run is void if it depended on a commit that was rejected.
                 earlier?;
+                if let Some(why) = run.result.aborted_by.take() {
+                    let rest = self.outcomes().await;
+                    self.reload();
+                    rest?;
+                    return Break(Interrupt::Recover(why));
+                }
                 for (driver, delivery) in self.drivers.iter_mut().zip(run.deliveries) {
                     driver.delivery = delivery;
                 }

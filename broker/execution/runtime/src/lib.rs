@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod calls;
 mod error;
 pub mod lanes;
 pub mod limits;

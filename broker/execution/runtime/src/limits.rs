@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use logmill_model::HttpLimits;
 use logmill_model::limits::{
-    CALL_OUTPUT_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX, STATE_KEY_BYTES_MAX,
-    STATE_VALUE_BYTES_MAX,
+    CALL_OUTPUT_BYTES_MAX, COMMIT_BYTES, COMMIT_BYTES_MAX, RECORD_BYTES_MAX, STATE_KEY_BYTES_MAX,
+    STATE_VALUE_BYTES_MAX, VALUE_BYTES_MAX,
 };
+use logmill_model::{HttpCall, HttpLimits};
 
 /// Instances that are cached between calls. Each uses about four of the process's 65,530 memory mappings, and
 /// 4 GiB of its 128 TiB of addresses.
@@ -52,7 +52,7 @@ pub(crate) const SNS_SIGNATURES_MAX: usize = 32_768;
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 /// How long a failed record that its route cannot take stays in its queue until it is due again, in milliseconds.
 pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
-/// Dead letters and replies of a queue that may wait for its next commit, in bytes.
+/// Dead letters of a queue that may wait for its next commit, in bytes.
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
 
 /// Concurrent requests to one host, across all deployments.
@@ -73,8 +73,6 @@ pub(crate) const PROBE_MS_MAX: u64 = HttpLimits::TIMEOUT_MS_DEFAULT;
 pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 /// Bytes of a response that are read to explain a failure.
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
-/// Bytes of a response that are kept as a record.
-pub const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Initial and maximum backoff for a module's failed request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS: (u64, u64) = (1_000, 3_600_000);
 /// A sender's lease lasts for the timeout of a request and this many milliseconds, in which the request waits for the permits
@@ -200,12 +198,45 @@ pub(crate) const LANE_REPORT_EVERY: Duration = Duration::from_millis(500);
 /// How long a lane waits before it retries after an error outside of its module.
 pub const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
 
+/// The records of one lane that may wait for HTTP calls. Later records stay in the log.
+pub(crate) const CALLING_RECORDS_MAX: usize = 1000;
+/// A lane that has reached that limit reads new records again once only this many wait.
+pub(crate) const CALLING_RECORDS_RESUME: usize = 750;
+/// How much a lane with waiting calls reads of its sources at once, in bytes. It could not use a full read.
+pub(crate) const CALLING_READ_BYTES_MAX: usize = READ_BYTES_MAX / 16;
+/// The results of calls that may wait for the lanes of one deployment, in bytes. Beyond that, only the first call of
+/// each partition is sent.
+pub(crate) const CALL_RESULTS_BYTES_MAX: usize = 32 << 20;
+/// The large responses that the calls of one deployment read at once.
+pub(crate) const CALL_LARGE_BODIES_MAX: usize = 4;
+/// The due calls among which a sender looks for the best probe of a host that is down.
+pub(crate) const CALL_PROBE_CANDIDATES_MAX: usize = 256;
+/// How much of a call's method and URL is kept for operators, in bytes.
+pub(crate) const CALL_LINE_BYTES_MAX: usize = 200;
+/// How long an idle lane keeps obsolete call histories, in case a later run can delete them without a commit of its own.
+pub(crate) const OBSOLETE_HISTORIES_DELAY: Duration = Duration::from_secs(1);
+/// The obsolete call histories that one run deletes. It exceeds the records that one run can finish, so deletion keeps up.
+pub(crate) const OBSOLETE_HISTORIES_PER_RUN: usize = DUE_RECORDS_MAX + 1;
+/// The least time between two searches for the call histories of closed dead letters.
+pub(crate) const CALL_SWEEP_EVERY: Duration = Duration::from_secs(60);
+/// The call histories that such a search reads at once.
+pub(crate) const CALL_SWEEP_PAGE: usize = 256;
+
 const _: () = assert!(logmill_model::limits::BATCH_BYTES_MAX >> 10 < SENDING_KIB_MAX as usize);
 const _: () = assert!(RUNS_MAX < WORKERS_MAX);
 const _: () = assert!(RUN_BYTES_MAX * 2 < COMMIT_BYTES);
 // A run of one record can hold all that its call may write and change.
 const _: () = assert!(
     CALL_OUTPUT_BYTES_MAX + STATE_CALL_BYTES_MAX + CLAIMS_CALL_BYTES_MAX < COMMIT_BYTES_MAX
+);
+// It can also hold the record's copy, the request of a call and the rows that precede it.
+const _: () = assert!(
+    RECORD_BYTES_MAX
+        + VALUE_BYTES_MAX
+        + HttpCall::HEAD_BYTES_MAX
+        + HttpCall::ROWS_BYTES_MAX
+        + RUN_BYTES_MAX
+        < COMMIT_BYTES_MAX
 );
 const _: () = assert!(STATE_VALUE_BYTES_MAX + STATE_KEY_BYTES_MAX + 128 < STATE_CALL_BYTES_MAX);
 

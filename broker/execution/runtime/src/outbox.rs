@@ -3,10 +3,11 @@
 //! A sender is the only worker of a [leased lane](crate::queues), so attempts, backoff,
 //! ordering, dead letters and redrives work as in queues. A record is sent **only once it is
 //! durable**, and resent until the receiver responds: at least once, always with the same
-//! idempotency key.
+//! idempotency key. A module's [calls](crate::calls) have a sender of their own, which shares the limits of the other.
 
 mod adaptive_rate;
 mod breaker;
+pub(crate) mod calls;
 mod cloud_events;
 pub(crate) mod flow;
 pub mod format;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Method};
+use http::{HeaderMap, HeaderName, Method};
 use logmill_catalog::egress::access::InvalidGrants;
 use logmill_catalog::egress::url::{self, InvalidUrl};
 use logmill_catalog::egress::webhook_headers::InvalidHeader;
@@ -34,10 +35,21 @@ use logmill_model::{DeploymentName, Secret};
 use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use tokio::sync::Semaphore;
 
-use crate::limits::SENDING_KIB_MAX;
+use crate::limits::{SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
 use crate::notifications::Notifications;
 use format::NamedWebhookFormat;
 use gate::Hosts;
+
+/// The longest sleep of a sender before it reads the clock again, since that may have been adjusted.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The header by which a receiver recognizes the tries of one request.
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// The time that a body of this size may take on a slow link. The progress of an upload cannot be observed instead,
+/// because sockets and proxies buffer megabytes of it.
+fn upload_time(body_bytes: usize) -> Duration {
+    Duration::from_secs((body_bytes / SEND_BYTES_PER_SECOND_MIN) as u64)
+}
 
 /// An error that the implementation of an [`HttpClient`] defines.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -77,6 +89,14 @@ pub struct HttpRequest {
     pub time_max: Duration,
     /// Maximum number of response body bytes to read.
     pub response_bytes_max: usize,
+    /// If set, one of its permits is needed to read more than [`SMALL_BODY_BYTES`](Self::SMALL_BODY_BYTES) of the response.
+    /// This bounds the memory of concurrent responses. The wait does not count towards the timeout.
+    pub large_bodies: Option<Arc<Semaphore>>,
+}
+
+impl HttpRequest {
+    /// The part of a response's body that is read without a permit.
+    pub const SMALL_BODY_BYTES: usize = 128 << 10;
 }
 
 /// An HTTP response.

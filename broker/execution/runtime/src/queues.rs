@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Rate, Record, Timestamp};
 use logmill_state::delivery::AttemptResult;
-use logmill_state::internal::{Lessee, RecordWrite};
+use logmill_state::internal::Lessee;
 use logmill_wire::{Disposition, LeaseId};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
@@ -119,8 +119,6 @@ pub struct SettledRecord {
     pub(crate) result: AttemptResult,
     /// The failure detail.
     pub(crate) detail: String,
-    /// A record to write in the same commit.
-    pub(crate) reply: Option<RecordWrite>,
     /// Whether it is a module's request, and this try or an earlier one may have arrived.
     pub(crate) may_have_arrived: bool,
 }
@@ -128,14 +126,7 @@ pub struct SettledRecord {
 impl SettledRecord {
     /// Creates a result whose lease and offset the caller fills in later.
     pub(crate) fn new(result: AttemptResult, detail: String) -> Self {
-        Self {
-            lease: 0,
-            offset: Offset::ZERO,
-            result,
-            detail,
-            reply: None,
-            may_have_arrived: false,
-        }
+        Self { lease: 0, offset: Offset::ZERO, result, detail, may_have_arrived: false }
     }
 }
 

@@ -136,7 +136,7 @@ mod tests {
     async fn unused_tokens_return() {
         let throttle = Throttle::new(100.0);
         assert!(throttle.try_acquire(1).is_none(), "it starts empty");
-        sleep(Duration::from_secs(60)).await;
+        tokio::time::advance(Duration::from_secs(60)).await;
 
         let tokens = throttle.try_acquire(1000).unwrap();
         assert_eq!(tokens.count(), 10, "the tokens of 100 ms");

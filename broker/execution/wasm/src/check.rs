@@ -43,6 +43,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
         return Err(Error::NotWasm { looks_like: looks_like(bytes) });
     }
     let surface = inspect(bytes)?;
+    check_version(&surface)?;
     for import in &surface.imports {
         let granted = Interface::parse(&import.name).is_some_and(|name| name.is_granted());
         if !(granted && import.is_interface) {
@@ -56,21 +57,36 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
     Ok(Exports { worlds, extensions, imports, source: surface.source })
 }
 
+/// Rejects a component that was built against another version of our WIT package.
+fn check_version(surface: &Surface) -> Result<(), Error> {
+    let imports = surface.imports.iter().map(|import| &import.name);
+    for name in surface.exports.iter().chain(imports) {
+        let Some(interface) = Interface::parse(name) else { continue };
+        if interface.has_other_version() {
+            return Err(if interface.is_prerelease() {
+                Error::OutdatedVersion { interface: name.clone() }
+            } else {
+                Error::UnknownVersion { interface: name.clone() }
+            });
+        }
+    }
+    Ok(())
+}
+
 /// Finds the optional exports, and checks that no interface lacks one that it depends on.
 fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> {
-    let timers = has_export(surface, "timers")?;
-    let batch = has_export(surface, "batch-handler")?;
+    let exports = || surface.exports.iter().filter_map(|export| Interface::parse(export));
+    let imports = || surface.imports.iter().filter_map(|import| Interface::parse(&import.name));
     let consumer = worlds.contains(&World::Consumer);
-    let imports = |name: &str| {
-        let mut all = surface.imports.iter().filter_map(|import| Interface::parse(&import.name));
-        all.any(|interface| interface.is(name))
-    };
-    let source = imports("batch-source");
+    let timers = exports().any(|export| export.is("timers"));
+    let keyed_state = imports().any(|import| import.is("keyed-state"));
+    let batch = exports().any(|export| export.is_batch("batch-handler"));
+    let source = imports().any(|import| import.is_batch("batch-source"));
+
     let dependencies = [
         (timers && !consumer, "exports `timers`", "export `consumer`", "stream-module"),
         (batch && !consumer, "exports `batch-handler`", "export `consumer`", "consumer-module"),
-        (imports("keyed") && !timers, "imports `keyed`", "export `timers`", "stream-module"),
-        (imports("tables") && !timers, "imports `tables`", "export `timers`", "stream-module"),
+        (keyed_state && !timers, "imports `keyed-state`", "export `timers`", "stream-module"),
         (batch && !source, "exports `batch-handler`", "import `batch-source`", "batch-calls"),
         (source && !batch, "imports `batch-source`", "export `batch-handler`", "batch-calls"),
     ];
@@ -78,22 +94,6 @@ fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> 
         Some((_, present, missing, world)) => Err(Error::Incomplete { present, missing, world }),
         None => Ok(Extensions { timers, batch }),
     }
-}
-
-/// Whether the component exports the interface `name` of our package.
-///
-/// # Errors
-/// [`Error::WrongVersion`] if it does so only in another version.
-fn has_export(surface: &Surface, name: &str) -> Result<bool, Error> {
-    let mut other_version = None;
-    for export in &surface.exports {
-        match Interface::parse(export).filter(|interface| interface.is(name)) {
-            Some(interface) if interface.has_our_version() => return Ok(true),
-            Some(_) => other_version = Some(export),
-            None => {}
-        }
-    }
-    other_version.map_or(Ok(false), |export| Err(Error::WrongVersion { exported: export.clone() }))
 }
 
 /// Only consumers may use state: a router runs before a record has a position, and a filter serves
@@ -112,22 +112,12 @@ fn check_state(surface: &Surface, worlds: &[World]) -> Result<(), Error> {
 
 /// The worlds that the component exports.
 fn worlds(surface: &Surface) -> Result<Vec<World>, Error> {
-    let mut other_version = None;
-    let mut worlds = Vec::new();
-    for export in &surface.exports {
-        let Some(name) = Interface::parse(export) else { continue };
-        let Some(world) = name.world() else { continue };
-        if name.has_our_version() {
-            worlds.push(world);
-        } else {
-            other_version = Some(export);
-        }
+    let exports = surface.exports.iter().filter_map(|export| Interface::parse(export));
+    let worlds: Vec<_> = exports.filter_map(Interface::world).collect();
+    if worlds.is_empty() {
+        return Err(Error::NoKnownExport { exported: format_names(&surface.exports) });
     }
-    match (worlds.is_empty(), other_version) {
-        (false, _) => Ok(worlds),
-        (true, Some(export)) => Err(Error::WrongVersion { exported: export.clone() }),
-        (true, None) => Err(Error::NoKnownExport { exported: format_names(&surface.exports) }),
-    }
+    Ok(worlds)
 }
 
 /// Formats a few of the names, or "nothing".

@@ -1,5 +1,6 @@
 //! Compiles components.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Instant;
 
@@ -7,7 +8,8 @@ use logmill_model::{ModuleDescription, ModuleDigest, Timestamp};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use wasmtime::Engine;
-use wasmtime::component::{Component, InstancePre};
+use wasmtime::component::types::ComponentItem;
+use wasmtime::component::{Component, InstancePre, Linker};
 
 use crate::cache::Cache;
 use crate::check::{Exports, check};
@@ -16,6 +18,7 @@ use crate::deserialize::Serialized;
 use crate::engine::precompile;
 use crate::guest::Guest;
 use crate::host::Host;
+use crate::host::batch::outside_batch;
 use crate::imports::Interface;
 use crate::instance::{new_store, run};
 use crate::module::Code;
@@ -136,9 +139,33 @@ fn link(
         .iter()
         .any(|import| Interface::parse(import).is_some_and(Interface::is_wasi));
     let linker = if imports_wasi { &shared.with_wasi } else { &shared.plain };
+    let linker = with_batch_stubs(linker, component).map_err(mismatch)?;
     let pre = linker.instantiate_pre(component).map_err(mismatch)?;
     check_types(shared, &pre, exports).map_err(mismatch)?;
     Ok(pre)
+}
+
+/// Adds functions that trap for the imports of an unknown version of the batch package. The component never calls them,
+/// because the broker then calls `handle` instead of `handle-batch`.
+fn with_batch_stubs<'a>(
+    linker: &'a Linker<Host>,
+    component: &Component,
+) -> wasmtime::Result<Cow<'a, Linker<Host>>> {
+    let mut linker = Cow::Borrowed(linker);
+    let engine = component.engine();
+    for (name, import) in component.component_type().imports(engine) {
+        let ComponentItem::ComponentInstance(interface) = import.ty else { continue };
+        if !Interface::parse(name).is_some_and(Interface::is_unknown_batch) {
+            continue;
+        }
+        let mut stubs = linker.to_mut().instance(name)?;
+        for (function, export) in interface.exports(engine) {
+            if matches!(export.ty, ComponentItem::ComponentFunc(_)) {
+                stubs.func_new(function, |_, _, _, _| Err(outside_batch().into()))?;
+            }
+        }
+    }
+    Ok(linker)
 }
 
 /// Creates an instance to check the types of the exports, which wasmtime checks only then. If that

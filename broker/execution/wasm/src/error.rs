@@ -30,13 +30,21 @@ pub enum Error {
         /// Its exports, formatted for display.
         exported: String,
     },
-    /// An export of this WIT package in an unknown version.
+    /// The component was built against a version of the WIT package from before 1.0.
     #[error(
-        "the component exports {exported}, but this broker supports {EXPORTS}; build it against that version of the WIT package"
+        "the component uses {interface}, which logmill:module@1.0.0 has replaced; rebuild it with the current SDK (`logmill module build`), and deploy it again"
     )]
-    WrongVersion {
-        /// The export.
-        exported: String,
+    OutdatedVersion {
+        /// One of its imports or exports.
+        interface: String,
+    },
+    /// The component was built against a later version of the WIT package.
+    #[error(
+        "the component uses {interface}, but this broker implements logmill:module@1.0.0; upgrade the broker, or build the component against that version"
+    )]
+    UnknownVersion {
+        /// One of its imports or exports.
+        interface: String,
     },
     /// The component has an import that is not allowed.
     #[error("the component imports {import}, which is not granted; allowed imports are {IMPORTS}")]
@@ -59,7 +67,7 @@ pub enum Error {
         "the component {present}, but does not {missing}; build it against a world that includes `{world}`"
     )]
     Incomplete {
-        /// What it has, such as "imports `keyed`".
+        /// What it has, such as "imports `keyed-state`".
         present: &'static str,
         /// What it lacks, such as "export `timers`".
         missing: &'static str,

@@ -153,7 +153,7 @@ mod tests {
             "<alloc::vec::Vec<T> as alloc::vec::spec_from_iter::SpecFromIter<T,I>>::from_iter",
             "__rustc::rust_begin_unwind",
             "<logmill_module::guest::Instance<triage::Triage>>::call",
-            "logmill:module/consumer@0.1.1#handle",
+            "logmill:module/consumer@1.0.0#handle",
         ] {
             assert!(is_runtime(runtime), "{runtime}");
         }

@@ -1,34 +1,50 @@
 //! Converts a guest's results to the broker's types, within limits.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 
+use bytes::Bytes;
 use logmill_model::limits::CALL_OUTPUTS_MAX;
 use logmill_model::{
     BatchBuilder, Due, FailureReason, HeaderRef, HeaderRole, HttpHeaderValue, HttpOutput, LogLevel,
-    Output, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest, TimeDomain,
-    Timestamp, Verdict, VerdictRef,
+    Output, OutputOptions, OutputRef, RECORD_OVERHEAD_BYTES, RecordParts, RecordView, RetryRequest,
+    TimeDomain, Timestamp, Verdict, VerdictRef,
 };
 
-use crate::bindings::logmill::module::{http, keyed, log, types};
+use crate::bindings::logmill::module::{host, http, keyed_state, types};
 use crate::failure::reason;
 use crate::{Failure, failure};
 
-pub(crate) fn level(level: log::Level) -> LogLevel {
+pub(crate) fn level(level: host::Level) -> LogLevel {
     match level {
-        log::Level::Trace => LogLevel::Trace,
-        log::Level::Debug => LogLevel::Debug,
-        log::Level::Info => LogLevel::Info,
-        log::Level::Warn => LogLevel::Warn,
-        log::Level::Error => LogLevel::Error,
+        host::Level::Trace => LogLevel::Trace,
+        host::Level::Debug => LogLevel::Debug,
+        host::Level::Info => LogLevel::Info,
+        host::Level::Warn => LogLevel::Warn,
+        host::Level::Error => LogLevel::Error,
     }
 }
 
-pub(crate) fn due(due: keyed::Due) -> Due {
-    let domain = match due.time {
-        keyed::Time::Processing => TimeDomain::Processing,
-        keyed::Time::Event => TimeDomain::Event,
+/// When an entry with this lifetime is removed; `None` if it is permanent.
+pub(crate) fn due(lifetime: keyed_state::Lifetime) -> Option<Due> {
+    let (due, is_timer) = match lifetime {
+        keyed_state::Lifetime::Permanent => return None,
+        keyed_state::Lifetime::Expires(due) => (due, false),
+        keyed_state::Lifetime::Timer(due) => (due, true),
     };
-    Due { domain, at: Timestamp(due.at), is_timer: due.call }
+    let (domain, at) = match due {
+        keyed_state::Due::ProcessingTime(at) => (TimeDomain::Processing, at),
+        keyed_state::Due::EventTime(at) => (TimeDomain::Event, at),
+    };
+    Some(Due { domain, at: Timestamp(at), is_timer })
+}
+
+/// A header of an output. Without a value, it is null.
+#[inline]
+pub(crate) fn header<'a>(name: &'a str, value: Option<&'a [u8]>) -> HeaderRef<'a> {
+    match value {
+        Some(value) => HeaderRef::new(name, value),
+        None => HeaderRef { name, value: &[], role: HeaderRole::Null },
+    }
 }
 
 pub(crate) fn verdict(verdict: &types::Verdict, bytes_max: u64) -> Result<VerdictRef<'_>, Failure> {
@@ -49,15 +65,22 @@ pub(crate) fn outputs(
     bytes_max: u64,
 ) -> Result<Vec<OutputRef<'_>>, Failure> {
     let mut outputs = Outputs::new(list.len(), bytes_max);
-    for types::Output { topic, key, value, headers } in list {
-        let headers = headers.iter().map(|(name, value)| HeaderRef::new(name, value)).collect();
+    for output in list {
+        let headers = output.headers.iter().map(|own| header(&own.name, own.value.as_deref()));
         let record = RecordParts {
-            key: key.as_deref(),
-            value: value.as_deref(),
-            headers,
+            key: output.key.as_deref(),
+            value: output.value.as_deref(),
+            headers: headers.collect(),
             create_ts: Timestamp::ZERO,
         };
-        outputs.push(OutputRef { topic: topic.as_deref(), record })?;
+        let options = OutputOptions {
+            create_ts: output.create_time.map(Timestamp),
+            deliver_at: output.deliver_at.map(Timestamp),
+            ttl_ms: output.ttl_ms,
+            idempotency_key: output.idempotency_key.as_deref().map(Bytes::copy_from_slice),
+        };
+        let topic = output.topic.as_deref();
+        outputs.push(OutputRef { topic, record, options: options.boxed() })?;
     }
     Ok(outputs.finish())
 }
@@ -87,6 +110,9 @@ impl<'a> Outputs<'a> {
         }
         let topic_bytes = output.topic.map_or(0, str::len);
         self.bytes += BatchBuilder::encoded_bytes(&output.record) + topic_bytes;
+        if let Some(options) = &output.options {
+            self.bytes += options.idempotency_key.as_ref().map_or(0, Bytes::len);
+        }
         let (bytes, bytes_max) = (self.bytes as u64, self.bytes_max);
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
@@ -101,26 +127,34 @@ impl<'a> Outputs<'a> {
     }
 }
 
-/// Gives copied headers the role that they have in the input, since a guest sees only names and values.
+/// Marks the headers that were copied from the input as data, if they are data there.
+///
+/// An application of another protocol may use a name that the broker or a gateway reserves, such as `dlq-reason` or
+/// `sqs-group`. A guest sees only names and values, so its copy would otherwise be rejected, or become metadata.
 pub(crate) fn restore_roles(outputs: &mut [OutputRef<'_>], input: &impl RecordView) {
-    let marked = input.header_refs().filter(|header| header.role != HeaderRole::Native);
-    let roles: HashMap<_, _> =
-        marked.map(|header| ((header.name, header.value), header.role)).collect();
+    let data_headers: HashSet<_> = input
+        .header_refs()
+        .filter(|header| header.role == HeaderRole::Data)
+        .map(|header| (header.name, header.value))
+        .collect();
     for header in outputs.iter_mut().flat_map(|output| &mut output.record.headers) {
-        header.role = roles.get(&(header.name, header.value)).copied().unwrap_or(header.role);
+        if header.role == HeaderRole::Native && data_headers.contains(&(header.name, header.value))
+        {
+            header.role = HeaderRole::Data;
+        }
     }
 }
 
 /// An HTTP request.
 pub(crate) fn request(request: http::Request) -> HttpOutput {
-    let http::Request { method, url, headers, body, reply_to } = request;
+    let http::Request { method, url, headers, body } = request;
     let headers = headers.into_iter().map(|(header, value)| match value {
         http::HeaderValue::Text(text) => (header, HttpHeaderValue::Text(text.into())),
-        http::HeaderValue::Secret((prefix, name)) => {
+        http::HeaderValue::Secret(http::Secret { name, prefix }) => {
             (header, HttpHeaderValue::Secret { prefix, name })
         }
     });
-    HttpOutput { method, url, headers: headers.collect(), body: body.into(), reply_to }
+    HttpOutput { method, url, headers: headers.collect(), body: body.into() }
 }
 
 /// The approximate encoded size of an output.

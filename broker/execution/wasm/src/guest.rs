@@ -4,7 +4,8 @@ use logmill_model::{Message, Timer, World};
 use wasmtime::Store;
 use wasmtime::component::{Instance, InstancePre};
 
-use crate::bindings::exports::logmill::module::{batch_handler, consumer, filter, router, timers};
+use crate::bindings::exports::logmill::batch::batch_handler;
+use crate::bindings::exports::logmill::module::{consumer, filter, router, timers};
 use crate::bindings::logmill::module::types;
 use crate::check::Extensions;
 use crate::host::Host;
@@ -56,22 +57,22 @@ impl Guest {
     pub(crate) fn handle(
         &self,
         message: &Message,
+        attempt: types::Attempt,
         store: &mut Store<Host>,
     ) -> Returned<types::Verdict> {
         let Self::Consumer { consumer, .. } = self else { return Ok(None) };
-        consumer
-            .call_handle(store, to_guest::message(message, &to_guest::headers(message)))
-            .map(Some)
+        let headers = to_guest::headers(message);
+        consumer.call_handle(store, to_guest::message(message, &headers), attempt).map(Some)
     }
 
     pub(crate) fn on_timer(
         &self,
         timer: &Timer,
-        attempt: u32,
+        attempt: types::Attempt,
         store: &mut Store<Host>,
     ) -> Returned<types::Verdict> {
         let Self::Consumer { timers: Some(timers), .. } = self else { return Ok(None) };
-        timers.call_on_timer(store, to_guest::timer(timer, attempt)).map(Some)
+        timers.call_on_timer(store, to_guest::timer(timer), attempt).map(Some)
     }
 
     pub(crate) fn route(

@@ -10,12 +10,11 @@ use logmill_model::limits::{
     STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
 use logmill_model::{
-    FailureReason, Idempotency, Output, RecordView, Timestamp, Verdict, VerdictRef,
+    FailureReason, HttpCall, Idempotency, LogLevel, Output, RecordView, Timestamp, Verdict,
+    VerdictRef,
 };
 
-use crate::bindings::logmill::module::{
-    clock, http, idempotency, keyed, log, random, source, state, tables, types,
-};
+use crate::bindings::logmill::module::{host, http, idempotency, keyed_state, lane_state, types};
 use crate::budget::Budget;
 use crate::cancel::Interrupt;
 use crate::limits::InputSize;
@@ -23,8 +22,8 @@ use crate::lines::SharedLines;
 use crate::meter::Meter;
 use crate::random::{Random, Seed};
 use crate::{
-    CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, StateError, failure,
-    from_guest, to_guest,
+    CallProgress, CancelFlag, Claim, Failure, Limits, SharedStateBackend, StateBackend, StateError,
+    failure, from_guest, to_guest,
 };
 use batch::Batch;
 use wasi::Wasi;
@@ -48,6 +47,8 @@ pub(crate) struct Host {
     pub state: Option<SharedStateBackend>,
     /// The HTTP requests of the call.
     pub requests: Requests,
+    /// Whether `http.fetch` has returned `pending` in this call.
+    pub is_waiting: bool,
     /// Set during a batch call.
     pub batch: Option<Batch>,
     /// Created when the guest first uses WASI, so that other guests don't pay for it.
@@ -69,6 +70,7 @@ impl Host {
             now: Timestamp::ZERO,
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
+            is_waiting: false,
             batch: None,
             wasi: None,
             source: None,
@@ -84,6 +86,7 @@ impl Host {
         self.budget.begin();
         self.set_input(InputSize::default());
         self.requests.clear();
+        self.is_waiting = false;
         if let Some(wasi) = &mut self.wasi {
             wasi.begin(now);
         }
@@ -131,8 +134,8 @@ impl Host {
         }
     }
 
-    /// Uses the state for a function of `keyed` or `tables`, which has no meaning without it.
-    fn with_stream<T>(
+    /// Uses the state for a function that has no meaning without it, as in `init`.
+    fn in_handler<T>(
         &mut self,
         function: &str,
         operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
@@ -144,7 +147,7 @@ impl Host {
     }
 
     /// The generator of the current attempt.
-    pub(crate) fn random(&mut self) -> &mut Random {
+    pub(crate) fn generator(&mut self) -> &mut Random {
         let seed = || {
             self.batch
                 .as_ref()
@@ -161,77 +164,85 @@ impl Host {
                 format!("requested {count} random bytes at once, the limit is {RANDOM_BYTES_MAX}");
             return Err(failure::lost(FailureReason::Trap, detail).into());
         }
-        Ok(self.random().bytes(count as usize))
+        Ok(self.generator().bytes(count as usize))
+    }
+}
+
+/// Passes the log lines of a call to `log`. Those of a call that waits for an HTTP response are discarded, because the handler
+/// writes them again when it runs with the response.
+#[inline]
+pub(crate) fn forward_lines(
+    lines: &SharedLines,
+    is_waiting: bool,
+    log: &mut dyn FnMut(LogLevel, &str),
+) {
+    if is_waiting {
+        lines.forward(&mut |_, _| {});
+    } else {
+        lines.forward(log);
     }
 }
 
 impl types::Host for Host {}
 
-impl log::Host for Host {
-    fn write(&mut self, level: log::Level, text: String) -> wasmtime::Result<()> {
+impl host::Host for Host {
+    fn log(&mut self, level: host::Level, text: String) -> wasmtime::Result<()> {
         self.lines.lock().push(from_guest::level(level), text);
         Ok(())
     }
-}
 
-impl clock::Host for Host {
     fn now(&mut self) -> wasmtime::Result<u64> {
         Ok(self.now.0)
     }
-}
 
-impl random::Host for Host {
-    fn bytes(&mut self, count: u32) -> wasmtime::Result<Vec<u8>> {
+    fn random(&mut self, count: u32) -> wasmtime::Result<Vec<u8>> {
         self.random_bytes(u64::from(count))
     }
-}
 
-impl source::Host for Host {
-    fn read(&mut self) -> wasmtime::Result<Vec<u8>> {
-        let detail = "calls `source.read` twice, or without a section `logmill:source`";
-        Ok(self.source.take().ok_or_else(|| failure::misuse(detail.to_owned()))?.to_vec())
+    fn source(&mut self) -> wasmtime::Result<Option<Vec<u8>>> {
+        Ok(self.source.take().map(|source| source.to_vec()))
     }
 }
 
-impl state::Host for Host {
-    fn get(&mut self, key: String) -> wasmtime::Result<Option<Vec<u8>>> {
-        check_state_key(&key)?;
-        Ok(self.with_state(|state| Ok(state.get(&key)?.map(Vec::from)))?.flatten())
+impl lane_state::Host for Host {
+    fn get(&mut self, name: String) -> wasmtime::Result<Option<Vec<u8>>> {
+        check_state_key(&name)?;
+        Ok(self.with_state(|state| Ok(state.get(&name)?.map(Vec::from)))?.flatten())
     }
 
-    fn set(&mut self, key: String, value: Vec<u8>) -> wasmtime::Result<()> {
-        check_state_key(&key)?;
+    fn set(&mut self, name: String, value: Vec<u8>) -> wasmtime::Result<()> {
+        check_state_key(&name)?;
         check_state_value(&value)?;
-        self.with_state(|state| state.set(&key, &value)).map(drop)
+        self.with_state(|state| state.set(&name, &value)).map(drop)
     }
 
-    fn delete(&mut self, key: String) -> wasmtime::Result<()> {
-        check_state_key(&key)?;
-        self.with_state(|state| state.delete(&key)).map(drop)
+    fn delete(&mut self, name: String) -> wasmtime::Result<()> {
+        check_state_key(&name)?;
+        self.with_state(|state| state.delete(&name)).map(drop)
     }
 }
 
-impl keyed::Host for Host {
+impl keyed_state::Host for Host {
     fn get(&mut self, name: String) -> wasmtime::Result<Option<Vec<u8>>> {
         check_entry_name(&name)?;
-        self.with_stream("keyed.get", |state| Ok(state.get_entry(&name)?.map(Vec::from)))
+        self.in_handler("keyed-state.get", |state| Ok(state.get_entry(&name)?.map(Vec::from)))
     }
 
     fn set(
         &mut self,
         name: String,
         value: Vec<u8>,
-        due: Option<keyed::Due>,
+        lifetime: keyed_state::Lifetime,
     ) -> wasmtime::Result<()> {
         check_entry_name(&name)?;
         check_state_value(&value)?;
-        let due = due.map(from_guest::due);
-        self.with_stream("keyed.set", |state| state.set_entry(&name, &value, due))
+        let due = from_guest::due(lifetime);
+        self.in_handler("keyed-state.set", |state| state.set_entry(&name, &value, due))
     }
 
     fn delete(&mut self, name: String) -> wasmtime::Result<()> {
         check_entry_name(&name)?;
-        self.with_stream("keyed.delete", |state| state.delete_entry(&name))
+        self.in_handler("keyed-state.delete", |state| state.delete_entry(&name))
     }
 
     fn scan(
@@ -239,40 +250,41 @@ impl keyed::Host for Host {
         prefix: String,
         after: Option<String>,
         max: u32,
-    ) -> wasmtime::Result<Vec<keyed::EntryResult>> {
+    ) -> wasmtime::Result<Vec<keyed_state::EntryResult>> {
         let after = after.as_deref();
         check_entry_name(&prefix)?;
         check_entry_name(after.unwrap_or_default())?;
         if max == 0 {
             // An empty page would signal the end of the entries.
-            return Err(failure::misuse("`max` of `keyed.scan` must be at least 1, got 0").into());
+            let detail = "`max` of `keyed-state.scan` must be at least 1, got 0";
+            return Err(failure::misuse(detail).into());
         }
+
         let max = max.min(SCAN_ENTRIES_MAX);
         let entries =
-            self.with_stream("keyed.scan", |state| state.scan_entries(&prefix, after, max))?;
+            self.in_handler("keyed-state.scan", |state| state.scan_entries(&prefix, after, max))?;
         let mut input = self.input;
         input.add_entries(&entries);
         self.set_input(input);
         Ok(entries.into_iter().map(to_guest::entry).collect())
     }
 
-    fn event_time(&mut self) -> wasmtime::Result<u64> {
-        self.with_stream("keyed.event-time", |state| Ok(state.event_time().0))
-    }
-
-    fn watermark(&mut self) -> wasmtime::Result<u64> {
-        self.with_stream("keyed.watermark", |state| Ok(state.clocks().watermark.0))
-    }
-
-    fn processing_time(&mut self) -> wasmtime::Result<u64> {
-        self.with_stream("keyed.processing-time", |state| Ok(state.clocks().processing.0))
-    }
-}
-
-impl tables::Host for Host {
-    fn get(&mut self, topic: String, key: Vec<u8>) -> wasmtime::Result<Option<Vec<u8>>> {
+    fn lookup(&mut self, table: String, key: Vec<u8>) -> wasmtime::Result<Option<Vec<u8>>> {
         check_size(FailureReason::StateLimit, "uses a table key", key.len(), ENTRY_KEY_BYTES_MAX)?;
-        self.with_stream("tables.get", |state| Ok(state.table_row(&topic, &key)?.map(Vec::from)))
+        self.in_handler("keyed-state.lookup", |state| {
+            Ok(state.table_row(&table, &key)?.map(Vec::from))
+        })
+    }
+
+    fn get_clocks(&mut self) -> wasmtime::Result<keyed_state::Clocks> {
+        self.in_handler("keyed-state.get-clocks", |state| {
+            let clocks = state.clocks();
+            Ok(keyed_state::Clocks {
+                event_time: state.event_time().0,
+                watermark: clocks.watermark.0,
+                processing_time: clocks.processing.0,
+            })
+        })
     }
 }
 
@@ -347,12 +359,37 @@ impl http::Host for Host {
         outputs.push(output);
         Ok(())
     }
+
+    fn fetch(
+        &mut self,
+        name: String,
+        request: http::Request,
+        is_safe: bool,
+    ) -> wasmtime::Result<http::Progress> {
+        let call = HttpCall { name, request: from_guest::request(request), is_safe };
+        let progress = self.in_handler("http.fetch", |state| state.fetch(call))?;
+        let CallProgress::Answered { result, now } = progress else {
+            self.is_waiting = true;
+            return Ok(http::Progress::Pending);
+        };
+
+        self.now = now;
+        if let Some(wasi) = &mut self.wasi {
+            wasi.begin(now);
+        }
+        if let Ok(response) = &result {
+            let mut input = self.input;
+            input.add_response(response);
+            self.set_input(input);
+        }
+        Ok(to_guest::call_result(result))
+    }
 }
 
 impl idempotency::Host for Host {
-    fn claim_key(&mut self, key: String) -> wasmtime::Result<idempotency::Claim> {
+    fn claim(&mut self, key: Vec<u8>) -> wasmtime::Result<Option<types::Position>> {
         check_size(FailureReason::InvalidOutput, "claims a key", key.len(), CLAIM_KEY_BYTES_MAX)?;
-        if !Idempotency::is_key(key.as_bytes()) {
+        if !Idempotency::is_key(&key) {
             let detail = "claims an empty key; claim one that identifies the record".to_owned();
             return Err(failure::lost(FailureReason::MissingKey, detail).into());
         }
@@ -361,8 +398,8 @@ impl idempotency::Host for Host {
             state.claim(&key).map_err(StateError::from)
         })?;
         match claim.unwrap_or(Claim::First) {
-            Claim::First => Ok(idempotency::Claim::First),
-            Claim::Seen(source) => Ok(idempotency::Claim::Seen(to_guest::position(source))),
+            Claim::First => Ok(None),
+            Claim::Seen(source) => Ok(Some(to_guest::position(source))),
             // A guest never waits for another: it would block its worker and could deadlock.
             Claim::Busy => Err(Interrupt::Busy.into()),
         }

@@ -7,17 +7,23 @@ use logmill_model::World;
 
 /// The WIT package of modules.
 const PACKAGE: &str = "logmill:module";
-/// The exports of a module, one or more of them. Every 0.1 version of the package is accepted.
-pub(crate) const EXPORTS: &str =
-    "logmill:module/consumer@0.1.1, logmill:module/router@0.1.1, logmill:module/filter@0.1.1";
-/// The allowed imports, formatted for error messages.
-pub(crate) const IMPORTS: &str = "logmill:module/{log, clock, random, source}@0.1, for consumers also {state, idempotency, http, batch-source}, for stream modules also {keyed, tables}, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
+/// The versions of [`PACKAGE`] that this broker implements begin with this.
+const VERSION_PREFIX: &str = "1.0.";
+/// The optional WIT package of the batch call. A component may use any version of it.
+const BATCH_PACKAGE: &str = "logmill:batch";
+/// The versions of [`BATCH_PACKAGE`] that this broker implements begin with this.
+const BATCH_VERSION_PREFIX: &str = "0.1.";
 
-/// The interfaces that any component may import. Those of batch calls are among them so that a consumer that
-/// takes batches can share its component with a router or filter.
-const OWN: [&str; 7] = ["types", "log", "clock", "random", "source", "batch-source", "settlement"];
-/// Interfaces for consumers only.
-const STATE: [&str; 5] = ["state", "idempotency", "http", "keyed", "tables"];
+/// The exports of a module, one or more of them, formatted for error messages.
+pub(crate) const EXPORTS: &str =
+    "logmill:module/consumer@1.0.0, logmill:module/router@1.0.0, logmill:module/filter@1.0.0";
+/// The allowed imports, formatted for error messages.
+pub(crate) const IMPORTS: &str = "logmill:module/host@1.0, for consumers also {lane-state, idempotency, http} and logmill:batch, for stream modules also keyed-state, and WASI 0.2's io, clocks, random, cli, filesystem and sockets";
+
+/// The interfaces of [`PACKAGE`] that any component may import.
+const OWN: [&str; 2] = ["types", "host"];
+/// The interfaces of [`PACKAGE`] for consumers only.
+const STATE: [&str; 4] = ["lane-state", "idempotency", "http", "keyed-state"];
 /// The implemented interfaces of WASI 0.2.
 const WASI: [&str; 27] = [
     "wasi:cli/environment",
@@ -76,16 +82,34 @@ impl<'a> Interface<'a> {
         World::MODULE_WORLDS.into_iter().find(|world| self.is(world.as_str()))
     }
 
-    /// Whether its version is compatible with ours.
-    pub(crate) fn has_our_version(self) -> bool {
-        self.version.starts_with("0.1.")
+    /// Whether it belongs to our package, but in a version that this broker does not implement.
+    pub(crate) fn has_other_version(self) -> bool {
+        self.package == PACKAGE && !self.version.starts_with(VERSION_PREFIX)
     }
 
-    /// Whether a module may import it.
+    /// Whether its version precedes the first stable one.
+    pub(crate) fn is_prerelease(self) -> bool {
+        self.version.starts_with("0.")
+    }
+
+    /// Whether it is the interface `name` of the batch package, in a version that this broker implements.
+    pub(crate) fn is_batch(self, name: &str) -> bool {
+        self.package == BATCH_PACKAGE && self.name == name && !self.is_unknown_batch()
+    }
+
+    /// Whether it belongs to a version of the batch package that this broker does not implement.
+    pub(crate) fn is_unknown_batch(self) -> bool {
+        self.package == BATCH_PACKAGE && !self.version.starts_with(BATCH_VERSION_PREFIX)
+    }
+
+    /// Whether a module may import it, if it has no [other version](Self::has_other_version).
     pub(crate) fn is_granted(self) -> bool {
         if self.package == PACKAGE {
-            let is_known = OWN.contains(&self.name) || self.is_state();
-            return self.has_our_version() && is_known;
+            return OWN.contains(&self.name) || self.is_state();
+        }
+        // Any component may import these, so that a consumer can share its component with a router or filter.
+        if self.package == BATCH_PACKAGE {
+            return self.is_batch("batch-source") || self.is_unknown_batch();
         }
         self.version.starts_with("0.2.") && WASI.contains(&self.path)
     }

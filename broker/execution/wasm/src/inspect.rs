@@ -14,7 +14,7 @@ use crate::Error;
 
 /// The size of the magic number and the version.
 const PREAMBLE_BYTES: usize = 8;
-/// The name of the custom section that the interface `source` reads.
+/// The name of the custom section that `host.source` reads.
 const SOURCE_SECTION: &str = "logmill:source";
 /// Maximum size of a function body: CPython's interpreter loop has a fifth of this.
 const FUNCTION_BYTES_MAX: usize = 2 << 20;

@@ -12,7 +12,7 @@ use crate::bindings::logmill::module::types;
 use crate::cancel::Interrupt;
 use crate::guest::{Guest, Returned};
 use crate::host::batch::Batch;
-use crate::host::{Host, batch};
+use crate::host::{Host, batch, forward_lines};
 use crate::limits::InputSize;
 use crate::module::Code;
 use crate::shared::Shared;
@@ -46,7 +46,7 @@ pub struct CallContext<'a> {
     /// Called after the guest returned, once for each log line, in order.
     pub log: &'a mut dyn FnMut(LogLevel, &str),
     /// The state of a consumer. With None, the state is empty, every key is free, and changes are
-    /// discarded; a guest that uses `keyed` or `tables` fails.
+    /// discarded; a guest that uses `keyed-state` or `http.fetch` fails.
     pub state: Option<SharedStateBackend>,
 }
 
@@ -162,13 +162,14 @@ impl Instance {
         self.running.as_ref().map_or(0, |running| running.store.data().budget.footprint())
     }
 
-    /// Calls a consumer for its verdict on a record.
+    /// Calls a consumer for its verdict on a record, in an attempt that is not the last.
     ///
     /// # Errors
     /// See [`Failure`].
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
+        let attempt = to_guest::attempt(message.attempt, false, message.first_failed_ts);
         let returned = self.call(call, InputSize::from_record(&message.record), |guest, store| {
-            guest.handle(message, store)
+            guest.handle(message, attempt, store)
         });
         self.conclude(returned, &message.record)
     }
@@ -183,6 +184,7 @@ impl Instance {
         attempt: u32,
         call: CallContext<'_>,
     ) -> Result<Called, Failure> {
+        let attempt = to_guest::attempt(attempt, false, None);
         let returned = self
             .call(call, InputSize::default(), |guest, store| guest.on_timer(timer, attempt, store));
         self.conclude(returned, &Record::default())
@@ -207,7 +209,7 @@ impl Instance {
         called.inspect_err(|_| self.running = None)
     }
 
-    /// Whether it is a consumer that exports `batch-handler`, and is not lost.
+    /// Whether it is a consumer that exports a known version of `batch-handler`, and is not lost.
     pub fn supports_batches(&self) -> bool {
         matches!(self.running, Some(Running { guest: Guest::Consumer { batch: Some(_), .. }, .. }))
     }
@@ -369,6 +371,6 @@ pub(crate) fn run<R>(
             None => Stopped::Failed(failure::stopped(&error, &host.budget, &host.lines)),
         }),
     };
-    host.lines.forward(call.log);
+    forward_lines(&host.lines, host.is_waiting, call.log);
     outcome
 }

@@ -53,4 +53,6 @@ pub use logmill_model::Failure;
 pub use module::Module;
 pub use random::Seed;
 pub use runtime::{Runtime, Settings};
-pub use state_backend::{Claim, SharedStateBackend, StateBackend, StateError, StateLimitExceeded};
+pub use state_backend::{
+    CallProgress, Claim, SharedStateBackend, StateBackend, StateError, StateLimitExceeded,
+};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use logmill_model::limits::{CALL_OUTPUT_BYTES_MAX, CALL_OUTPUTS_MAX, VALUE_BYTES_MAX};
-use logmill_model::{Entry, ModuleLimits, RecordView};
+use logmill_model::{CallResponse, Entry, ModuleLimits, RecordView};
 
 /// Hostcall fuel for the fields of one output, which take more space while they are lifted than in
 /// a record.
-const FUEL_PER_OUTPUT: usize = 128;
+const FUEL_PER_OUTPUT: usize = 192;
 
 /// The limits of an instance and of each of its calls. In a batch, those of a call apply to each
 /// record.
@@ -53,7 +53,8 @@ impl From<ModuleLimits> for Limits {
     }
 }
 
-/// How much data a call has been given: the value of its record, and the entries that it has scanned.
+/// How much data a call has been given: the value of its record, the entries that it has scanned, and the responses
+/// to its HTTP calls.
 ///
 /// A deployment's deadline and memory limit suit ordinary records. One pass over a large record or
 /// window needs more, so both limits grow with the input, in steps of 512 KiB. They stop growing at
@@ -77,6 +78,10 @@ impl InputSize {
         for entry in entries {
             self.bytes += entry.name.len() + entry.value.len() + Self::ENTRY_OVERHEAD_BYTES;
         }
+    }
+
+    pub(crate) fn add_response(&mut self, response: &CallResponse) {
+        self.bytes += response.body.len();
     }
 
     /// The deadline of the call: `configured`, and the same again for each step.

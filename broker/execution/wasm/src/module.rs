@@ -24,7 +24,7 @@ pub(crate) struct Code {
     pub description: ModuleDescription,
     pub extensions: Extensions,
     pub pre: InstancePre<Host>,
-    /// What the interface `source` returns.
+    /// The custom section that `host.source` returns.
     pub source: Option<Arc<[u8]>>,
 }
 

@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_model::{Clocks, Due, Entry, FailureReason, RecordSource, Timestamp};
+use logmill_model::{
+    CallResult, Clocks, Due, Entry, FailureReason, HttpCall, RecordSource, Timestamp,
+};
 use parking_lot::Mutex;
 
 use crate::{Failure, failure};
 
-/// The state, claims, entries, tables and clocks that one attempt sees. Reads include the changes of
+/// The state, claims, entries, tables, clocks and HTTP calls that one attempt sees. Reads include the changes of
 /// this attempt and of earlier ones.
 ///
 /// The host has checked the sizes of names, keys and values. The backend checks the record's key,
@@ -39,7 +41,7 @@ pub trait StateBackend: Send {
     ///
     /// # Errors
     /// [`StateLimitExceeded`]: the attempt fails.
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded>;
+    fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded>;
 
     /// The value of an entry of the current record's or timer's key.
     fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError>;
@@ -62,6 +64,12 @@ pub trait StateBackend: Send {
 
     /// The latest value of a key in a table.
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError>;
+
+    /// Returns the stored result of an HTTP call, or notes that the call must be sent.
+    ///
+    /// After [`CallProgress::Pending`], the backend's owner must ignore the verdict of the attempt, and all further calls are
+    /// pending too.
+    fn fetch(&mut self, call: HttpCall) -> Result<CallProgress, StateError>;
 
     /// The event time of the current record or timer.
     fn event_time(&self) -> Timestamp;
@@ -92,6 +100,20 @@ impl From<StateLimitExceeded> for StateError {
 
 /// A state backend, shared between a call and its creator.
 pub type SharedStateBackend = Arc<Mutex<dyn StateBackend>>;
+
+/// The state of an HTTP call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CallProgress {
+    /// The call has no result yet.
+    Pending,
+    /// The call has this result.
+    Answered {
+        /// The response, or why there is none.
+        result: CallResult,
+        /// The time that the guest sees from now on.
+        now: Timestamp,
+    },
+}
 
 /// The result of a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,14 +1,20 @@
 //! Converts the broker's types to those of a guest. Messages and timers are borrowed: nothing of
 //! them is copied but the list of headers, which only has references.
 
-use logmill_model::{Entry, Message, RecordSource, TimeDomain, Timer};
+use logmill_model::{
+    CallResult, Entry, HeaderRole, Message, RecordSource, TimeDomain, Timer, Timestamp,
+};
 
 use crate::bindings::exports::logmill::module::timers;
-use crate::bindings::logmill::module::{keyed, types};
+use crate::bindings::logmill::module::{http, keyed_state, types};
 
 /// The headers of a message, borrowed for the guest.
 pub(crate) fn headers(message: &Message) -> Vec<types::HeaderParam<'_>> {
-    message.record.headers.iter().map(|header| (header.name.as_str(), &header.value[..])).collect()
+    let headers = message.record.headers.iter().map(|header| types::HeaderParam {
+        name: &header.name,
+        value: (header.role != HeaderRole::Null).then_some(&header.value[..]),
+    });
+    headers.collect()
 }
 
 /// The message, borrowed for the guest.
@@ -25,33 +31,58 @@ pub(crate) fn message<'a>(
         headers,
         create_time: message.record.create_ts.0,
         append_time: message.append_ts.map(|time| time.0),
-        attempt: message.attempt,
-        first_failed_time: message.first_failed_ts.map(|time| time.0),
     }
 }
 
+/// The attempt with this number, from 1.
+pub(crate) fn attempt(
+    number: u32,
+    is_last: bool,
+    first_failed_ts: Option<Timestamp>,
+) -> types::Attempt {
+    types::Attempt { number, is_last, first_failed_time: first_failed_ts.map(|time| time.0) }
+}
+
 /// The timer, borrowed for the guest.
-pub(crate) fn timer(timer: &Timer, attempt: u32) -> timers::Timer<'_> {
-    let time = match timer.domain {
-        TimeDomain::Processing => keyed::Time::Processing,
-        TimeDomain::Event => keyed::Time::Event,
+pub(crate) fn timer(timer: &Timer) -> timers::Timer<'_> {
+    let due = match timer.domain {
+        TimeDomain::Processing => keyed_state::Due::ProcessingTime(timer.at.0),
+        TimeDomain::Event => keyed_state::Due::EventTime(timer.at.0),
     };
     timers::Timer {
         key: &timer.key,
-        entry: keyed::EntryParam { name: &timer.entry.name, value: &timer.entry.value },
-        due: keyed::Due { time, at: timer.at.0, call: true },
-        attempt,
+        entry: keyed_state::EntryParam { name: &timer.entry.name, value: &timer.entry.value },
+        due,
     }
 }
 
 /// An entry that a scan returns.
-pub(crate) fn entry(entry: Entry) -> keyed::EntryResult {
-    keyed::EntryResult { name: entry.name, value: entry.value.into() }
+pub(crate) fn entry(entry: Entry) -> keyed_state::EntryResult {
+    keyed_state::EntryResult { name: entry.name, value: entry.value.into() }
 }
 
 /// A deployment's configuration, borrowed for the guest.
 pub(crate) fn config(config: &[(String, String)]) -> Vec<(&str, &str)> {
     config.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
+
+/// The result of an HTTP call.
+pub(crate) fn call_result(result: CallResult) -> http::Progress {
+    match result {
+        Ok(response) => {
+            let headers = response.headers.into_iter().map(|(name, value)| (name, value.into()));
+            http::Progress::Responded(http::Response {
+                status: response.status,
+                headers: headers.collect(),
+                body: response.body.into(),
+            })
+        }
+        Err(failure) => http::Progress::Failed(http::Failure {
+            reason: failure.reason,
+            status: failure.status,
+            may_have_arrived: failure.may_have_arrived,
+        }),
+    }
 }
 
 /// The position of a record.

@@ -40,6 +40,7 @@ pub(crate) struct Row {
     /// Records per second.
     pub(crate) rate: f32,
     pub(crate) lag: String,
+    pub(crate) waiting_requests: u64,
     pub(crate) dead_letters: u64,
     /// Whether it has lanes, without which it has no rate, lag or dead letters.
     pub(crate) has_lanes: bool,
@@ -68,6 +69,7 @@ impl Row {
             version: deployment.active_version,
             rate: history.deployment_rate(&deployment.name),
             lag: text::count(&deployment.lag()),
+            waiting_requests: deployment.waiting_requests(),
             dead_letters: deployment.open_dead_letters,
             has_lanes: deployment.world.has_lanes(),
             state: deployment.display_state(),

@@ -28,9 +28,12 @@ struct Consumer {
 }
 
 impl Consumer {
-    /// The number of attempts. A late ack is not one, but implies one.
+    /// The number of attempts. A late ack is not one, but implies one. Nor is a wait for an HTTP call.
     fn attempt_count(&self) -> usize {
-        self.attempts.iter().filter(|attempt| !attempt.is_late_ack()).count().max(1)
+        let has_ended = |attempt: &&TracedAttempt| {
+            !attempt.is_late_ack() && attempt.verdict != TracedVerdict::Waiting
+        };
+        self.attempts.iter().filter(has_ended).count().max(1)
     }
 
     fn last(&self) -> Option<&TracedAttempt> {
@@ -161,7 +164,7 @@ pub(crate) fn verdict_class(verdict: &TracedVerdict) -> &'static str {
     match verdict {
         TracedVerdict::Done => "",
         TracedVerdict::Drop | TracedVerdict::Duplicate => "off",
-        TracedVerdict::Retry => "warn",
+        TracedVerdict::Retry | TracedVerdict::Waiting => "warn",
         TracedVerdict::DeadLetter => "bad",
     }
 }

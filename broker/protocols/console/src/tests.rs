@@ -772,7 +772,7 @@ async fn an_internal_topic_is_not_linked() {
     let (console, _) = console(false);
     assert!(get(&console, "/dead-letters/triage/0/0").await.1.contains("/topics/in/0/2"));
     let (_, page) = get(&console, "/dead-letters/triage/7/0").await;
-    assert!(page.contains("<b>_requests</b>") && !page.contains("/topics/_requests"), "{page}");
+    assert!(page.contains("<b>HTTP request ") && !page.contains("_requests"), "{page}");
 }
 
 #[tokio::test]

@@ -155,13 +155,13 @@ impl Row {
 
 fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
     match kind {
-        TimelineKind::Record { http_status: Some(_), .. } => ("HTTP", "record"),
         TimelineKind::Record { waiting, .. } if !waiting.is_empty() => ("no outcome", "warn"),
         TimelineKind::Record { .. } => ("record", "record"),
         TimelineKind::Attempt { verdict, .. } => match verdict {
             TracedVerdict::Done => ("attempt", "ok"),
             TracedVerdict::Drop | TracedVerdict::Duplicate => ("attempt", "off"),
             TracedVerdict::Retry => ("attempt", "warn"),
+            TracedVerdict::Waiting => ("call", "off"),
             TracedVerdict::DeadLetter => ("attempt", "bad"),
         },
         TimelineKind::DeadLetter { status: DeadLetterStatus::Open, .. } => ("dead letter", "bad"),

@@ -42,6 +42,7 @@ async fn send_with(
         allow_private,
         time_max: Duration::from_millis(500),
         response_bytes_max: 10,
+        large_bodies: None,
     };
     client.send(request).await
 }

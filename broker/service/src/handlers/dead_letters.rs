@@ -34,9 +34,14 @@ impl Handler for ops::DlqRedrive {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let Self { name, partition, offsets, mode, force, reason, accept } = self;
-        let options =
-            RedriveOptions { dry_run: mode == Mode::DryRun, force, reason, accepted: accept };
+        let Self { name, partition, offsets, mode, force, reason, accept, changed_calls } = self;
+        let options = RedriveOptions {
+            dry_run: mode == Mode::DryRun,
+            force,
+            reason,
+            accepted: accept,
+            changed_calls,
+        };
         cx.engine().dead_letters().redrive(&name, partition, &offsets, &options).await
     }
 }

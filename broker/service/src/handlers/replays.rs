@@ -42,6 +42,9 @@ impl Handler for ops::Trace {
             // A URL may hold credentials.
             if !cx.allows(Permission::Deployment(&attempt.deployment)) {
                 attempt.outputs.iter_mut().for_each(|output| output.request = None);
+                if let Some(call) = &mut attempt.call {
+                    call.host = None;
+                }
             }
         }
         Ok(trace)

@@ -284,6 +284,7 @@ impl Queue {
             force: false,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         };
         match parts {
             Some(parts) => Box::pin(parts.redrive_for_queue(redrive)).await,

@@ -217,7 +217,13 @@ catalog! {
         TIMER_LAG = "logmill_deployment_timer_lag_seconds", Gauge, "seconds", [DEPLOYMENT],
             "How far the clocks of a stream module have passed the earliest timer that has not fired yet.";
         PARKED = "logmill_deployment_parked_records", Gauge, "records", [DEPLOYMENT],
-            "Records awaiting retry, or blocked by one that is.";
+            "Records that await a retry or the result of an HTTP call, or are blocked by one that does.";
+        WAITING_REQUESTS = "logmill_deployment_waiting_requests", Gauge, "requests", [DEPLOYMENT],
+            "HTTP requests and calls of a module that have no result yet.";
+        HTTP_CALLS = "logmill_http_calls_total", Counter, "calls", [DEPLOYMENT],
+            "HTTP calls that modules have made with `fetch`, without the broker's retries.";
+        HTTP_FAILED_CALLS = "logmill_http_failed_calls_total", Counter, "calls", [DEPLOYMENT],
+            "HTTP calls that have ended without a response.";
         OPEN_DEAD_LETTERS = "logmill_open_dead_letters", Gauge, "records", [],
             "Dead letters that are neither redriven nor purged.";
         QUEUES_ENDED = "logmill_queues_ended_total", Counter, "queues", [],

@@ -15,7 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::catalog::{LAG_RECORDS, LAG_SECONDS, PARKED, RUNS, TIMER_LAG, WATERMARK_LAG};
+use super::catalog::{
+    LAG_RECORDS, LAG_SECONDS, PARKED, RUNS, TIMER_LAG, WAITING_REQUESTS, WATERMARK_LAG,
+};
 use super::groups::GroupLags;
 use crate::Service;
 
@@ -86,6 +88,7 @@ fn set_gauges(lags: BTreeMap<DeploymentName, Lag>) {
             (RUNS, Some(f64::from(u8::from(lag.runs)))),
             (LAG_RECORDS, Some(lag.records as f64)),
             (PARKED, Some(lag.parked as f64)),
+            (WAITING_REQUESTS, Some(lag.requests as f64)),
             (LAG_SECONDS, seconds(lag.age_ms)),
             (WATERMARK_LAG, seconds(lag.watermark_ms)),
             (TIMER_LAG, seconds(lag.timers_ms)),

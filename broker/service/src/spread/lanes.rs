@@ -89,7 +89,10 @@ impl Parts {
                 Err(fault) if fault.code == ErrorCode::ConfirmationRequired => {
                     for mut impact in fault.impacts {
                         // Only these have quantities, which are those of one shard.
-                        if impact.key.kind == ImpactKind::RepeatsRecords {
+                        if matches!(
+                            impact.key.kind,
+                            ImpactKind::RepeatsRecords | ImpactKind::AbandonsCalls
+                        ) {
                             impact.text += &format!(" in shard {shard}");
                         }
                         if !impacts.contains(&impact) {

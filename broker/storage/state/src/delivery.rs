@@ -1,7 +1,7 @@
 //! A consumer's progress on one partition: which record is next, and how each is settled.
 //!
-//! Every record before `next` has an outcome, except *parked* records, which wait for a retry or
-//! for an earlier record with their key, and leased records. A driver, such as a lane,
+//! Every record before `next` has an outcome, except *parked* records, which wait for a retry, for the result of an
+//! HTTP call or for an earlier record with their key, and leased records. A driver, such as a lane,
 //! reads the records, reports the result of each attempt, and commits the
 //! [changes](Delivery::commit). While nothing is parked, a successful record costs no hash,
 //! allocation or lookup.
@@ -31,7 +31,7 @@ use logmill_model::{
     Backoff, DeliverySpec, FailureAction, FailureReason, Offset, OnFailure, Order, Timestamp,
 };
 
-use crate::internal::{CursorRecord, LeasePart, ParkedRecord, Requeued};
+use crate::internal::{CursorRecord, LeasePart, ParkedCalls, ParkedRecord, Requeued};
 use crate::limits::{OPEN_RECORD_BYTES, PROBE_CANDIDATES_MAX};
 use crate::views::cursors::{LaneCursor, first_in_source};
 use attempt::postponed;
@@ -264,12 +264,41 @@ impl Delivery {
             }
             self.cursor.counts.retried += 1;
             record.failed = Some(Box::new(failed));
+            record.calls = record.calls.and(Some(ParkedCalls::Retrying));
+            record.changed_calls = None;
+        }
+        if let AttemptResult::Waiting { ticket } = result {
+            record.calls = Some(ParkedCalls::Awaiting(ticket));
+            record.changed_calls = None;
+            // The run has ended normally, so it was not the cause of any crash.
+            record.crashes = 0;
         }
         if let AttemptResult::Postponed { at, after_ms } = result {
             record.failed = Some(postponed(record.failed, at, after_ms));
         }
         self.park(offset, record);
         Settlement::Retry
+    }
+
+    /// Makes a record due if it awaits the call with this ticket. This changes nothing durable.
+    pub fn answer_call(&mut self, offset: Offset, ticket: u32) {
+        let awaits = |record: &ParkedRecord| record.calls == Some(ParkedCalls::Awaiting(ticket));
+        if self.parked.get(offset).is_some_and(awaits)
+            && let Some(record) = self.parked.remove(offset)
+        {
+            let calls = Some(ParkedCalls::Answered(ticket));
+            self.parked.insert(offset, ParkedRecord { calls, ..record });
+        }
+    }
+
+    /// Counts a call that has ended without a response.
+    pub fn count_failed_call(&mut self) {
+        self.cursor.counts.failed_calls += 1;
+    }
+
+    /// The number of records that are [calling](ParkedRecord::is_calling).
+    pub fn calling_records(&self) -> usize {
+        self.parked.calling()
     }
 
     /// Whether this result would dead-letter the record.
@@ -348,7 +377,7 @@ impl Delivery {
         }
     }
 
-    /// The first offset of the source that is still to be read. Redriven records are read elsewhere.
+    /// The first offset of the source that is still to be read. Records that were redriven or have made calls are read elsewhere.
     pub fn low_watermark(&self) -> Offset {
         first_in_source(&self.parked, &self.leases).unwrap_or(self.cursor.next)
     }

@@ -11,8 +11,9 @@ use sha2::{Digest, Sha256};
 ///
 /// A new key is mistaken for one of 100 million others with a chance of 1 in 8 × 10²⁰. An attacker can find two
 /// keys with the same fingerprint, with 2⁴⁸ hashes, but harms only the second one, which is their own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Fingerprint(pub [u8; 12]);
+#[serde_with::serde_as]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct Fingerprint(#[serde_as(as = "serde_with::Bytes")] pub [u8; 12]);
 
 impl Fingerprint {
     pub fn from_key(key: &[u8]) -> Self {

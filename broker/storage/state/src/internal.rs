@@ -20,6 +20,8 @@
 //! | 12 | [`ParkedRecord`] | `_cursors` | as of a cursor, its `resets` u32, and the offset u64 |
 //! | 13 | [`TimeRecord`] | `_segments` | `time/CSN` |
 //! | 14 | [`SplitRecord`] | `_segments` | `split` |
+//! | 15 | [`CallHistory`] | `_state`, as the value of a [`StateRecord`] | see [`StateKey`] |
+//! | 16 | [`CallPart`] | the same | the same |
 //! | 20 | [`KeyPage`] | `_claims`, `_keys` | none |
 //! | 21 | [`StateRecord`] | `_state` | topic u64, partition u32, big-endian, and a [`StateKey`] |
 //! | 22 | [`DeadLettersRecord`] | `_letters` | topic u64, partition u32, block u64, big-endian |
@@ -54,6 +56,7 @@
 //! CBOR. Those of `_letters` are bitmaps.
 
 mod audit;
+mod calls;
 mod copies;
 mod cursor;
 mod dead_letters;
@@ -76,16 +79,17 @@ use logmill_model::{PartitionId, TopicId};
 pub use logmill_model::internal::*;
 
 pub use audit::AuditRecord;
+pub use calls::{CallHistory, CallPart, CallStage, CallState, StoredCall, StoredInput, StoredRows};
 pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
     Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
-    LeasePart, LeasedRecord, Lessee, OpenSet, ParkedRecord, Pass, RecordPosition, Requeued,
-    StreamProgress, WatermarkAdvance,
+    LeasePart, LeasedRecord, Lessee, OpenSet, ParkedCalls, ParkedRecord, Pass, RecordPosition,
+    Requeued, StreamProgress, WatermarkAdvance,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
-    AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
-    RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
+    AttemptCalls, AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
+    RecordedCalls, RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,
 };
 pub use delay::Delay;
 pub use discards::DiscardsRecord;

@@ -93,7 +93,7 @@ impl From<Output> for Produced {
             headers: output
                 .headers
                 .into_iter()
-                .map(|header| (header.name, text(header.value)))
+                .map(|header| (header.name, text(header.value.unwrap())))
                 .collect(),
         }
     }

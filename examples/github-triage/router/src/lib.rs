@@ -16,13 +16,9 @@ impl Router for ByKind {
     fn route(&mut self, message: Message) -> Result<Vec<Output>> {
         // No output: the setting `unrouted` decides whether the record is kept or rejected.
         let Some(event) = message.header_text("event") else { return Ok(vec![]) };
-        let topic = topic_of(event);
-        Ok(vec![Output {
-            topic: Some(topic.to_owned()),
-            key: message.key,
-            value: message.value,
-            headers: message.headers,
-        }])
+        let output = Output::to(topic_of(event));
+        let Message { key, value, headers, .. } = message;
+        Ok(vec![Output { key, value, headers, ..output }])
     }
 }
 

@@ -6,7 +6,7 @@ use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Exchange,
     ExchangeRef, FailureAction, Grant, Header, ModuleLimits, OutputGrant, Quotas, Record,
     RecordConditions, RecordSelection, Rights, RouteTarget, SnsSubscriber, SnsSubscription,
-    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted, Update,
+    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
 };
 
 use super::tables::{
@@ -400,6 +400,20 @@ pub struct ExportedDeployment<'a> {
     pub secret: &'a dyn Fn(&str) -> SecretSource,
 }
 
+/// The headers of a webhook as they are declared. `secret` returns the source of a secret header.
+fn webhook_headers(
+    target: &WebhookSettings,
+    secret: &dyn Fn(&str) -> SecretSource,
+) -> impl Iterator<Item = (String, WebhookHeaderValue)> {
+    let plain = target.headers.iter().cloned();
+    let plain = plain.map(|(name, text)| (name, WebhookHeaderValue { text, secret: None }));
+    let secrets = target.secret_headers.iter().map(|header| {
+        let secret = Some(secret(&header.name));
+        (header.name.clone(), WebhookHeaderValue { text: String::new(), secret })
+    });
+    plain.chain(secrets)
+}
+
 impl Declarations {
     /// Declares a module, queue, binding or webhook with the settings that differ from the defaults.
     pub fn add_deployment(&mut self, deployment: ExportedDeployment<'_>) {
@@ -465,18 +479,11 @@ impl Declarations {
             }
             DeploymentKind::Webhook { target, limits, .. } => {
                 let Deploy { from, max_attempts, backoff, order, .. } = deploy;
-                let plain = target.headers.iter().cloned();
-                let plain =
-                    plain.map(|(name, text)| (name, WebhookHeaderValue { text, secret: None }));
-                let secrets = target.secret_headers.iter().map(|header| {
-                    let secret = Some(secret(&header.name));
-                    (header.name.clone(), WebhookHeaderValue { text: String::new(), secret })
-                });
                 let webhook = Webhook {
                     name,
                     on,
                     url: target.url.clone(),
-                    headers: plain.chain(secrets).collect(),
+                    headers: webhook_headers(target, secret).collect(),
                     filter,
                     expression,
                     from,

@@ -109,9 +109,9 @@ fn a_component_imports_only_what_it_calls() {
     assert_eq!(built.digest.len(), 64);
     let imports = imports(&built.path);
     let allowed = [
-        "logmill:module/types@0.1.1",
-        "logmill:module/log@0.1.1",
-        "logmill:module/batch-source@0.1.1",
+        "logmill:module/types@1.0.0",
+        "logmill:module/host@1.0.0",
+        "logmill:batch/batch-source@0.1.0",
     ];
     assert!(imports.iter().all(|import| allowed.contains(&import.as_str())), "{imports:?}");
 
@@ -124,7 +124,7 @@ fn one_component_may_be_a_consumer_and_a_router() {
     let dir = project("test-both", &format!("{CONSUMER}{ROUTER}"), CDYLIB);
     let built = build(&dir, &options()).unwrap();
     assert_eq!(built.worlds, [World::Consumer, World::Router]);
-    assert!(imports(&built.path).contains(&"logmill:module/random@0.1.1".to_owned()));
+    assert!(imports(&built.path).contains(&"logmill:module/host@1.0.0".to_owned()));
 }
 
 #[test]

@@ -57,6 +57,7 @@ impl Admin {
             force: false,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         })
         .await
     }

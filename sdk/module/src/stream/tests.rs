@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use super::*;
-use crate::testing::{Call, EventTime, Input, Response, TestDriver};
-use crate::{Claim, Consumer, Output, http, idempotency, random, state};
+use crate::testing::{Call, EventTime, Input, TestDriver};
+use crate::{Claim, Output, idempotency, random};
 
 /// A module of two closures.
 struct Module(Box<dyn Fn(Message) -> Result<Verdict>>, Box<dyn Fn(Timer) -> Result<Verdict>>);
@@ -559,55 +559,4 @@ fn the_driver_limits_claims_and_random_bytes() {
         driver.send("in", Message::new(value));
     }
     assert_eq!(reasons(&mut driver), ["missing-key", "invalid-output", "trap"]);
-}
-
-/// Sends a request for each new value, and is only done at its second attempt.
-struct Caller;
-
-impl Consumer for Caller {
-    fn init(_: &Config) -> Result<Self> {
-        Ok(Self)
-    }
-
-    fn handle(&mut self, message: Message) -> Result<Verdict> {
-        if message.topic == "replies" {
-            return emit(&state::get("sent").is_some());
-        }
-        if idempotency::claim_key(message.text()?) != Claim::First {
-            return Ok(Verdict::drop("seen"));
-        }
-        assert_eq!(state::get("sent"), None);
-        state::set("sent", "");
-        http::get("https://example.com/a?token=1").reply_to("out").send();
-        if message.attempt == 1 { Ok(Verdict::retry("once")) } else { done() }
-    }
-}
-
-#[test]
-fn only_the_request_of_a_done_call_gets_a_reply() {
-    let mut driver =
-        TestDriver::for_consumer(Caller, ["in", "replies"]).with_alias("out", "replies");
-    driver.send("in", record("k", 0, "id"));
-    assert_eq!(driver.pending_requests().count(), 0);
-    let failed = driver.take_calls().remove(0).input;
-    driver.retry(failed);
-    driver.send("in", record("k", 0, "id"));
-    driver.respond(Response::new(503, ""));
-    assert_eq!(driver.pending_requests().count(), 1);
-    driver.respond(Response::new(201, "body").with_content_type("text/plain"));
-    let reply = Output::to("out").key("k").value("body");
-    let headers = [
-        ("http-status", "201"),
-        ("idempotency-key", "00000000000000000000000000000000"),
-        ("http-request-method", "GET"),
-        ("http-request-url", "https://example.com/a"),
-        ("http-request-index", "0"),
-        ("http-source-topic", "in"),
-        ("http-source-partition", "0"),
-        ("http-source-offset", "0"),
-        ("content-type", "text/plain"),
-    ];
-    let reply = headers.iter().fold(reply, |reply, (name, value)| reply.header(*name, *value));
-    // A consumer has a state for each source.
-    assert_eq!(driver.take_outputs(), [reply, Output::new().value("false")]);
 }

@@ -3,10 +3,9 @@
 use std::fmt;
 
 use super::Failure;
-use super::times::{parse_duration_ms, parse_time_ms};
 use crate::http::{HeaderValue, Request};
 use crate::stream::as_ms;
-use crate::{Header, Output, Retry, Verdict};
+use crate::{Output, Retry, Verdict};
 
 const CALL_BYTES_MAX: usize = 34 << 20;
 /// Applies to the outputs and to the requests of a call separately.
@@ -35,10 +34,9 @@ const OWN_HEADERS: [&str; 9] = [
 
 /// The reason that an output or an HTTP request is invalid. Its text follows the name of either.
 #[derive(Debug)]
-enum Problem {
-    BadTime { name: &'static str },
+pub(super) enum Problem {
     DelayTooLong,
-    BadTtl,
+    EmptyIdempotencyKey,
     TooLarge { bytes: usize },
     MetadataTooLarge { bytes: usize },
     TooManyHeaders,
@@ -54,13 +52,8 @@ enum Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BadTime { name } => {
-                write!(f, "has a bad {name} header; use milliseconds since 1970, or RFC 3339")
-            }
             Self::DelayTooLong => f.write_str("has a delay of more than 365 days"),
-            Self::BadTtl => {
-                f.write_str("has a bad ttl header; use milliseconds or a duration such as 30s")
-            }
+            Self::EmptyIdempotencyKey => f.write_str("has an empty idempotency key"),
             Self::TooLarge { bytes } => {
                 write!(f, "has {bytes} bytes, at most {VALUE_BYTES_MAX} are allowed")
             }
@@ -91,7 +84,6 @@ impl std::error::Error for Problem {}
 pub(super) struct Checks<'a> {
     /// The names of the granted outputs; None if all are.
     pub(super) granted: Option<&'a [String]>,
-    pub(super) input_headers: &'a [Header],
     pub(super) now_ms: u64,
 }
 
@@ -108,13 +100,8 @@ impl Checks<'_> {
                 .map_err(|problem| invalid(format!("output {index} {problem}")))?;
         }
         for request in requests {
-            let reject = |problem: Problem| invalid(format!("HTTP request: {problem}"));
-            let host = check_request(request).map_err(reject)?;
-            if let Some(name) = request.reply_to.as_deref() {
-                self.check_grant(Some(name))?;
-            }
-            let (bytes, headers) = request_size(request);
-            check_record(bytes + host.len(), request.body.len(), headers).map_err(reject)?;
+            check_request(request)
+                .map_err(|problem| invalid(format!("HTTP request: {problem}")))?;
         }
         Ok(())
     }
@@ -135,37 +122,31 @@ impl Checks<'_> {
     }
 
     fn check_output(&self, output: &Output) -> Result<(), Problem> {
-        // A control header that had no effect in the input has none in its copy.
-        let is_control = |header: &Header, name: &str| {
-            header.name == name && !self.input_headers.contains(header)
-        };
-        let mut headers: Vec<&Header> = output.headers.iter().collect();
-        for name in ["deliver-at", "create-time"] {
-            let Some(header) = headers.iter().find(|header| is_control(header, name)) else {
-                continue;
-            };
-            let at_ms = parse_time_ms(&header.value).ok_or(Problem::BadTime { name })?;
-            if name == "deliver-at" && at_ms.saturating_sub(self.now_ms) > DELAY_MS_MAX {
-                return Err(Problem::DelayTooLong);
-            }
-            headers.retain(|header| !is_control(header, name));
+        if output.deliver_at_ms.is_some_and(|ms| ms.saturating_sub(self.now_ms) > DELAY_MS_MAX) {
+            return Err(Problem::DelayTooLong);
         }
-        let bytes = record_bytes(output, headers.iter().copied());
-        check_record(bytes, output.value.as_ref().map_or(0, Vec::len), headers.len())?;
-        for header in headers {
-            let Header { name, value } = header;
+        if output.idempotency_key.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Problem::EmptyIdempotencyKey);
+        }
+        let value_bytes = output.value.as_ref().map_or(0, Vec::len);
+        check_record(record_bytes(output), value_bytes, output.headers.len())?;
+        for name in output.headers.iter().map(|header| &header.name) {
             if name.len() > HEADER_NAME_BYTES_MAX {
                 return Err(Problem::HeaderNameTooLong);
             }
             if name.starts_with("dlq-") || name.starts_with("logmill-") {
                 return Err(Problem::ReservedHeader { name: name.clone() });
             }
-            if is_control(header, "ttl") && parse_duration_ms(value).is_none() {
-                return Err(Problem::BadTtl);
-            }
         }
         Ok(())
     }
+}
+
+/// Checks the syntax and the size of a request.
+pub(super) fn check_request(request: &Request) -> Result<(), Problem> {
+    let host = check_syntax(request)?;
+    let (bytes, headers) = request_size(request);
+    check_record(bytes + host.len(), request.body.len(), headers)
 }
 
 fn invalid(detail: String) -> Failure {
@@ -182,9 +163,9 @@ fn check_retry(verdict: &Verdict) -> Result<(), Failure> {
 }
 
 fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure> {
-    let output_bytes = outputs.iter().map(|output| {
-        record_bytes(output, output.headers.iter()) + output.topic.as_ref().map_or(0, String::len)
-    });
+    let output_bytes = outputs
+        .iter()
+        .map(|output| record_bytes(output) + output.topic.as_ref().map_or(0, String::len));
     // The broker does not count the overhead of a request's headers here.
     let request_bytes = requests.iter().map(request_size);
     let request_bytes = request_bytes.map(|(bytes, count)| bytes - count * HEADER_OVERHEAD_BYTES);
@@ -213,19 +194,19 @@ fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), 
     Ok(())
 }
 
-/// The encoded size of an output with these headers.
-fn record_bytes<'a>(output: &Output, headers: impl Iterator<Item = &'a Header>) -> usize {
+/// The encoded size of an output.
+fn record_bytes(output: &Output) -> usize {
+    let headers = output.headers.iter();
     let headers =
-        headers.map(|header| HEADER_OVERHEAD_BYTES + header.name.len() + header.value.len());
+        headers.map(|header| HEADER_OVERHEAD_BYTES + header.name.len() + header.bytes().len());
     let parts = [&output.key, &output.value].into_iter().flatten().map(Vec::len);
     RECORD_OVERHEAD_BYTES + parts.chain(headers).sum::<usize>()
 }
 
 /// The encoded size of the record that stores a request, without its key, and its number of headers.
 fn request_size(request: &Request) -> (usize, usize) {
-    let Request { method, url, headers, body, reply_to } = request;
+    let Request { method, url, headers, body, .. } = request;
     let mut sizes = vec!["http-method".len() + method.len(), "http-url".len() + url.len()];
-    sizes.extend(reply_to.iter().map(|topic| "http-reply-to".len() + topic.len()));
     sizes.extend(headers.iter().map(|(header, value)| match value {
         HeaderValue::Text(text) => header.len() + text.len(),
         HeaderValue::Secret { prefix, name } => {
@@ -237,7 +218,7 @@ fn request_size(request: &Request) -> (usize, usize) {
 }
 
 /// Returns the request's `HOST:PORT`.
-fn check_request(request: &Request) -> Result<String, Problem> {
+fn check_syntax(request: &Request) -> Result<String, Problem> {
     let method = request.method.as_str();
     if !is_token(method) || matches!(method, "CONNECT" | "TRACE") {
         return Err(Problem::BadMethod { method: method.to_owned() });

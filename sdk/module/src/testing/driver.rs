@@ -1,23 +1,27 @@
 //! Calls a module as one lane of the broker would.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
+use super::calls::{CallHistory, Run};
 use super::checks::Checks;
-use super::entries::Attempt;
-use super::reply::Pending;
+use super::entries::{Attempt, EntryId, Stored};
 use super::times::parse_time_ms;
-use super::{Response, TestHost, with_state};
-use crate::http::Request;
+use super::{Fetch, State, TestHost, with_state};
+use crate::http::{CallError, Response};
 use crate::stream::{StreamModule, TimeDomain, Timer, as_ms};
-use crate::{Consumer, Context, Header, Message, Output, Position, Result, Verdict};
+use crate::{Consumer, Context, Message, Output, Position, Result, Verdict};
 
 /// 2030-01-01T00:00:00Z: later than the event times of most tests, and the start of most windows.
 const START_MS: u64 = 1_893_456_000_000;
 /// An event time that is further ahead of its record's append time moves no watermark.
 const FUTURE_MS_MAX: u64 = 60_000;
+/// The default of a deployment's `max_attempts`.
+const ATTEMPTS_MAX: u32 = 5;
+/// Ends an attempt whose handler never builds the same request twice.
+const RUNS_MAX: u32 = 100;
 /// The topic in the position of a timer.
 const TIMERS_TOPIC: &str = "test.timers";
 
@@ -81,17 +85,28 @@ pub struct Call {
     pub input: Input,
     /// Its result.
     pub result: Result<Verdict, Failure>,
+    /// The HTTP calls that it has sent. Those whose stored response it has reused are not listed.
+    pub fetches: Vec<Fetch>,
+}
+
+/// What a record or timer keeps between its attempts.
+#[derive(Debug)]
+struct Progress {
+    position: Position,
+    /// The source of the random bytes of each run.
+    seed: u64,
+    history: CallHistory,
 }
 
 /// Runs a module natively, with the broker's rules for verdicts, clocks, timers and limits.
 ///
 /// ```
-/// use logmill_module::testing::{Response, TestDriver};
+/// use logmill_module::testing::TestDriver;
 /// use logmill_module::{prelude::*, stream::*};
 ///
 /// const ORDER: ValueState<String> = ValueState::new("order");
 ///
-/// /// Charges each order, and cancels it unless the charge is confirmed within a minute.
+/// /// Cancels each order that is not paid within a minute.
 /// struct Payments;
 ///
 /// impl StreamModule for Payments {
@@ -100,12 +115,11 @@ pub struct Call {
 ///     }
 ///
 ///     fn handle(&mut self, message: Message) -> Result<Verdict> {
-///         if message.topic == "charged" {
+///         if message.topic == "paid" {
 ///             ORDER.delete();
 ///         } else {
 ///             let timeout = Due::timer(TimeDomain::Processing, keyed::processing_time_ms() + 60_000);
 ///             ORDER.set_until(&message.text()?.to_owned(), timeout)?;
-///             http::post("https://pay.example.com/charges").reply_to("charged").send();
 ///         }
 ///         Ok(Verdict::done([]))
 ///     }
@@ -115,11 +129,10 @@ pub struct Call {
 ///     }
 /// }
 ///
-/// let mut driver = TestDriver::new(Payments, ["orders", "charged"]);
+/// let mut driver = TestDriver::new(Payments, ["orders", "paid"]);
 /// driver.send("orders", Message::new("tea").with_key("1"));
 /// driver.send("orders", Message::new("coffee").with_key("2"));
-/// driver.respond(Response::new(200, "ok"));
-/// assert_eq!(driver.take_outputs()[0].topic.as_deref(), Some("charged"));
+/// driver.send("paid", Message::new("").with_key("1"));
 /// driver.advance(Duration::from_secs(61));
 /// assert_eq!(driver.take_outputs(), [Output::to("canceled").value("coffee")]);
 /// ```
@@ -129,7 +142,9 @@ pub struct Call {
 /// - Due timers fire before a method returns: those in processing time first, then by time, key and name.
 /// - A record or timer that is not done changes nothing, and is not retried until you call
 ///   [`retry`](Self::retry). A panic of the module is a panic of the test.
-/// - The module reads the replies to its requests, but not its outputs.
+/// - The module does not read its own outputs.
+/// - An HTTP call gets the result that you have supplied with [`respond`](Self::respond). As in the
+///   broker, the handler then runs again from its start, and unsafe calls are pinned.
 /// - Outputs and requests are checked as in the broker, except that all hosts and secrets are granted.
 ///
 /// It contains a [`TestHost`], so create only one of either at a time.
@@ -141,7 +156,7 @@ pub struct TestDriver<M> {
     on_timer: Option<fn(&mut M, Timer) -> Result<Verdict>>,
     host: TestHost,
     sources: BTreeMap<String, Source>,
-    aliases: BTreeMap<String, String>,
+    attempts_max: u32,
     /// The names of the granted outputs; None if all are.
     granted: Option<Vec<String>>,
     event_time: Option<EventTime>,
@@ -150,7 +165,9 @@ pub struct TestDriver<M> {
     /// The [`state`](crate::state) of a consumer, which has one for each source.
     states: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
     timers_fired: u64,
-    requests: VecDeque<Pending>,
+    inputs_seen: u64,
+    /// The records and timers whose last attempt has failed, as they were in that attempt.
+    failed: Vec<(Input, Progress)>,
     outputs: Vec<Output>,
     calls: Vec<Call>,
 }
@@ -192,14 +209,15 @@ impl<M> TestDriver<M> {
             on_timer: None,
             host: TestHost::new(),
             sources: sources.collect(),
-            aliases: BTreeMap::new(),
+            attempts_max: ATTEMPTS_MAX,
             granted: None,
             event_time: None,
             grace_ms: 0,
             idle_ms: None,
             states: BTreeMap::new(),
             timers_fired: 0,
-            requests: VecDeque::new(),
+            inputs_seen: 0,
+            failed: Vec::new(),
             outputs: Vec::new(),
             calls: Vec::new(),
         };
@@ -239,31 +257,27 @@ impl<M> TestDriver<M> {
         self
     }
 
-    /// Sets the deployment's `out`, each as `[ALIAS=]TOPIC`. An output or a `reply_to` with any other
+    /// Sets the deployment's `out`, each as `[ALIAS=]TOPIC`. An output with any other
     /// name then fails as `not-granted`, as does an output without a topic unless there is exactly one.
     /// By default, all outputs are granted.
     #[must_use]
     pub fn with_outputs<'a>(mut self, outputs: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut names = Vec::new();
-        for output in outputs {
-            let (name, topic) = output.split_once('=').unwrap_or((output, output));
-            self = self.with_alias(name, topic);
-            names.push(name.to_owned());
-        }
-        Self { granted: Some(names), ..self }
+        let name = |output: &str| output.split_once('=').map_or(output, |pair| pair.0).to_owned();
+        self.granted = Some(outputs.into_iter().map(name).collect());
+        self
+    }
+
+    /// Sets the deployment's `max_attempts`, which decides `is_last_attempt`. The default is 5.
+    #[must_use]
+    pub fn with_max_attempts(mut self, max_attempts: u32) -> Self {
+        self.attempts_max = max_attempts;
+        self
     }
 
     /// Adds an empty table, whose rows you [`send`](Self::send).
     #[must_use]
     pub fn with_table(self, topic: &str) -> Self {
         with_state(|state| state.lane.tables.insert(topic.to_owned(), BTreeMap::new()));
-        self
-    }
-
-    /// Declares that an output's alias means this topic, for requests that reply to the alias.
-    #[must_use]
-    pub fn with_alias(mut self, alias: &str, topic: &str) -> Self {
-        self.aliases.insert(alias.to_owned(), topic.to_owned());
         self
     }
 
@@ -291,10 +305,10 @@ impl<M> TestDriver<M> {
         source.next_offset += 1;
         let append_time_ms = Some(now_ms);
         let topic = topic.to_owned();
-        self.call(
-            Input::Record(Message { topic, partition: 0, offset, append_time_ms, ..message }),
-            0,
-        );
+        let input =
+            Input::Record(Message { topic, partition: 0, offset, append_time_ms, ..message });
+        let progress = self.begin(&input);
+        self.call(input, progress, 0);
         self.fire_timers();
     }
 
@@ -321,8 +335,12 @@ impl<M> TestDriver<M> {
     }
 
     /// Makes the next attempt at the input of an earlier call. It sees the current clocks, like a
-    /// redriven dead letter.
+    /// redriven dead letter, and must repeat the pinned HTTP calls of earlier attempts.
     pub fn retry(&mut self, mut input: Input) {
+        let progress = match self.failed.iter().position(|(failed, _)| *failed == input) {
+            Some(index) => self.failed.remove(index).1,
+            None => self.begin(&input),
+        };
         match &mut input {
             Input::Timer(timer) => timer.attempt += 1,
             Input::Record(message) => {
@@ -331,36 +349,16 @@ impl<M> TestDriver<M> {
                     message.first_failed_time_ms.or(message.append_time_ms);
             }
         }
-        self.call(input, 0);
+        self.call(input, progress, 0);
         self.fire_timers();
     }
 
-    /// Responds to the oldest [pending request](Self::pending_requests). A success becomes an output to
-    /// its `reply_to`, which the module also handles if that is one of its sources. After a status that
-    /// the broker retries, the request is still pending; after any other, it has no reply.
-    ///
-    /// # Panics
-    /// If no request is pending.
-    pub fn respond(&mut self, response: Response) {
-        assert!(!self.requests.is_empty(), "no HTTP request awaits a response");
-        let pending = self.requests.pop_front_if(|_| !response.is_retried());
-        let Some(reply) = pending.and_then(|pending| pending.reply(response)) else { return };
-        self.outputs.push(reply.clone());
-        let Output { topic, key, value, headers } = reply;
-        let topic = topic.unwrap_or_default();
-        let topic = self.aliases.get(&topic).cloned().unwrap_or(topic);
-        if self.sources.contains_key(&topic) {
-            let create_time_ms = self.now_ms();
-            self.send(&topic, Message { key, value, headers, create_time_ms, ..Message::new("") });
-        }
+    /// Supplies the result of a later HTTP call. See [`TestHost::respond`].
+    pub fn respond(&mut self, name: &str, result: Result<Response, CallError>) {
+        self.host.respond(name, result);
     }
 
-    /// The requests of done calls that await a response, oldest first.
-    pub fn pending_requests(&self) -> impl Iterator<Item = &Request> {
-        self.requests.iter().map(|pending| &pending.request)
-    }
-
-    /// Returns and clears the outputs of done calls, and the replies.
+    /// Returns and clears the outputs of done calls.
     ///
     /// # Panics
     /// If an attempt has failed since the last [`take_calls`](Self::take_calls), so that a test cannot
@@ -449,19 +447,53 @@ impl<M> TestDriver<M> {
 
     fn fire_timers(&mut self) {
         while let Some((timer, depth)) = with_state(|state| state.lane.take_timer()) {
-            self.call(Input::Timer(timer), depth);
+            let input = Input::Timer(timer);
+            let progress = self.begin(&input);
+            self.call(input, progress, depth);
         }
     }
 
-    fn call(&mut self, input: Input, depth: u32) {
-        let result = match &input {
-            Input::Record(message) => self.call_handle(message),
-            Input::Timer(timer) => self.call_on_timer(timer, depth),
+    /// Creates the progress of a record or timer that has had no attempt.
+    fn begin(&mut self, input: &Input) -> Progress {
+        let (topic, offset) = match input {
+            Input::Record(message) => (message.topic.clone(), message.offset.unwrap_or(0)),
+            Input::Timer(_) => {
+                self.timers_fired += 1;
+                (TIMERS_TOPIC.to_owned(), self.timers_fired - 1)
+            }
         };
-        self.calls.push(Call { input, result });
+        self.inputs_seen += 1;
+        Progress {
+            position: Position { topic, partition: 0, offset },
+            seed: self.inputs_seen,
+            history: CallHistory::default(),
+        }
     }
 
-    fn call_handle(&mut self, message: &Message) -> Result<Verdict, Failure> {
+    fn call(&mut self, mut input: Input, mut progress: Progress, depth: u32) {
+        let fetches_before = with_state(|state| state.fetches.len());
+        let result = match &mut input {
+            Input::Record(message) => {
+                message.is_last_attempt = message.attempt >= self.attempts_max;
+                self.call_handle(message, &mut progress)
+            }
+            Input::Timer(timer) => {
+                timer.is_last_attempt = timer.attempt >= self.attempts_max;
+                self.call_on_timer(timer, &mut progress, depth)
+            }
+        };
+        if !matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_))) {
+            self.failed.push((input.clone(), progress));
+        }
+        let fetches = with_state(|state| state.fetches[fetches_before..].to_vec());
+        self.calls.push(Call { input, result, fetches });
+    }
+
+    fn call_handle(
+        &mut self,
+        message: &Message,
+        progress: &mut Progress,
+    ) -> Result<Verdict, Failure> {
         let now_ms = self.now_ms();
         let found = self.event_time.map_or(Ok(Some(now_ms)), |source| source.extract(message));
         let own_ms = found.map_err(|error| Failure {
@@ -470,16 +502,13 @@ impl<M> TestDriver<M> {
         })?;
         let event_time_ms = own_ms.unwrap_or_else(|| self.watermark_ms());
         let topic = &message.topic;
-        let position =
-            Position { topic: topic.clone(), partition: 0, offset: message.offset.unwrap_or(0) };
-        let attempt = Attempt { key: message.key.clone(), event_time_ms, ..Attempt::default() };
+        let attempt = || Attempt { key: message.key.clone(), event_time_ms, ..Attempt::default() };
         let is_consumer = self.on_timer.is_none();
         if is_consumer {
             with_state(|state| state.state = self.states.remove(topic).unwrap_or_default());
         }
         let handle = self.handle;
-        let result = self
-            .attempt(attempt, position, &message.headers, |module| handle(module, message.clone()));
+        let result = self.attempt(progress, attempt, |module| handle(module, message.clone()));
         if is_consumer {
             self.states.insert(topic.clone(), self.host.state());
         }
@@ -493,78 +522,133 @@ impl<M> TestDriver<M> {
         result
     }
 
-    fn call_on_timer(&mut self, timer: &Timer, depth: u32) -> Result<Verdict, Failure> {
+    fn call_on_timer(
+        &mut self,
+        timer: &Timer,
+        progress: &mut Progress,
+        depth: u32,
+    ) -> Result<Verdict, Failure> {
         let on_timer = self.on_timer.expect("only a stream module has timers");
         let event_time_ms = match timer.domain {
             TimeDomain::Event => timer.at_ms,
             TimeDomain::Processing => self.watermark_ms(),
         };
-        let attempt = Attempt {
+        let attempt = || Attempt {
             key: Some(timer.key.clone()),
             event_time_ms,
             timer: Some((timer.clone(), depth)),
             ..Attempt::default()
         };
-        let position =
-            Position { topic: TIMERS_TOPIC.into(), partition: 0, offset: self.timers_fired };
-        self.timers_fired += 1;
-        self.attempt(attempt, position, &[], |module| on_timer(module, timer.clone()))
+        self.attempt(progress, attempt, |module| on_timer(module, timer.clone()))
     }
 
-    /// Calls the module, and keeps or discards its effects.
+    /// Runs the handler until it ends without a pending HTTP call.
     fn attempt(
         &mut self,
-        attempt: Attempt,
-        position: Position,
-        input_headers: &[Header],
-        call: impl FnOnce(&mut M) -> Result<Verdict>,
+        progress: &mut Progress,
+        new_attempt: impl Fn() -> Attempt,
+        handler: impl Fn(&mut M) -> Result<Verdict>,
     ) -> Result<Verdict, Failure> {
-        let key = attempt.key.clone();
-        let (state_before, claims_before, requests_before) = with_state(|state| {
-            state.lane.attempt = Some(Attempt { is_stream: self.on_timer.is_some(), ..attempt });
-            (state.state.clone(), state.claims.len(), state.requests.len())
-        });
-        let result = match panic::catch_unwind(AssertUnwindSafe(|| call(&mut self.module))) {
-            Ok(Ok(verdict)) => {
-                let granted = self.granted.as_deref();
-                let checks = Checks { granted, input_headers, now_ms: self.now_ms() };
-                with_state(|state| checks.check(&verdict, &state.requests[requests_before..]))
-                    .map(|()| verdict)
+        progress.history.begin_attempt();
+        for _ in 0..RUNS_MAX {
+            if let Some(result) = self.run(progress, new_attempt(), &handler) {
+                return result;
             }
+        }
+        panic!("the handler has made a different HTTP call in each of {RUNS_MAX} runs");
+    }
+
+    /// Runs the handler once, and keeps or discards its effects. Returns None if the run has ended at
+    /// an HTTP call, whose result is then stored.
+    fn run(
+        &mut self,
+        progress: &mut Progress,
+        attempt: Attempt,
+        handler: impl Fn(&mut M) -> Result<Verdict>,
+    ) -> Option<Result<Verdict, Failure>> {
+        let before = with_state(|state| {
+            state.random = progress.seed;
+            state.lane.attempt = Some(Attempt {
+                is_stream: self.on_timer.is_some(),
+                claims_before: state.claims.len(),
+                position: Some(progress.position.clone()),
+                run: Run::new(mem::take(&mut progress.history)),
+                ..attempt
+            });
+            Snapshot::take(state)
+        });
+        let returned = match panic::catch_unwind(AssertUnwindSafe(|| handler(&mut self.module))) {
+            Ok(Ok(verdict)) => Ok(verdict),
             Ok(Err(error)) => Err(Failure { reason: "error", detail: error.to_string() }),
             Err(payload) => {
                 Err(*payload.downcast().unwrap_or_else(|other| panic::resume_unwind(other)))
             }
         };
+
+        let checks = Checks { granted: self.granted.as_deref(), now_ms: self.now_ms() };
         with_state(|state| {
-            let undo = state.lane.attempt.take().map(|attempt| attempt.undo).unwrap_or_default();
-            if !matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_))) {
-                state.claims.truncate(claims_before);
+            let Attempt { mut run, undo, claims_before, .. } =
+                state.lane.attempt.take().expect("only this function ends a run");
+            let mut claims = state.claims.split_off(claims_before);
+            if let Some(fetch) = run.send_pending(&mut state.responses) {
+                state.fetches.push(fetch);
+                if let Some(log) = &mut state.log {
+                    log.truncate(before.log_lines);
+                }
+                before.restore(state, undo);
+                progress.history = run.history;
+                return None;
             }
-            let claims = state.claims[claims_before..].iter();
-            state.claimed.extend(claims.map(|claim| (claim.clone(), position.clone())));
-            if let Ok(Verdict::Done(outputs)) = &result {
-                self.outputs.extend_from_slice(outputs);
-            } else {
-                state.state = state_before;
-                state.requests.truncate(requests_before);
-                for (id, old) in undo.into_iter().rev() {
-                    state.lane.replace(id, old);
+
+            let result = returned.and_then(|verdict| {
+                if matches!(verdict, Verdict::Done(_) | Verdict::Drop(_)) {
+                    run.check_completion()?;
+                }
+                checks.check(&verdict, &state.requests[before.requests..])?;
+                Ok(verdict)
+            });
+            match &result {
+                Ok(Verdict::Done(outputs)) => self.outputs.extend_from_slice(outputs),
+                Ok(Verdict::Drop(_)) => before.restore(state, undo),
+                _ => {
+                    before.restore(state, undo);
+                    claims = run.history.held_claims();
                 }
             }
-            for (index, request) in state.requests[requests_before..].iter().cloned().enumerate() {
-                let number = requests_before + index;
-                let source = position.clone();
-                self.requests.push_back(Pending {
-                    request,
-                    source,
-                    key: key.clone(),
-                    index,
-                    number,
-                });
+            for claim in claims {
+                if state.claimed.insert(claim.clone(), progress.position.clone()).is_none() {
+                    state.claims.push(claim);
+                }
             }
-        });
-        result
+            progress.history = run.history;
+            Some(result)
+        })
+    }
+}
+
+/// The host as it was before a run.
+struct Snapshot {
+    state: BTreeMap<String, Vec<u8>>,
+    requests: usize,
+    log_lines: usize,
+}
+
+impl Snapshot {
+    fn take(state: &State) -> Self {
+        Self {
+            state: state.state.clone(),
+            requests: state.requests.len(),
+            log_lines: state.log.as_ref().map_or(0, Vec::len),
+        }
+    }
+
+    /// Undoes the run's state changes and requests. `undo` has the entries that it has replaced.
+    fn restore(self, state: &mut State, undo: Vec<(EntryId, Option<Stored>)>) {
+        state.state = self.state;
+        state.requests.truncate(self.requests);
+        for (id, old) in undo.into_iter().rev() {
+            state.lane.replace(id, old);
+        }
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::panic;
 
+use super::calls::Run;
 use super::{Failure, with_state};
+use crate::Position;
 use crate::stream::keyed::SCAN_ENTRIES_MAX;
 use crate::stream::{Due, Entry, TimeDomain, Timer};
 
@@ -23,7 +25,7 @@ const DEPTH_MAX: u32 = 65_536;
 const CATCH_UP_MAX: u64 = 1 << 24;
 
 /// A record key and the name of an entry.
-type EntryId = (Vec<u8>, String);
+pub(super) type EntryId = (Vec<u8>, String);
 
 pub(super) struct Stored {
     pub(super) value: Vec<u8>,
@@ -43,7 +45,7 @@ pub(super) struct Lane {
     pub(super) attempt: Option<Attempt>,
 }
 
-/// The call in progress.
+/// The run of the handler that is in progress.
 #[derive(Default)]
 pub(super) struct Attempt {
     pub(super) is_stream: bool,
@@ -56,6 +58,11 @@ pub(super) struct Attempt {
     /// The size of the last change of each name, and their sum.
     pub(super) changes: BTreeMap<String, usize>,
     pub(super) changed_bytes: usize,
+    /// The number of the host's claims that were made before.
+    pub(super) claims_before: usize,
+    /// The position of the record or timer, which passes its own claims.
+    pub(super) position: Option<Position>,
+    pub(super) run: Run,
 }
 
 impl Lane {
@@ -111,7 +118,9 @@ impl Lane {
             let Stored { value, due, depth } = self.replace(id.clone(), None)?;
             if due.is_some_and(|due| due.is_timer) {
                 let (key, name) = id;
-                return Some((Timer { key, name, value, domain, at_ms, attempt: 1 }, depth));
+                let (attempt, is_last_attempt) = (1, false);
+                let timer = Timer { key, name, value, domain, at_ms, attempt, is_last_attempt };
+                return Some((timer, depth));
             }
         }
     }
@@ -174,7 +183,7 @@ impl Attempt {
 }
 
 /// Aborts the call, as the broker does. The driver catches this.
-fn fail(reason: &'static str, detail: String) -> ! {
+pub(super) fn fail(reason: &'static str, detail: String) -> ! {
     panic::resume_unwind(Box::new(Failure { reason, detail }))
 }
 
@@ -281,7 +290,8 @@ pub(crate) fn table_get(topic: &str, key: &[u8]) -> Option<Vec<u8>> {
                 format!("looks up {topic:?}, which is not a table of the deployment"),
             );
         };
-        table.get(key).cloned()
+        let current = table.get(key).cloned();
+        lane.attempt().run.read_row(topic, key, current)
     })
 }
 

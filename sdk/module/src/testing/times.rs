@@ -1,17 +1,8 @@
-//! Parses times and durations in headers as the broker does.
+//! Parses event times as the broker does.
 
 use std::str;
 
 const DAY_MS: u64 = 86_400_000;
-const UNITS: [(&str, u64); 6] =
-    [("", 1), ("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
-
-/// Parses milliseconds, or a duration such as `30s`.
-pub(super) fn parse_duration_ms(bytes: &[u8]) -> Option<u64> {
-    let (digits, unit) = split_digits(str::from_utf8(bytes).ok()?);
-    let (_, scale) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
-    number(digits)?.checked_mul(scale)
-}
 
 /// Parses milliseconds since the Unix epoch, or a time in RFC 3339.
 pub(super) fn parse_time_ms(bytes: &[u8]) -> Option<u64> {

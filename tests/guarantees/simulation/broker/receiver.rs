@@ -35,11 +35,6 @@ pub(crate) fn host(deployment: &str) -> String {
     format!("{deployment}.example.com")
 }
 
-/// The body of the response to a request.
-pub(crate) fn response(body: &str) -> String {
-    format!("re:{body}")
-}
-
 impl Receiver {
     pub(crate) fn set_health(&self, health: Health) {
         self.0.lock().unwrap().health = health;
@@ -68,7 +63,7 @@ impl HttpClient for Receiver {
             (Health::Scripted, Some("flaky")) if is_first => 500,
             _ => 200,
         };
-        let response = HttpResponse { status, body: response(&body).into(), ..Default::default() };
+        let response = HttpResponse { status, ..Default::default() };
         let deployment = request.url.host_str().unwrap().split('.').next().unwrap().to_owned();
         state.exchanges.push(Exchange { deployment, idempotency_key, body, status });
         Box::pin(std::future::ready(match status {

@@ -15,6 +15,7 @@ struct Modules {
     router: Bytes,
     stream: Bytes,
     scripted_stream: Bytes,
+    payer: Bytes,
 }
 
 static MODULES: LazyLock<Modules> = LazyLock::new(|| {
@@ -31,8 +32,9 @@ static MODULES: LazyLock<Modules> = LazyLock::new(|| {
         let router = compile("simulated-router").await;
         let stream = compile("simulated-stream").await;
         let scripted_stream = compile("stream").await;
+        let payer = compile("payer").await;
         broker.shard(ShardId::CONTROLLER).shut_down().await.unwrap();
-        Modules { consumer, router, stream, scripted_stream }
+        Modules { consumer, router, stream, scripted_stream, payer }
     }))
 });
 
@@ -53,4 +55,9 @@ pub(super) fn upload_stream() -> ops::ModuleUpload {
 /// `tests/guests/stream`.
 pub(crate) fn scripted_stream() -> Bytes {
     MODULES.scripted_stream.clone()
+}
+
+/// `tests/guests/payer`.
+pub(crate) fn payer() -> Bytes {
+    MODULES.payer.clone()
 }

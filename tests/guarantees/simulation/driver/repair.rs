@@ -21,7 +21,7 @@ use crate::model::stream::NAME;
 use crate::operation::Kind;
 use crate::violation::{Checked, ensure};
 
-fn changes(described: &ReplayDescription) -> RepairCounts {
+pub(crate) fn changes(described: &ReplayDescription) -> RepairCounts {
     described.repair.as_ref().map(|repair| repair.counts).unwrap_or_default()
 }
 

@@ -199,6 +199,7 @@ impl Driver {
             force: false,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         };
         let marked = self.broker.call(redrive).await?;
         let rule = "an open dead letter of a stream module can be redriven";

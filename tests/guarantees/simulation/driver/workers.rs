@@ -178,6 +178,7 @@ impl Driver {
             force,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         };
         let mut marked = self.broker.call(redrive(false)).await?;
         if marked.skipped.iter().any(|skipped| skipped.why.contains("--force")) {

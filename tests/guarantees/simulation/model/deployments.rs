@@ -209,8 +209,6 @@ impl Model {
     pub(crate) fn can_follow(&self, new: Spec) -> bool {
         let is_reader = |other: &Deployment| other.spec.on == new.on && other.spec.kind.has_lanes();
         let exceptions = [
-            // Only its stored reply shows that a request has an outcome.
-            new.http && self.layout.route_only[new.to],
             // Only the dead letters of a queue are followed after its end.
             new.routes && new.lifetime.is_some(),
             // It is created in several steps.

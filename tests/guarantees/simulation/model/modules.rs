@@ -116,7 +116,7 @@ impl Model {
             "fan" => self.writes.extend([first, output(1)]),
             "rekey" => {
                 first.content.idempotency_key = Some("own".to_owned());
-                first.is_exempt = first.content.idempotency_key == input.idempotency_key;
+                first.is_exempt = false;
                 self.writes.push(first);
             }
             "later" => {

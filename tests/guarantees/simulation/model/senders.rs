@@ -193,7 +193,7 @@ impl Model {
                 );
             }
             let mut entries = lanes().flat_map(|lane| lane.pending.values());
-            // A request that was sent has no outcome while its reply or dead letter cannot be stored.
+            // A request that was sent has no outcome while its dead letter cannot be stored.
             let was_sent =
                 |entry: &Entry| host.responses.iter().any(|sent| sent.body == entry.content.value);
             let starved = entries.find(|entry| {

@@ -33,7 +33,6 @@ pub(crate) enum Cause {
     Delayed,
     Cron,
     Output,
-    Reply,
     DeadLetter,
     Edit,
     Routed,
@@ -59,11 +58,11 @@ impl Write {
 
     pub(super) fn is(&self, topic: usize, found: &Content) -> bool {
         let expected = &self.content;
-        // The broker chooses the key of a request, and the idempotency key of its reply.
+        // The broker chooses the key of a request.
         topic == self.topic
             && (&found.value, &found.letter) == (&expected.value, &expected.letter)
             && (found.key == expected.key || expected.key.is_empty())
-            && (found.idempotency_key == expected.idempotency_key || self.cause == Cause::Reply)
+            && found.idempotency_key == expected.idempotency_key
             && (found.ttl, found.data) == (expected.ttl, expected.data)
             && (&found.via, &found.deaths) == (&expected.via, &expected.deaths)
     }

@@ -631,6 +631,7 @@ fn redrive(
         force: false,
         reason,
         accept: accept.iter().copied().collect(),
+        changed_calls: None,
     }
 }
 

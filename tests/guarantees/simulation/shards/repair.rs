@@ -247,6 +247,7 @@ impl<'a> Run<'a> {
                 force: false,
                 reason: None,
                 accept: Default::default(),
+                changed_calls: None,
             };
             let marked = self.driver.call(redrive).await?.marked;
             self.driver.history.push(format!("redrive {marked}"));

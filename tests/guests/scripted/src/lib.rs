@@ -116,7 +116,7 @@ impl Consumer for Scripted {
             "keyed" => {
                 let key = words.first().context("the key is missing")?;
                 let output = self.output(&message, None)?;
-                Ok(Verdict::done([output.header("idempotency-key", key.as_str())]))
+                Ok(Verdict::done([output.idempotency_key(key.as_str())]))
             }
             "random" => {
                 Ok(Verdict::done([Output::new().value(format!("{:?}", random::bytes(16)))]))

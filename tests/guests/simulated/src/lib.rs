@@ -5,11 +5,11 @@
 //!
 //! | verb | effect |
 //! |---|---|
-//! | none, `pass` | one output, which inherits the idempotency key |
+//! | none, `pass` | one output, which copies the header `idempotency-key` as data |
 //! | `fan` | two such outputs |
 //! | `rekey` | one output with an idempotency key of the module's choice |
 //! | `later` | one output, delayed by 3,050 ms |
-//! | `call` | an HTTP request to the config `url`, if there is one; the response is the output |
+//! | `call` | an HTTP request to the config `url`, if there is one, instead of an output |
 //! | `drop` | drops the record |
 //! | `trap` | traps |
 //! | `reject`, `fail`, `flaky` | a dead letter, an error, an error at the first attempt; `pass` with the config `fixed` |
@@ -80,8 +80,11 @@ impl Consumer for Simulated {
         let numbered =
             |index, key| output(&message, value(index), key).header("count", count.to_string());
         let outputs = match verb {
-            // Imports this like a Python module, so that a deploy on spread sources is not rejected for the claims.
-            "imports" => return Ok(Verdict::drop(random::number().to_string())),
+            // Imports WASI like a Python module, so that a deploy on spread sources is not rejected for the claims.
+            #[cfg(target_family = "wasm")]
+            "imports" => {
+                return Ok(Verdict::drop(wasip2::random::random::get_random_u64().to_string()));
+            }
             "drop" => return Ok(Verdict::drop("scripted")),
             "trap" => std::process::abort(),
             "reject" if !self.has("fixed") => return Ok(Verdict::dead_letter("scripted")),
@@ -90,11 +93,11 @@ impl Consumer for Simulated {
                 return Err(Error::new("scripted"));
             }
             "call" if self.has("url") => {
-                http::post(self.0.require("url")?).body(value(0)).reply_to("out").send();
+                http::post(self.0.require("url")?).body(value(0)).send();
                 Vec::new()
             }
             "fan" => vec![numbered(0, inherited), numbered(1, inherited)],
-            "rekey" => vec![numbered(0, Some("own"))],
+            "rekey" => vec![numbered(0, None).idempotency_key("own")],
             "later" => vec![numbered(0, inherited).deliver_at(clock::now_ms() + 3050)],
             _ => vec![numbered(0, inherited)],
         };

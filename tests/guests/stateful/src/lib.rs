@@ -12,9 +12,9 @@
 //! | `ID delete KEY` | deletes `KEY` |
 //! | `ID large BYTES` | sets a value of that size |
 //! | `ID long BYTES` | claims a key of that length |
-//! | `ID imports` | reads the clock and a random number, and drops the record |
+//! | `ID imports` | reads a random number through WASI, and drops the record |
 //! | `ID wait MS` | requests a retry after this time |
-//! | `ID http URL [OUTPUT]` | sends the value there, with the secret `token`; the response goes to `OUTPUT` |
+//! | `ID http URL [OUTPUT]` | sends the value there, with the secret `token`; with `OUTPUT`, it is a call whose response is an output |
 //!
 //! `VERDICT` is `drop`, `reject`, `fail` (an error at every attempt), `flaky` (an error at the first
 //! attempt) or `panic`.
@@ -84,8 +84,9 @@ impl Consumer for Stateful {
                 Claim::First => Ok(Verdict::done([])),
                 Claim::Seen(_) => Ok(Verdict::drop("seen")),
             },
-            // Imports these like a Python module, so that a deploy on spread sources is not rejected for the claims.
-            "imports" => Ok(Verdict::drop(format!("{} {}", clock::now_ms(), random::number()))),
+            // Imports WASI like a Python module, so that a deploy on spread sources is not rejected for the claims.
+            #[cfg(target_family = "wasm")]
+            "imports" => Ok(Verdict::drop(wasip2::random::random::get_random_u64().to_string())),
             "wait" => {
                 let wait = std::time::Duration::from_millis(word(2)?.parse()?);
                 Ok(Verdict::Retry(Retry { after: Some(wait), reason: "scripted".to_owned() }))
@@ -95,10 +96,17 @@ impl Consumer for Stateful {
                     http::post(format!("{}{}", word(2)?, self.query)).body(message.text()?);
                 let request = request.secret_header("authorization", "Bearer ", "token");
                 match words.get(3) {
-                    Some(output) => request.reply_to(*output).send(),
-                    None => request.send(),
+                    Some(topic) => {
+                        let response = request.fetch("post")?;
+                        let output =
+                            Output::to(*topic).header("status", response.status.to_string());
+                        Ok(Verdict::done([output.value(response.body)]))
+                    }
+                    None => {
+                        request.send();
+                        Ok(Verdict::done([]))
+                    }
                 }
-                Ok(Verdict::done([]))
             }
             _ => Ok(Verdict::done([echo(&message)])),
         }

@@ -160,8 +160,12 @@ impl Call<'_> {
             "times" => self.say(&format!("{}/{}", keyed::event_time_ms(), keyed::watermark_ms())),
             "clock" => self.say(&keyed::processing_time_ms().to_string()),
             "random" => self.say(&random::number().to_string()),
-            // Imports these like a Python module, so that a deploy on spread sources is not rejected for the claims.
-            "imports" => state::set("clock", clock::now_ms().to_string()),
+            // Imports lane state and WASI like a Python module, so that a deploy on spread sources is not rejected for the claims.
+            "imports" => {
+                state::set("clock", clock::now_ms().to_string());
+                #[cfg(target_family = "wasm")]
+                std::hint::black_box(wasip2::random::random::get_random_u64());
+            }
             "lookup" => {
                 let (table, key) = (words.text()?, words.text()?);
                 self.say_value(key, tables::get(table, key));

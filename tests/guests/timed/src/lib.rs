@@ -8,7 +8,7 @@
 //! | `broken MS` | sets the timer `broken` in processing time, which fails |
 //! | `cancel` | deletes the timer `after` |
 //! | `look KEY` | outputs the row of the table `rates`, or `none` |
-//! | `post URL` | makes a request that replies to `replies` |
+//! | `post URL` | makes a call, and outputs the body of its response to `replies` |
 //!
 //! A timer outputs `at` and the processing time to `out`. Another stream module can read that as a command.
 
@@ -38,7 +38,10 @@ impl StreamModule for Timed {
                 let row = tables::get("rates", key).unwrap_or_else(|| "none".into());
                 return Ok(Verdict::done([Output::to("out").value(row)]));
             }
-            ("post", url) => http::post(url).reply_to("replies").send(),
+            ("post", url) => {
+                let response = http::post(url).fetch("post")?;
+                return Ok(Verdict::done([Output::to("replies").value(response.body)]));
+            }
             (other, _) => return Err(Error::new(format!("{other} is not a verb"))),
         }
         Ok(Verdict::done([]))

@@ -33,6 +33,13 @@ struct Conformance {
     calls: u64,
 }
 
+/// The attempt at a record or timer.
+#[derive(Clone, Copy)]
+struct Attempt {
+    number: u32,
+    is_last: bool,
+}
+
 /// What a command results in.
 enum Effect {
     None,
@@ -72,14 +79,12 @@ impl StreamModule for Conformance {
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
         self.calls += 1;
-        if let Some(status) = message.header_text("http-status") {
-            return Ok(report(message.key.clone(), format!("{status} {}", message.text()?)));
-        }
         let commands: Vec<Value> = match message.header("commands") {
             Some(header) => serde_json::from_slice(header)?,
             None => message.json()?,
         };
-        self.run(&commands, message.key.clone(), message.attempt, Some(&message))
+        let attempt = Attempt { number: message.attempt, is_last: message.is_last_attempt };
+        self.run(&commands, message.key.clone(), attempt, Some(&message))
     }
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
@@ -106,7 +111,8 @@ impl StreamModule for Conformance {
             "alarm" => return Ok(report(key, ALARM.fired(&timer)?)),
             _ => {
                 let commands: Vec<Value> = serde_json::from_slice(&timer.value)?;
-                return self.run(&commands, key, timer.attempt, None);
+                let attempt = Attempt { number: timer.attempt, is_last: timer.is_last_attempt };
+                return self.run(&commands, key, attempt, None);
             }
         };
         Ok(report(key, format!("{start_ms}..{end_ms} {value}{}", mark(is_late))))
@@ -120,7 +126,7 @@ impl Conformance {
         &self,
         commands: &[Value],
         key: Option<Vec<u8>>,
-        attempt: u32,
+        attempt: Attempt,
         message: Option<&Message>,
     ) -> Result<Verdict> {
         let mut outputs = Vec::new();
@@ -137,11 +143,16 @@ impl Conformance {
         Ok(if answers.is_empty() { done } else { done.and(report(key, answers.join("; "))) })
     }
 
-    fn command(&self, command: &Value, attempt: u32, message: Option<&Message>) -> Result<Effect> {
+    fn command(
+        &self,
+        command: &Value,
+        attempt: Attempt,
+        message: Option<&Message>,
+    ) -> Result<Effect> {
         let args = Args(command);
         let record = || message.context("the command needs a record");
         let verdict = match args.text(0) {
-            "until" if u64::from(attempt) >= args.number(1) => return Ok(Effect::None),
+            "until" if u64::from(attempt.number) >= args.number(1) => return Ok(Effect::None),
             "until" => return self.command(&command[2], attempt, message),
             "repeat" => {
                 for _ in 0..args.number(1) {
@@ -149,6 +160,12 @@ impl Conformance {
                 }
                 return Ok(Effect::None);
             }
+            "try" => {
+                let effect = self.command(&command[1], attempt, message);
+                return Ok(effect.unwrap_or_else(|_| Effect::Answer("caught".to_owned())));
+            }
+            "is-last" => return Ok(Effect::Answer(attempt.is_last.to_string())),
+            "fetch" | "fetch-or-fail" => return self.fetch(args, attempt).map(Effect::Answer),
             "fail" => return Err(Error::new(args.text(1))),
             "retry" => match command[2].as_u64() {
                 Some(ms) => Verdict::retry_after(Duration::from_millis(ms), args.text(1)),
@@ -159,7 +176,16 @@ impl Conformance {
             "emit" => {
                 let topic = command[1].as_str().map(str::to_owned);
                 let headers = args.pairs(3).map(|(name, value)| Header::new(name, value)).collect();
-                Verdict::done([Output { topic, headers, ..Output::new().value(args.text(2)) }])
+                let fields = &command[4];
+                Verdict::done([Output {
+                    topic,
+                    headers,
+                    create_time_ms: fields["create_time"].as_u64(),
+                    deliver_at_ms: fields["deliver_at"].as_u64(),
+                    ttl_ms: fields["ttl_ms"].as_u64(),
+                    idempotency_key: fields["idempotency_key"].as_str().map(Vec::from),
+                    ..Output::new().value(args.text(2))
+                }])
             }
             "pad" => Verdict::done([padded(args.text(1), args.number(2).try_into()?)]),
             "echo" => {
@@ -188,6 +214,35 @@ impl Conformance {
             },
         };
         Ok(Effect::Verdict(verdict))
+    }
+
+    /// Runs the command `fetch` or `fetch-or-fail`, and returns its answer.
+    fn fetch(&self, args: Args<'_>, attempt: Attempt) -> Result<String> {
+        let name = args.text(1);
+        let body = match args.text(4) {
+            "ATTEMPT" => attempt.number.to_string(),
+            body => body.to_owned(),
+        };
+        let url = self.url(args.text(3))?;
+        let mut request = http::Request::new(args.text(2), url).header("x-test", name).body(body);
+        if let Some(is_safe) = args.0[5].as_bool() {
+            request = request.safe(is_safe);
+        }
+        match request.fetch(name) {
+            Ok(response) => {
+                let note = response.header("X-Note").map(|note| format!(" {note}"));
+                Ok(format!("{} {}{}", response.status, response.text()?, note.unwrap_or_default()))
+            }
+            Err(http::FetchError::Failed(error)) if args.text(0) == "fetch" => {
+                Ok(format!("failed {} {}", or_none(error.status), error.may_have_arrived))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn url(&self, path: &str) -> Result<String> {
+        let base = if path.starts_with('/') { self.config.require("url")? } else { "" };
+        Ok(format!("{base}{path}"))
     }
 
     /// Runs a command that has an answer. Returns None for any other.
@@ -262,15 +317,11 @@ impl Conformance {
             "list.keep" => list_state(name).keep_last(args.number(2))?,
             "list.clear" => list_state(name).clear()?,
             "http" => {
-                let path = args.text(2);
-                let base = if path.starts_with('/') { self.config.require("url")? } else { "" };
-                let request =
-                    http::Request::new(name, format!("{base}{path}")).header("x-test", "yes");
-                let request = args
-                    .pairs(5)
-                    .fold(request, |request, (header, value)| request.header(header, value));
-                let reply_to = args.0[4].as_str().map(str::to_owned);
-                http::Request { reply_to, ..request.body(args.text(3)) }.send();
+                let mut request = http::Request::new(name, self.url(args.text(2))?);
+                for (header, value) in [("x-test", "yes")].into_iter().chain(args.pairs(4)) {
+                    request = request.header(header, value);
+                }
+                request.body(args.text(3)).send();
             }
             unknown => return Err(Error::new(format!("unknown command {unknown:?}"))),
         }

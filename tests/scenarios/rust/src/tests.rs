@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use logmill_module::http::{HeaderValue, Request};
-use logmill_module::testing::{Call, EventTime, Failure, Input, Response, TestDriver};
+use logmill_module::http::{CallError, HeaderValue, Request, Response};
+use logmill_module::testing::{Call, EventTime, Failure, Fetch, Input, TestDriver};
 use serde_json::json;
 
 use super::*;
@@ -35,7 +35,7 @@ fn the_test_host_has_the_expected_results() {
 struct Runner {
     settings: Value,
     driver: TestDriver<Conformance>,
-    /// The number of pending requests that results have shown.
+    /// The number of requests that results have shown.
     requests: usize,
 }
 
@@ -47,8 +47,12 @@ impl Runner {
         let mut driver = TestDriver::new(module, texts(&settings["on"])).at_ms(START_MS);
         for (name, value) in settings.as_object().unwrap() {
             driver = match (name.as_str(), value.as_str()) {
-                ("on" | "config" | "max_attempts" | "backoff" | "allow_http" | "memory", _) => {
-                    driver
+                (
+                    "on" | "config" | "backoff" | "allow_http" | "http_max_attempts" | "memory",
+                    _,
+                ) => driver,
+                ("max_attempts", _) => {
+                    driver.with_max_attempts(value.as_u64().unwrap().try_into().unwrap())
                 }
                 ("out", _) => driver.with_outputs(texts(value)),
                 ("tables", _) => texts(value).fold(driver, TestDriver::with_table),
@@ -78,7 +82,7 @@ impl Runner {
                 || self.driver.watermark_ms() + u64::try_from(duration(to).as_millis()).unwrap();
             self.driver.advance_watermark(to.as_u64().unwrap_or_else(by));
         } else if step.get("respond").is_some() {
-            result["response"] = self.respond(step);
+            self.driver.respond(text(&step["respond"]), call_result(step));
         } else {
             let entries = self.driver.entries(content(&step["read_state"]["key"]).unwrap());
             let entry =
@@ -98,26 +102,7 @@ impl Runner {
                 "attempts": attempts, "outputs": outputs,
             }));
         }
-        // A reply precedes the outputs of the call that handles it.
-        let outputs = self.driver.take_outputs();
-        if let Some(response) = result.get_mut("response") {
-            let reply = outputs
-                .first()
-                .filter(|output| output.headers.iter().any(|header| header.name == "http-status"));
-            response["outputs"] = reply.map(|reply| self.output(reply)).into_iter().collect();
-        }
         result
-    }
-
-    fn respond(&mut self, step: &Value) -> Value {
-        let Request { method, url, .. } = self.driver.pending_requests().next().unwrap();
-        assert_eq!(format!("{method} {url}"), text(&step["respond"]));
-        let status = step["status"].as_u64().unwrap().try_into().unwrap();
-        let response = Response::new(status, content(&step["body"]).unwrap_or_default());
-        let content_type = step["content_type"].as_str().into_iter();
-        self.driver.respond(content_type.fold(response, Response::with_content_type));
-        let before = std::mem::replace(&mut self.requests, self.driver.pending_requests().count());
-        json!({"attempts": [{"verdict": if self.requests == before { "retry" } else { "done" }}]})
     }
 
     /// Retries a call until it is settled, and returns its attempts and outputs.
@@ -130,8 +115,9 @@ impl Runner {
             let (verdict, reason, after) = match &call.result {
                 Ok(Verdict::Done(done)) => {
                     outputs.extend(done.iter().map(|output| self.output(output)));
-                    outputs.extend(self.driver.pending_requests().skip(self.requests).map(request));
-                    self.requests = self.driver.pending_requests().count();
+                    let requests = self.driver.host().requests();
+                    outputs.extend(requests[self.requests..].iter().map(request));
+                    self.requests = requests.len();
                     ("done", None, None)
                 }
                 Ok(Verdict::Drop(reason)) => ("drop", Some(reason.as_str()), None),
@@ -139,10 +125,16 @@ impl Runner {
                 Ok(Verdict::Retry(Retry { after, reason })) => {
                     (retry, Some(reason.as_str()), *after)
                 }
+                Err(Failure { reason: reason @ "call-changed", .. }) => {
+                    ("dead-letter", Some(*reason), None)
+                }
                 Err(Failure { reason, .. }) => (retry, Some(*reason), None),
             };
             let after_ms = after.map(|after| after.as_millis());
-            attempts.push(json!({"verdict": verdict, "reason": reason, "after_ms": after_ms}));
+            let calls: Value = call.fetches.iter().map(fetch).collect();
+            attempts.push(
+                json!({"verdict": verdict, "reason": reason, "after_ms": after_ms, "calls": calls}),
+            );
             if verdict != "retry" {
                 break;
             }
@@ -152,19 +144,24 @@ impl Runner {
         (attempts.into(), outputs.into())
     }
 
-    fn output(&self, Output { topic, key, value, headers }: &Output) -> Value {
+    fn output(&self, output: &Output) -> Value {
+        let Output { topic, key, value, .. } = output;
         let mut grants =
             texts(&self.settings["out"]).map(|out| out.split_once('=').unwrap_or((out, out)));
         let (_, topic) =
             grants.find(|grant| topic.as_ref().is_none_or(|name| name == grant.0)).unwrap();
-        let headers = headers.iter().map(|header| json!([header.name, show(Some(&header.value))]));
-        let headers: Value = headers.collect();
+        let mut headers = output.headers.clone();
+        headers.extend(output.ttl_ms.map(|ms| Header::new("ttl", ms.to_string())));
+        headers
+            .extend(output.idempotency_key.clone().map(|key| Header::new("idempotency-key", key)));
+        let header = |header: &Header| json!([header.name, show(header.value.as_deref())]);
+        let headers: Value = headers.iter().map(header).collect();
         json!({"topic": topic, "key": show(key.as_deref()), "value": show(value.as_deref()), "headers": headers})
     }
 }
 
 fn message(step: &Value, now_ms: u64) -> Message {
-    let header = |pair: &Value| Header::new(text(&pair[0]), content(&pair[1]).unwrap());
+    let header = |pair: &Value| Header { name: text(&pair[0]).into(), value: content(&pair[1]) };
     Message {
         key: content(&step["key"]),
         value: content(&step["value"]),
@@ -174,14 +171,40 @@ fn message(step: &Value, now_ms: u64) -> Message {
     }
 }
 
-fn request(Request { method, url, headers, body, reply_to }: &Request) -> Value {
-    let mut all = vec![json!(["http-method", method]), json!(["http-url", url])];
-    all.extend(reply_to.iter().map(|topic| json!(["http-reply-to", topic])));
-    for (name, value) in headers {
-        let HeaderValue::Text(value) = value else { panic!("{name} is a secret") };
-        all.push(json!([name, value]));
+/// The result that a step `respond` supplies.
+fn call_result(step: &Value) -> Result<Response, CallError> {
+    if let Some(reason) = step["error"].as_str() {
+        let may_have_arrived = step["may_have_arrived"].as_bool().unwrap_or(true);
+        return Err(CallError { reason: reason.to_owned(), status: None, may_have_arrived });
     }
-    json!({"topic": "_requests", "value": show(Some(body)), "headers": all})
+    let status = step["status"].as_u64().unwrap_or(200).try_into().unwrap();
+    let mut response = Response::new(status, content(&step["body"]).unwrap_or_default());
+    for pair in items(&step["headers"]) {
+        response = response.with_header(text(&pair[0]), content(&pair[1]).unwrap());
+    }
+    Ok(response)
+}
+
+fn request(request: &Request) -> Value {
+    let mut headers =
+        vec![json!(["http-method", request.method]), json!(["http-url", request.url])];
+    headers.extend(request_headers(request));
+    json!({"topic": "_requests", "value": show(Some(&request.body)), "headers": headers})
+}
+
+fn fetch(Fetch { name, request }: &Fetch) -> Value {
+    json!({
+        "name": name, "method": request.method, "url": request.url,
+        "headers": request_headers(request), "body": show(Some(&request.body)), "safe": request.is_safe,
+    })
+}
+
+fn request_headers(request: &Request) -> Vec<Value> {
+    let pair = |(name, value): &(String, HeaderValue)| match value {
+        HeaderValue::Text(value) => json!([name, value]),
+        HeaderValue::Secret { .. } => panic!("{name} is a secret"),
+    };
+    request.headers.iter().map(pair).collect()
 }
 
 /// The parts of a step's result that are compared.
@@ -197,10 +220,8 @@ fn comparable(result: &Value) -> Value {
         ])
     });
     let state = items(&result["state"]).map(|entry| json!([entry["name"], entry["value"]]));
-    let response = &result["response"];
     json!({
         "attempts": attempts(result), "outputs": outputs(result), "timers": timers.collect::<Value>(),
-        "is_pending": response["attempts"][0]["verdict"] == "retry", "replies": outputs(response),
         "state": state.collect::<Value>(),
     })
 }
@@ -210,17 +231,20 @@ fn attempts(result: &Value) -> Value {
         let reason = attempt["reason"].as_str();
         let reason =
             reason.map(|reason| if reason.starts_with("error: ") { "error" } else { reason });
-        json!([attempt["verdict"], reason, attempt["after_ms"]])
+        let call = |call: &Value| {
+            let fields = ["name", "method", "url", "headers", "body", "safe"];
+            fields.map(|field| call[field].clone()).into_iter().collect::<Value>()
+        };
+        let calls: Value = items(&attempt["calls"]).map(call).collect();
+        json!([attempt["verdict"], reason, attempt["after_ms"], calls])
     };
     items(&result["attempts"]).map(attempt).collect()
 }
 
 fn outputs(result: &Value) -> Value {
-    let header =
-        |pair: &Value| if pair[0] == "idempotency-key" { pair[0].clone() } else { pair.clone() };
     let output = |output: &Value| {
         let key = output.get("key").filter(|_| output["topic"] != "_requests");
-        let headers: Value = items(&output["headers"]).map(header).collect();
+        let headers: Value = items(&output["headers"]).cloned().collect();
         json!([output["topic"], key, output["value"], headers])
     };
     items(&result["outputs"]).map(output).collect()

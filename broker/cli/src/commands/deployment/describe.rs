@@ -8,7 +8,8 @@ use logmill_model::{
     StreamSpec, Timestamp, World, format_duration,
 };
 use logmill_wire::{
-    DeploymentDescription, LaneDescription, RequestsDescription, StreamLaneDescription,
+    CallsDescription, DeploymentDescription, LaneDescription, RequestsDescription,
+    StreamLaneDescription,
 };
 
 use crate::output::row;
@@ -47,8 +48,15 @@ fn summary(deployment: &DeploymentDescription) -> Vec<String> {
     if let Some(destination) = deployment.unnamed_destination() {
         on = format!("{on} → {destination}");
     }
-    let [lag, done, mut dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
+    let [mut lag, done, mut dead_lettered] = [deployment.lag(), counts.done, counts.dead_lettered]
         .map(|count| lane_figure(deployment.world, count));
+    if let waiting @ 1.. = deployment.waiting_requests() {
+        lag += &format!(" ({} waiting)", counted(waiting, "request"));
+    }
+    if let failed @ 1.. = deployment.requests.as_ref().map_or(0, |requests| requests.dead_lettered)
+    {
+        dead_lettered += &format!(" and {}", counted(failed, "request"));
+    }
     if deployment.settings.dead_letter_route().is_some() {
         dead_lettered.push_str(" (routes failures)");
     } else if deployment.settings.drops_failed() {
@@ -212,13 +220,32 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     all.extend(
         deployment.expression_failures.as_ref().map(|failures| ("failures", failures.to_string())),
     );
-    if let Some(requests) = &deployment.requests {
-        let RequestsDescription { waiting, sent, dead_lettered, reason } = requests;
-        let why = reason.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
-        let text = format!("{sent} sent, {waiting} waiting, {dead_lettered} dead-lettered{why}");
-        all.push(("requests", text));
-    }
+    all.extend(deployment.requests.iter().flat_map(requests));
     all
+}
+
+/// The lines about a module's HTTP requests and calls.
+fn requests(requests: &RequestsDescription) -> Vec<(&'static str, String)> {
+    let RequestsDescription { waiting, sent, dead_lettered, calls, reason, throttled } = requests;
+    let CallsDescription { made, failed, retrying, .. } = calls;
+    let mut lines = Vec::new();
+    if waiting + sent + dead_lettered > 0 || *made == 0 {
+        let text = format!("{sent} sent, {waiting} waiting, {dead_lettered} dead-lettered");
+        lines.push(("requests", text));
+    }
+    if *made > 0 {
+        let waiting = calls.waiting;
+        let text = format!(
+            "{made} made, {waiting} waiting ({retrying} after a failed try), {failed} failed"
+        );
+        lines.push(("calls", text));
+    }
+    if let Some(oldest) = &calls.oldest {
+        lines.push(("oldest call", format!("since {}: {oldest}", format_time(oldest.since_ts))));
+    }
+    lines.extend(reason.clone().map(|reason| ("blocked", reason)));
+    lines.extend(throttled.clone().map(|limit| ("throttled", limit)));
+    lines
 }
 
 fn joined(list: impl IntoIterator<Item = impl Display>) -> String {

@@ -15,6 +15,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use logmill_wire::TracedVerdict;
+
 use super::watch::{Scope, Watched};
 use crate::commands::apply;
 use crate::commands::deployment::describe::counts;
@@ -163,7 +165,11 @@ fn show_decisions(
         let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
         let mut object = serde_json::to_value(decision)?;
         object["deployment"] = serde_json::json!(name);
-        let text = format!("{name}: {topic}/{partition}@{offset} {verdict}{reason}");
+        let outcome = match verdict {
+            TracedVerdict::Waiting => "made an HTTP call".to_owned(),
+            _ => format!("{verdict}{reason}"),
+        };
+        let text = format!("{name}: {topic}/{partition}@{offset} {outcome}");
         output.show(&object, text)?;
     }
     let more = decisions.len().saturating_sub(DECISIONS_SHOWN);

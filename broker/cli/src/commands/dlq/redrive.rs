@@ -14,7 +14,7 @@ use logmill_client::{
     Admin, DeadLetterSummary, DeadLettersMarked, DeploymentStatus, Offset, SkippedDeadLetters,
 };
 use logmill_model::limits::DEAD_LETTERS_MAX;
-use logmill_model::{DeploymentName, FailureReason, TopicName, World};
+use logmill_model::{ChangedCalls, DeploymentName, FailureReason, TopicName, World};
 use logmill_wire::{Mode, RepairImpact, ops};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -42,6 +42,10 @@ const ROOM_WAIT: Duration = Duration::from_millis(100);
 /// An HTTP request that a repair has withheld is redriven only with --reason unsent or --reason
 /// conflicting. A conflicting request and a probable duplicate also need consent.
 ///
+/// A record keeps the responses to its unsafe HTTP calls, so a redrive never sends those twice. If
+/// the module now makes such a call differently, the record becomes the dead letter call-changed.
+/// Restore the call and redrive again, or decide with --calls.
+///
 /// The command is not atomic. If it is interrupted, it reports how many were redriven; run it again
 /// for the rest.
 #[derive(Debug, clap::Args)]
@@ -62,6 +66,9 @@ pub(crate) struct Args {
     /// Redrive even if the record was processed again after a reset; requires --offset
     #[arg(long, requires = "offsets")]
     force: bool,
+    /// For call-changed dead letters: keep the recorded responses, or forget them and send the calls again
+    #[arg(long, value_name = "keep|forget")]
+    calls: Option<ChangedCalls>,
     /// Accept an impact, instead of being asked for it
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = impact_parser(&RepairImpact::OF_REDRIVE))]
     accept: Vec<RepairImpact>,
@@ -91,6 +98,7 @@ struct Work {
     force: bool,
     /// The reason by which the dead letters were selected.
     reason: Option<FailureReason>,
+    changed_calls: Option<ChangedCalls>,
     accepted: BTreeSet<RepairImpact>,
     /// The impacts that the user has been asked about.
     asked: BTreeSet<RepairImpact>,
@@ -105,7 +113,7 @@ struct Work {
 
 impl Args {
     pub(super) async fn run(self, session: &mut Session) -> Result<()> {
-        let Self { name, filter, rate, dry_run, force, accept } = self;
+        let Self { name, filter, rate, dry_run, force, calls, accept } = self;
         let admin = session.admin().await?;
         let is_named = filter.has_offsets();
         let reason = filter.reason();
@@ -116,6 +124,7 @@ impl Args {
             name,
             force,
             reason,
+            changed_calls: calls,
             accepted: accept.into_iter().collect(),
             asked: BTreeSet::new(),
             rate: Rate::new(rate.filter(|_| !dry_run)),
@@ -159,7 +168,7 @@ impl Work {
         Ok(())
     }
 
-    /// Asks once whether to accept the impact of redriving a dead letter that a repair has left. Without consent, the
+    /// Asks once whether to accept the impact of redriving a dead letter. Without consent, the
     /// broker skips all that have this impact.
     fn ask_for_consent(&mut self, dead_letter: &DeadLetterSummary) -> Result<()> {
         let latest_reason = dead_letter.latest_reason.as_deref();
@@ -170,6 +179,8 @@ impl Work {
             )
         } else if latest_reason == Some(FailureReason::ProbableDuplicate.as_str()) {
             (RepairImpact::ProbableDuplicates, "may have had its effects already")
+        } else if self.changed_calls == Some(ChangedCalls::Forget) {
+            (RepairImpact::RepeatedCalls, "has sent a call whose effect may be repeated")
         } else {
             return Ok(());
         };
@@ -187,7 +198,7 @@ impl Work {
             })? {
                 self.accepted.insert(impact);
             }
-        } else if impact == RepairImpact::ConflictingRequests {
+        } else if impact != RepairImpact::ProbableDuplicates {
             return Err(usage(format!(
                 "{risk}; to redrive it and those like it, pass --accept {impact}"
             )));
@@ -268,6 +279,7 @@ impl Work {
             force: *force,
             reason: self.reason,
             accept: self.accepted.clone(),
+            changed_calls: self.changed_calls,
         };
         let marked = admin.mark_dead_letters(redrive).await?;
         self.rate.count(marked.marked);

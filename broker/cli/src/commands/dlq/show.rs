@@ -1,7 +1,7 @@
 //! `logmill dlq show`: prints dead letters with their causes.
 
 use logmill_client::{ConsumedRecord, DeadLetterEntry};
-use logmill_model::{DeadLetter, DeploymentName, LaterFailure};
+use logmill_model::{DeadLetter, DeploymentName, HttpOutput, LaterFailure};
 use logmill_wire::DeadLetterStatus;
 
 use super::dead_letters::require_topic;
@@ -73,7 +73,11 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
     };
     let failure = format!("{reason} after {}: {detail}", counted(attempts, "attempt"));
     output.block(format_args!("{topic}/{partition}@{offset}  {at}  {status}{failure}"))?;
-    let source = format!("{}/{}@{}", source.topic, source.partition, source.offset);
+    let record = DeadLetter::original(&consumed.record);
+    let source = match HttpOutput::from_record(&record) {
+        Ok(request) if source.topic == HttpOutput::TOPIC => request.line_without_query(),
+        _ => source.to_string(),
+    };
     output
         .text(format_args!("  source {source}, dead-lettered by {deployment} version {version}"))?;
     for later in cause.history.iter().rev().skip(usize::from(last.is_some())) {
@@ -82,7 +86,9 @@ fn show(output: &mut Output, topic: &str, dead_letter: &DeadLetterEntry) -> Resu
     if last.is_some() {
         output.block(format_args!("  {}", first_failure(cause)))?;
     }
-    let record = DeadLetter::original(&consumed.record);
+    for call in DeadLetter::calls(&consumed.record) {
+        output.text(format_args!("  {call}"))?;
+    }
     output.text(format_args!("  {}", record_text::excerpt(&record)))
 }
 

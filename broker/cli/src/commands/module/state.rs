@@ -62,7 +62,7 @@ struct ReadFlags {
     /// Only lanes that read a partition with this number; lane P of a stream module reads partition P
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
-    /// Show a stream module's values of the `state` interface instead of its entries
+    /// Show a stream module's values of the `lane-state` interface instead of its entries
     #[arg(long)]
     unkeyed: bool,
     /// First wait until the module has processed this record, given as TOPIC/PARTITION@OFFSET. Fails

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
 use logmill_build::project::Module;
 use logmill_engine::{ModuleTest, TestedRecord, TestedTimer};
-use logmill_model::{FailureReason, TimeDomain, Timestamp};
+use logmill_model::{FailureReason, HttpCall, HttpHeaderValue, TimeDomain, Timestamp};
 use logmill_wire::{BytesJson, StateJson, TracedVerdict};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -223,8 +223,6 @@ fn expected(path: &Path) -> Result<BTreeMap<u64, Value>> {
 #[derive(Serialize)]
 struct ExpectedLine<'a> {
     line: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    response: Option<ExpectedResult<'a>>,
     #[serde(flatten)]
     records: ExpectedResult<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -256,10 +254,44 @@ struct ExpectedAttempt<'a> {
     reason: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    calls: Vec<ExpectedCall<'a>>,
+}
+
+#[derive(Serialize)]
+struct ExpectedCall<'a> {
+    name: &'a str,
+    method: &'a str,
+    url: &'a str,
+    headers: Vec<(&'a str, Value)>,
+    body: BytesJson,
+    safe: bool,
+}
+
+impl<'a> From<&'a HttpCall> for ExpectedCall<'a> {
+    fn from(HttpCall { name, request, is_safe }: &'a HttpCall) -> Self {
+        let headers = request.headers.iter().map(|(header, value)| {
+            let value = match value {
+                HttpHeaderValue::Text(text) => json!(BytesJson(text.clone())),
+                HttpHeaderValue::Secret { prefix, name } => {
+                    json!({"secret": name, "prefix": prefix})
+                }
+            };
+            (header.as_str(), value)
+        });
+        Self {
+            name,
+            method: &request.method,
+            url: &request.url,
+            headers: headers.collect(),
+            body: BytesJson(request.body.clone()),
+            safe: *is_safe,
+        }
+    }
 }
 
 impl<'a> ExpectedLine<'a> {
-    fn new(line: u64, LineResult { response, records, timers, state }: &'a LineResult) -> Self {
+    fn new(line: u64, LineResult { records, timers, state }: &'a LineResult) -> Self {
         let timers = timers.iter().map(|TestedTimer { timer, result }| ExpectedTimer {
             key: BytesJson(timer.key.clone()),
             name: &timer.entry.name,
@@ -267,9 +299,8 @@ impl<'a> ExpectedLine<'a> {
             due_ts: timer.at,
             result: result.into(),
         });
-        let response = response.as_ref().map(ExpectedResult::from);
         let state = state.as_ref().map(|values| values.iter().map(StateJson::exact).collect());
-        Self { line, response, records: records.into(), timers: timers.collect(), state }
+        Self { line, records: records.into(), timers: timers.collect(), state }
     }
 }
 
@@ -279,6 +310,7 @@ impl<'a> From<&'a TestedRecord> for ExpectedResult<'a> {
             verdict: attempt.verdict,
             reason: attempt.reason.as_deref(),
             after_ms: attempt.after_ms,
+            calls: attempt.calls.iter().map(ExpectedCall::from).collect(),
         });
         let outputs = outputs.iter().map(|(topic, record, _)| OutputJson::new(topic, record));
         Self { attempts: attempts.collect(), outputs: outputs.collect() }

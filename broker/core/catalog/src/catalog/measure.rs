@@ -42,6 +42,8 @@ pub enum TopicMeasure {
 pub enum DeploymentMeasure {
     /// The records of a source that have no outcome.
     Lag(TopicName),
+    /// The records of a source that have made HTTP calls and have no outcome yet.
+    WaitingCalls(TopicName),
     /// The bytes of state in the lanes of a source.
     StateBytes(TopicName),
     /// The lanes with more than this many bytes of state.

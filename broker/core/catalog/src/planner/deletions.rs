@@ -226,6 +226,9 @@ impl Planner<'_> {
             text += &format!(", and abandon its {}", counted(lag, "unprocessed record"));
         }
         self.impact(ImpactKind::DeletesResource, name, text);
+        for source in &kept {
+            self.assess_waiting_calls(name, source);
+        }
 
         for topic in &removal.topics {
             match self.principal.sees(topic) {
@@ -244,6 +247,17 @@ impl Planner<'_> {
             "the records that the remaining readers have processed",
         );
         self.report().impacts.extend(losses);
+    }
+
+    /// Reports the HTTP calls that are abandoned when a deployment stops reading a source.
+    pub(super) fn assess_waiting_calls(&mut self, name: &DeploymentName, source: &TopicName) {
+        let calls = self.of_deployment(name, DeploymentMeasure::WaitingCalls(source.clone()));
+        if calls > 0 {
+            let text = format!(
+                "abandon the HTTP calls of unfinished records of {source} ({calls}), although the calls may have had effects"
+            );
+            self.impact(ImpactKind::AbandonsCalls, source, text);
+        }
     }
 }
 

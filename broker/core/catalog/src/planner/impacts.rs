@@ -245,6 +245,7 @@ impl Planner<'_> {
             text.extend((lag > 0).then(|| format!(" and abandon its unprocessed records ({lag})")));
             text.extend((bytes + lag > 0).then_some(", which a rollback does not undo"));
             self.impact(SkipsRecords, source, text);
+            self.assess_waiting_calls(name, source);
         }
         self.assess_consumer(name, before, after);
         self.assess_delivery(name, before, after);

@@ -209,16 +209,18 @@ pub(crate) fn check_chains(catalog: &Catalog, window: &TopicName) -> Result<(), 
     )))
 }
 
-/// Whether the code of a module with these imports is known to call `claim-key`.
+/// Whether the code of a module with these imports is known to claim idempotency keys.
 ///
 /// A compiler imports only the interfaces that the code calls. Toolchains that embed an interpreter, as for Python
-/// and JavaScript, import all of them, which proves nothing. On spread sources, such a module halts at its first claim.
+/// and JavaScript, import all of them and WASI, which proves nothing. On spread sources, such a module halts at its first claim.
 fn calls_claim_key(imports: &[String]) -> bool {
     let has = |interface: &str| {
         let mut paths = imports.iter().filter_map(|import| import.split('@').next());
         paths.any(|path| path.strip_prefix("logmill:module/") == Some(interface))
     };
-    has("idempotency") && !["log", "clock", "random", "state"].into_iter().all(has)
+    let has_wasi = imports.iter().any(|import| import.starts_with("wasi:"));
+    let may_be_interpreter = has_wasi && has("lane-state") && has("http");
+    has("idempotency") && !may_be_interpreter
 }
 
 /// Whether the code of a module claims keys topic-wide, judging by its imports and by whether it `has_claims`.
@@ -236,7 +238,7 @@ pub(crate) fn code_claims_topic_wide(
 /// The error for a module that claims keys on spread sources.
 pub(crate) fn spread_claims() -> Error {
     rejected(format!(
-        "a module that calls claim-key needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
+        "a module that claims idempotency keys needs sources that are not spread; {PER_KEY}, or {UNSPREAD}"
     ))
 }
 
@@ -246,13 +248,15 @@ mod tests {
 
     #[test]
     fn only_selective_imports_prove_a_claim() {
-        for (interfaces, expected) in [
-            ("log idempotency", true),
-            ("log state", false),
-            ("log clock random state idempotency http", false),
+        for (interfaces, has_wasi, expected) in [
+            ("host idempotency", true, true),
+            ("host lane-state", false, false),
+            ("host lane-state idempotency http", false, true),
+            ("host lane-state idempotency http", true, false),
         ] {
-            let imports: Vec<_> =
-                interfaces.split(' ').map(|one| format!("logmill:module/{one}@0.1.1")).collect();
+            let mut imports: Vec<_> =
+                interfaces.split(' ').map(|one| format!("logmill:module/{one}@1.0.0")).collect();
+            imports.extend(has_wasi.then(|| "wasi:io/poll@0.2.0".to_owned()));
             assert_eq!(calls_claim_key(&imports), expected, "{interfaces}");
         }
     }

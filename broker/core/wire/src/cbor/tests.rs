@@ -388,7 +388,7 @@ fn every_response_round_trips() {
         bytes: 46_000,
         worlds: World::ALL.into(),
         is_stream: true,
-        imports: vec!["logmill:module/log@0.1.1".into()],
+        imports: vec!["logmill:module/host@1.0.0".into()],
         compile_ms: 31,
     };
     let lost = LostOffsets { from: Offset(3), to: Offset(9) };
@@ -447,6 +447,7 @@ fn dead_letter_messages_round_trip() {
             force: false,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         }),
         Request::DlqRedrive(ops::DlqRedrive {
             name: deployment(),
@@ -456,6 +457,7 @@ fn dead_letter_messages_round_trip() {
             force: true,
             reason: None,
             accept: Default::default(),
+            changed_calls: None,
         }),
         Request::DlqPurge(ops::DlqPurge {
             name: deployment(),

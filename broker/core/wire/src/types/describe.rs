@@ -207,6 +207,12 @@ impl DeploymentDescription {
         self.lanes.iter().map(|lane| lane.lag).sum()
     }
 
+    /// The HTTP requests and calls of its module that have no result yet. A record that waits for a call also counts as lag.
+    #[must_use]
+    pub fn waiting_requests(&self) -> u64 {
+        self.requests.as_ref().map_or(0, RequestsDescription::all_waiting)
+    }
+
     /// Whether an element of [`lanes`](Self::lanes) is a partition of its timers topic.
     #[must_use]
     pub fn is_timers(&self, lane: &LaneDescription) -> bool {
@@ -276,9 +282,85 @@ pub struct RequestsDescription {
     pub sent: u64,
     /// Dead-lettered.
     pub dead_lettered: u64,
+    /// The calls, whose results return to the handler. The fields above count only the other requests.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub calls: CallsDescription,
     /// Why sending is blocked, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The limit of rate or concurrency that makes requests or calls wait, if one does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throttled: Option<String>,
+}
+
+/// Counts of the calls that a consumer's module has made with `http.fetch`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CallsDescription {
+    /// Calls that have no result yet.
+    pub waiting: u64,
+    /// The waiting calls that have had a failed try.
+    pub retrying: u64,
+    /// All calls so far, without the broker's retries.
+    pub made: u64,
+    /// Calls that have ended without a response.
+    pub failed: u64,
+    /// The call that has waited the longest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest: Option<WaitingCall>,
+}
+
+/// A call that has no result yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingCall {
+    /// The record or timer that waits for it.
+    pub record: logmill_model::RecordSource,
+    /// The name that the module has given it.
+    pub name: String,
+    /// Its receiver, as `HOST:PORT`.
+    pub host: String,
+    /// When the record began to wait.
+    pub since_ts: Timestamp,
+    /// The tries that have failed since the broker started.
+    pub failed_tries: u32,
+    /// Why the last one failed. It does not quote the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+}
+
+impl RequestsDescription {
+    /// The requests and calls that have no result yet.
+    pub fn all_waiting(&self) -> u64 {
+        self.waiting + self.calls.waiting
+    }
+
+    /// Adds the requests of another shard.
+    pub(super) fn add(&mut self, other: &Self) {
+        self.waiting += other.waiting;
+        self.sent += other.sent;
+        self.dead_lettered += other.dead_lettered;
+        self.reason = self.reason.take().or_else(|| other.reason.clone());
+        self.throttled = self.throttled.take().or_else(|| other.throttled.clone());
+
+        let calls = &mut self.calls;
+        calls.waiting += other.calls.waiting;
+        calls.retrying += other.calls.retrying;
+        calls.made += other.calls.made;
+        calls.failed += other.calls.failed;
+        let candidates = calls.oldest.take().into_iter().chain(other.calls.oldest.clone());
+        calls.oldest = candidates.min_by_key(|call| call.since_ts);
+    }
+}
+
+/// `"charge" to api.example.com:443 for orders/0@17`, followed by its failed tries.
+impl std::fmt::Display for WaitingCall {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { record, name, host, failed_tries, last_error, .. } = self;
+        write!(f, "{name:?} to {host} for {record}")?;
+        if let Some(error) = last_error {
+            write!(f, ", after try {failed_tries}: {error}")?;
+        }
+        Ok(())
+    }
 }
 
 named_enum! {

@@ -58,11 +58,7 @@ impl DeploymentDescription {
         self.counts.add(&part.counts);
         self.open_dead_letters += part.open_dead_letters;
         if let Some(more) = &part.requests {
-            let requests = self.requests.get_or_insert_default();
-            requests.waiting += more.waiting;
-            requests.sent += more.sent;
-            requests.dead_lettered += more.dead_lettered;
-            requests.reason = requests.reason.take().or_else(|| more.reason.clone());
+            self.requests.get_or_insert_default().add(more);
         }
         match (&mut self.expression_failures, &part.expression_failures) {
             (Some(own), Some(more)) => own.count += more.count,

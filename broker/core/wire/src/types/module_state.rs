@@ -15,7 +15,7 @@ use crate::BytesJson;
 /// A request for a page of a module's state.
 ///
 /// For a stream module, the keys are record keys, and each has any number of named entries. For other
-/// modules, and with `unkeyed`, they are those of the `state` interface, and each has one value per lane.
+/// modules, and with `unkeyed`, they are those of the `lane-state` interface, and each has one value per lane.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,7 +30,7 @@ pub struct StateRequest {
     pub entry: Option<String>,
     /// Only entries whose names begin with this text. It requires a stream module and `key`.
     pub entry_prefix: Option<String>,
-    /// Whether to read the values of the `state` interface, even if the module is a stream module.
+    /// Whether to read the values of the `lane-state` interface, even if the module is a stream module.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unkeyed: bool,
     /// Only lanes that read this source.
@@ -97,7 +97,7 @@ pub enum StateLane {
     },
 }
 
-/// A value of the `state` interface, or an entry of a stream module.
+/// A value of the `lane-state` interface, or an entry of a stream module.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateValue {

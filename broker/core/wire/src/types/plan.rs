@@ -147,6 +147,8 @@ pub enum ImpactKind {
     SkipsRecords,
     /// Records are processed again.
     RepeatsRecords,
+    /// HTTP calls that may have had effects are never given to their handler.
+    AbandonsCalls,
     /// Records that were accepted are rejected, or halt a lane.
     RejectsRecords,
     /// Duplicates are no longer detected.

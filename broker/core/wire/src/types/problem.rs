@@ -10,6 +10,8 @@ use crate::{
     LaneDescription, LaneState, OpenTransaction, TaskPanics, WaitingReplay,
 };
 
+/// The failed tries of its oldest HTTP call from which a deployment has a problem.
+const FAILED_TRIES_REPORTED: u32 = 3;
 /// The timer lag from which a stream module has a problem, in milliseconds.
 const TIMER_LAG_REPORTED_MS: u64 = 60_000;
 /// The age from which an open transaction is a problem, in milliseconds.
@@ -288,8 +290,21 @@ impl DeploymentDescription {
         {
             problems.push(new(ProblemKind::NoWorker, self.no_worker()));
         }
+        problems.extend(self.failing_requests().map(|text| new(ProblemKind::Waiting, text)));
         problems.extend(self.dropping().map(|text| new(ProblemKind::Dropping, text)));
         problems
+    }
+
+    /// Why the HTTP requests or calls of its module wait, unless they only wait for their turn or their response.
+    fn failing_requests(&self) -> Option<String> {
+        let requests = self.requests.as_ref()?;
+        let waiting = requests.all_waiting();
+        if let Some(reason) = &requests.reason {
+            return Some(format!("HTTP requests are waiting ({waiting}): {reason}"));
+        }
+        let oldest = requests.calls.oldest.as_ref()?;
+        let is_failing = oldest.failed_tries >= FAILED_TRIES_REPORTED;
+        is_failing.then(|| format!("HTTP requests are waiting ({waiting}); the oldest is {oldest}"))
     }
 
     /// The text of a [`ProblemKind::NoWorker`]. The lag includes records that the queue will not select.

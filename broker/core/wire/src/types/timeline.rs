@@ -120,8 +120,6 @@ pub enum TimelineKind {
         value: Option<TimelineValue>,
         /// The deployment that wrote it, if that is known and visible to the client.
         writer: Option<TimelineWriter>,
-        /// The status in its header `http-status`, which the reply to an HTTP request has.
-        http_status: Option<u16>,
         /// The deployments that have yet to handle it.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         waiting: Vec<Waiting>,
@@ -170,7 +168,7 @@ pub enum TimelineKind {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         edited: bool,
     },
-    /// A commit changed an entry of the key, or a value of the `state` interface that is named after it.
+    /// A commit changed an entry of the key, or a value of the `lane-state` interface that is named after it.
     State {
         /// The deployment.
         deployment: DeploymentName,
@@ -375,11 +373,13 @@ impl TimelineKind {
     /// One line that describes it.
     pub fn summary(&self) -> String {
         match self {
-            Self::Record { record, http_status: Some(status), .. } => {
-                format!("HTTP reply {status} in {}", record.topic)
-            }
             Self::Record { record, value: None, .. } => format!("tombstone in {}", record.topic),
             Self::Record { record, .. } => format!("record in {}", record.topic),
+            Self::Attempt {
+                deployment, version, attempt, verdict: TracedVerdict::Waiting, ..
+            } => {
+                format!("{deployment} v{version} attempt {attempt}: made an HTTP call")
+            }
             Self::Attempt { deployment, version, attempt, verdict, reason, .. } => {
                 let number = match (*attempt, *reason) {
                     (_, Some(reason)) if reason.is_undelivered() => String::new(),
@@ -542,6 +542,7 @@ mod tests {
     fn an_unread_record_is_not_said_to_wait_for_delivery() {
         let deployment = "picking".parse().unwrap();
         let waiting = Waiting {
+            calling: false,
             deployment,
             attempts: 0,
             retry_at: None,

@@ -134,6 +134,33 @@ pub struct TracedAttempt {
     pub ts: Timestamp,
     /// Its outputs, or the dead letter.
     pub outputs: Vec<TracedOutput>,
+    /// The result of the HTTP call with which the attempt continued.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub call_result: Option<TracedCallResult>,
+    /// The HTTP call that the attempt then began to wait for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub call: Option<TracedCall>,
+}
+
+/// An HTTP call that a module has made.
+#[skip_serializing_none]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TracedCall {
+    /// The name that the module has given it.
+    pub name: String,
+    /// Its receiver as `HOST:PORT`, if the client may manage the deployment.
+    pub host: Option<String>,
+}
+
+/// How an HTTP call has ended.
+#[skip_serializing_none]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TracedCallResult {
+    /// The status of its response, or of its last try if it has failed.
+    pub status: Option<u16>,
+    /// Whether it has ended without a response.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed: bool,
 }
 
 impl TracedAttempt {
@@ -144,6 +171,21 @@ impl TracedAttempt {
     #[must_use]
     pub fn is_late_ack(&self) -> bool {
         self.attempt == Self::LATE_ACK
+    }
+
+    /// Describes the call result with which it continued, and the call that it made.
+    #[must_use]
+    pub fn call_lines(&self) -> Vec<String> {
+        let result = self.call_result.map(|result| match (result.failed, result.status) {
+            (false, Some(status)) => format!("the call returned {status}"),
+            (true, Some(status)) => format!("the call failed, last with the status {status}"),
+            (_, None) => "the call failed without a response".to_owned(),
+        });
+        let call = self.call.as_ref().map(|TracedCall { name, host }| match host {
+            Some(host) => format!("made the call {name:?} to {host}"),
+            None => format!("made the call {name:?}"),
+        });
+        result.into_iter().chain(call).collect()
     }
 }
 
@@ -161,6 +203,8 @@ named_enum! {
         /// Another record had claimed its idempotency key: the module was not called. For a binding, a
         /// dedupe window dropped its copy.
         Duplicate = "duplicate",
+        /// The module made an HTTP call. The same attempt continues once the result has arrived.
+        Waiting = "waiting",
     }
 }
 
@@ -218,6 +262,9 @@ pub struct Waiting {
     /// record does not match its expression. Only a [`Trace`] determines this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unselected: bool,
+    /// Whether the record waits for the result of an HTTP call.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub calling: bool,
 }
 
 impl From<Decision> for TracedVerdict {
@@ -228,6 +275,7 @@ impl From<Decision> for TracedVerdict {
             Decision::Retried(_) => Self::Retry,
             Decision::DeadLettered(_) => Self::DeadLetter,
             Decision::Duplicate => Self::Duplicate,
+            Decision::Waiting => Self::Waiting,
         }
     }
 }
@@ -246,10 +294,13 @@ pub enum Decision {
     DeadLettered(FailureReason),
     /// Another record had claimed its idempotency key: the module was not called.
     Duplicate,
-    /// The record has passed through too many modules: the module was not called.
+    /// It is the dead letter of a record that had passed through too many modules: it was dropped, and the module was not
+    /// called.
     TooManyHops,
     /// Its TTL had expired: it was dropped, and the module was not called.
     Expired,
+    /// The module made an HTTP call. The same attempt continues once the result has arrived.
+    Waiting,
 }
 
 impl Decision {
@@ -259,7 +310,7 @@ impl Decision {
             Self::Retried(reason) | Self::DeadLettered(reason) => Some(reason),
             Self::TooManyHops => Some(FailureReason::Hops),
             Self::Expired => Some(FailureReason::Expired),
-            Self::Done | Self::Dropped | Self::Duplicate => None,
+            Self::Done | Self::Dropped | Self::Duplicate | Self::Waiting => None,
         }
     }
 }
@@ -272,6 +323,7 @@ impl From<Decision> for (u8, u8) {
             Decision::Retried(reason) => (2, reason as u8),
             Decision::DeadLettered(reason) => (3, reason as u8),
             Decision::Duplicate => (4, 0),
+            Decision::Waiting => (5, 0),
             Decision::TooManyHops => (1, FailureReason::Hops as u8),
             Decision::Expired => (1, FailureReason::Expired as u8),
         }
@@ -291,6 +343,7 @@ impl TryFrom<(u8, u8)> for Decision {
             (2, reason) => Self::Retried(reason),
             (3, reason) => Self::DeadLettered(reason),
             (4, _) => Self::Duplicate,
+            (5, _) => Self::Waiting,
             _ => return Err("unknown kind of decision"),
         })
     }

@@ -1,8 +1,8 @@
-//! Keeps a plain redrive from acting on the dead letters that a repair has left for a decision. Does no IO.
+//! Keeps a plain redrive from acting on the dead letters that need a decision. Does no IO.
 
 use std::collections::BTreeSet;
 
-use logmill_model::{DeadLetter, FailureReason};
+use logmill_model::{ChangedCalls, DeadLetter, FailureReason};
 use logmill_wire::RepairImpact;
 
 /// Checks that a dead letter may be redriven by a user who has `selected` a reason and has `accepted` some impacts.
@@ -47,6 +47,37 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Checks that a redrive neither repeats the pinned calls of a dead letter without the user's consent, nor applies a `choice` that
+/// was meant for others. `are_calls_lost` is whether it lists pinned calls whose history no longer exists.
+///
+/// # Errors
+///
+/// Why the dead letter is skipped, and how to redrive it.
+pub(super) fn check_calls(
+    letter: &DeadLetter,
+    are_calls_lost: bool,
+    choice: Option<ChangedCalls>,
+    accepted: &BTreeSet<RepairImpact>,
+) -> Result<(), String> {
+    if are_calls_lost && choice != Some(ChangedCalls::Forget) {
+        return Err(format!(
+            "its calls may have had effects, but a reset or a change of sources has deleted their responses; reconcile it with their receiver and purge it, or send them again with --calls forget --accept {}",
+            RepairImpact::RepeatedCalls
+        ));
+    }
+    let Some(choice) = choice else { return Ok(()) };
+    if !are_calls_lost && letter.clone().latest().reason != FailureReason::CallChanged.as_str() {
+        return Err("its calls have not changed; redrive it without --calls".to_owned());
+    }
+    if choice == ChangedCalls::Forget && !accepted.contains(&RepairImpact::RepeatedCalls) {
+        return Err(format!(
+            "forgetting its calls may repeat their effects, such as a charge; to redrive it anyway, pass --accept {}",
+            RepairImpact::RepeatedCalls
+        ));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use logmill_model::FailureReason::{Conflicting, ProbableDuplicate, Retracted, Trap, Unsent};
@@ -62,6 +93,29 @@ mod tests {
             record = DeadLetter::new(*reason, "", source.clone(), "m", 1, None).attach_to(&record);
         }
         DeadLetter::from_record(&record).unwrap()
+    }
+
+    #[test]
+    fn only_a_changed_or_lost_call_takes_a_choice_and_forgetting_it_needs_consent() {
+        let none = BTreeSet::new();
+        let all = BTreeSet::from(RepairImpact::ALL);
+        let changed = letter(&[Trap, FailureReason::CallChanged]);
+        let trapped = letter(&[Trap]);
+        let [keep, forget] = [ChangedCalls::Keep, ChangedCalls::Forget].map(Some);
+        for (letter, are_calls_lost, choice, accepted, is_allowed) in [
+            (&changed, false, None, &none, true),
+            (&changed, false, keep, &none, true),
+            (&changed, false, forget, &none, false),
+            (&changed, false, forget, &all, true),
+            (&trapped, false, forget, &all, false),
+            (&trapped, true, None, &all, false),
+            (&changed, true, keep, &all, false),
+            (&trapped, true, forget, &none, false),
+            (&trapped, true, forget, &all, true),
+        ] {
+            let result = check_calls(letter, are_calls_lost, choice, accepted);
+            assert_eq!(result.is_ok(), is_allowed, "{are_calls_lost} {choice:?}: {result:?}");
+        }
     }
 
     #[test]

@@ -7,14 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::{
-    DeadLetter, DeploymentName, FailureReason, HttpOutput, LaneId, Offset, PartitionId,
+    ChangedCalls, DeadLetter, DeploymentName, FailureReason, HttpOutput, LaneId, Offset,
+    PartitionId,
 };
 use logmill_runtime::lanes::driver::DeliveryAccount;
 use logmill_runtime::lanes::redrive::{Redrive, redrive};
 use logmill_state::corrupt::without_location;
 use logmill_state::delivery::{Delivery, DeliveryPolicy, RedriveCandidate, RedriveOutcome};
+use logmill_state::internal::{CallHistory, RecordPosition};
 use logmill_state::limits::DEAD_LETTERS_TRIES_MAX;
 use logmill_state::seed::key_hash;
+use logmill_state::store::DiskReads;
 use logmill_wire::{DeadLetterStatus, DeadLettersMarked, RepairImpact, SkippedDeadLetters};
 
 use super::consent;
@@ -40,19 +43,22 @@ pub struct RedriveOptions {
     pub reason: Option<FailureReason>,
     /// The impacts that the user has accepted.
     pub accepted: BTreeSet<RepairImpact>,
+    /// The user's choice for dead letters with the reason `call-changed`, or whose calls were deleted. With one, all others are skipped.
+    pub changed_calls: Option<ChangedCalls>,
 }
 
 /// The parts of a dead letter that a redrive needs.
 struct RedriveInfo {
     provenance: DeadLetter,
     key: u64,
+    has_pinned_calls: bool,
 }
 
 impl From<DeadLetterEntry> for RedriveInfo {
     fn from(dead_letter: DeadLetterEntry) -> Self {
         let DeadLetterEntry { record, provenance, .. } = dead_letter;
         let key = key_hash(record.key.as_deref(), provenance.source.offset);
-        Self { provenance, key }
+        Self { provenance, key, has_pinned_calls: DeadLetter::lists_pinned_call(&record) }
     }
 }
 
@@ -76,7 +82,8 @@ impl DeadLetters {
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
-            match self.candidate(&dlq, offset, found, options) {
+            let are_calls_lost = self.are_calls_lost(&dlq, offset, &found, options).await?;
+            match self.candidate(&dlq, offset, &found, are_calls_lost, options) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
                 Err(Skip::NotOpen) => marked.not_open += 1,
                 Err(Skip::Reason(why)) => {
@@ -118,34 +125,70 @@ impl DeadLetters {
         Ok(marked)
     }
 
+    /// Whether a redrive would handle a dead letter again although the history of its pinned calls no longer exists.
+    async fn are_calls_lost(
+        &self,
+        dlq: &Dlq,
+        offset: Offset,
+        found: &Lookup<RedriveInfo>,
+        options: &RedriveOptions,
+    ) -> Result<bool, Error> {
+        let Lookup::Letter(RedriveInfo { provenance, has_pinned_calls: true, .. }) = found else {
+            return Ok(false);
+        };
+        let Ok(lane) = self.lane_of(dlq, provenance) else { return Ok(false) };
+        let deployment = self.supervisor.get(&dlq.name);
+        let deployment = deployment.ok_or_else(|| self.db.quarantine.no_deployment(&dlq.name))?;
+        let store = deployment.deployment_store(dlq.deployment.id);
+        store.recover(&self.db).await?;
+
+        let record = RecordPosition { partition: lane.source, offset: provenance.source.offset };
+        for (_, state) in store.all() {
+            if state.get(&CallHistory::key(record), &mut DiskReads::default())?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(options.force || !self.would_be_purged(dlq, offset, found))
+    }
+
     fn candidate(
         &self,
         dlq: &Dlq,
         offset: Offset,
-        found: Lookup<RedriveInfo>,
+        found: &Lookup<RedriveInfo>,
+        are_calls_lost: bool,
         options: &RedriveOptions,
     ) -> Result<(LaneId, RedriveCandidate), Skip> {
         let position = dlq.position(offset);
-        let RedriveInfo { provenance, key } = match found {
+        let RedriveInfo { provenance, key, .. } = match found {
             Lookup::Letter(dead_letter) => dead_letter,
-            Lookup::Unreadable(why) => return Err(Skip::Reason(without_location(&why))),
+            Lookup::Unreadable(why) => return Err(Skip::Reason(without_location(why))),
             Lookup::Other => return Err(Skip::Reason(NOT_A_DEAD_LETTER.to_owned())),
         };
         if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
             return Err(Skip::NotOpen);
         }
-        consent::check(&provenance, options.reason, &options.accepted).map_err(Skip::Reason)?;
+        consent::check(provenance, options.reason, &options.accepted).map_err(Skip::Reason)?;
+        let changed_calls = options.changed_calls;
+        consent::check_calls(provenance, are_calls_lost, changed_calls, &options.accepted)
+            .map_err(Skip::Reason)?;
         let source = provenance.source.offset;
-        let lane = self.lane_of(dlq, &provenance)?;
+        let lane = self.lane_of(dlq, provenance)?;
         let since = provenance.superseded_since(options.force);
         let is_edited = provenance.edited_from.is_some();
-        Ok((lane, RedriveCandidate { source, position, since, is_edited, key }))
+        Ok((
+            lane,
+            RedriveCandidate { source, position, since, is_edited, key: *key, changed_calls },
+        ))
     }
 
     /// Whether a redrive would purge a dead letter as superseded.
     pub(super) fn is_superseded(&self, dlq: &Dlq, offset: Offset, entry: DeadLetterEntry) -> bool {
-        let found = Lookup::Letter(RedriveInfo::from(entry));
-        self.candidate(dlq, offset, found, &RedriveOptions::default()).is_ok_and(
+        self.would_be_purged(dlq, offset, &Lookup::Letter(RedriveInfo::from(entry)))
+    }
+
+    fn would_be_purged(&self, dlq: &Dlq, offset: Offset, found: &Lookup<RedriveInfo>) -> bool {
+        self.candidate(dlq, offset, found, false, &RedriveOptions::default()).is_ok_and(
             |(lane, candidate)| {
                 self.preview_lane(dlq, lane, &[candidate]) == [RedriveOutcome::Superseded]
             },

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use logmill_catalog::Catalog;
 use logmill_catalog::cascade::own_topics;
 use logmill_model::{
-    Counts, DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, Order, Timestamp,
-    TopicName, World,
+    Counts, DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, Order, RecordSource,
+    Timestamp, TopicName, World,
 };
+use logmill_runtime::calls::pending::CallsStatus;
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::deployment::{Deployment, ModuleStatus};
 use logmill_state::internal::{DeploymentRecord, FailedAttempts, TopicRecord};
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::{
-    DeploymentDescription, DeploymentStatus, LaneDescription, LaneState, LostOffsets,
-    ModuleLogLine, RequestsDescription, SkippedLane, StreamLaneDescription,
+    CallsDescription, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
+    LostOffsets, ModuleLogLine, RequestsDescription, SkippedLane, StreamLaneDescription,
+    WaitingCall,
 };
 
 #[cfg(doc)]
@@ -270,14 +272,50 @@ impl Reports {
     ) -> Option<RequestsDescription> {
         let (lane, cursor) = self.db.views.requests_lane(deployment)?;
         let counts = &cursor.record.counts;
+        let waiting = self.db.lag(lane, &cursor);
+        let (calls, calls_status) =
+            running.map(|running| running.calls_status(deployment)).unwrap_or_default();
+        let status = running.and_then(|running| running.lane_status(lane)).unwrap_or_default();
+
+        let held = status.waiting.as_ref().or(calls_status.waiting.as_ref()).map(format);
+        let throttled = if waiting > 0 && status.throttled.is_some() {
+            status.throttled
+        } else if calls.waiting > 0 {
+            calls_status.throttled
+        } else {
+            None
+        };
         Some(RequestsDescription {
-            waiting: self.db.lag(lane, &cursor),
+            waiting,
             sent: counts.done,
             dead_lettered: counts.dead_lettered,
-            reason: running
-                .and_then(|running| running.lane_status(lane))
-                .and_then(|status| status.waiting.as_ref().map(format)),
+            calls: self.describe_calls(deployment, calls),
+            reason: held,
+            throttled,
         })
+    }
+
+    /// The calls of a consumer's module. The cursors count them, also while it is paused, and `pending` has their tries.
+    fn describe_calls(&self, deployment: DeploymentId, pending: CallsStatus) -> CallsDescription {
+        let mut calls = CallsDescription { retrying: pending.retrying, ..Default::default() };
+        for (_, cursor) in self.db.views.lanes_of(deployment) {
+            calls.waiting += cursor.parked_records.calling() as u64;
+            calls.made += cursor.record.counts.calls;
+            calls.failed += cursor.record.counts.failed_calls;
+        }
+        calls.oldest = pending.oldest.map(|oldest| WaitingCall {
+            record: RecordSource {
+                topic: self.db.views.catalog().display_topic(oldest.record.partition.topic),
+                partition: oldest.record.partition.number(),
+                offset: oldest.record.offset,
+            },
+            name: oldest.name,
+            host: oldest.host,
+            since_ts: oldest.since,
+            failed_tries: oldest.failed_tries,
+            last_error: oldest.last_error,
+        });
+        calls
     }
 
     /// Lines of a deployment's log after number `after`, at most `max`. With `wait`, waits until there is at

@@ -25,6 +25,8 @@ pub struct Lag {
     pub records: u64,
     /// The parked records among them, which await a retry or are blocked by one with the same key.
     pub parked: u64,
+    /// The HTTP requests and calls of its module that have no result yet.
+    pub requests: u64,
     /// The age of the oldest of them, without redriven ones, in milliseconds; None if it cannot be read.
     /// In a queue that only delays records, it counts from the end of that record's TTL.
     pub age_ms: Option<u64>,
@@ -41,6 +43,7 @@ impl Lag {
         self.runs &= part.runs;
         self.records += part.records;
         self.parked += part.parked;
+        self.requests += part.requests;
         self.age_ms = self.age_ms.zip(part.age_ms).map(|(own, other)| own.max(other));
         self.watermark_ms = self.watermark_ms.max(part.watermark_ms);
         self.timers_ms = self.timers_ms.max(part.timers_ms);
@@ -174,10 +177,21 @@ impl Reports {
                         stream_lanes.iter().map(|lane| lane.watermark.unwrap_or(created_ts));
                     Some(watermarks.min()?.ms_until(now))
                 });
-            let mut lag =
-                Lag { name: name.clone(), runs, records, parked, age_ms, watermark_ms, timers_ms };
+            let requests_lane = db.views.requests_lane(record.id);
+            let requests = requests_lane.map_or(0, |(lane, cursor)| db.lag(lane, &cursor));
+            let mut lag = Lag {
+                name: name.clone(),
+                runs,
+                records,
+                parked,
+                requests,
+                age_ms,
+                watermark_ms,
+                timers_ms,
+            };
             for (lane, cursor) in db.views.lanes_of(record.id) {
                 lag.parked += cursor.parked();
+                lag.requests += cursor.parked_records.calling() as u64;
                 // Exclude redriven records, whose age does not indicate lag.
                 let backlog = db.backlog_in(lookup, lane.source, cursor.low_watermark()).await;
                 if backlog == Backlog::Empty {

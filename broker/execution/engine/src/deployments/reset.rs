@@ -142,6 +142,7 @@ impl Cursors {
             ),
         }
         impacts.extend(self.resending(request, moves));
+        impacts.extend(self.abandoned_calls(request, moves));
         if *to != StartPosition::Earliest {
             let topics = BTreeSet::from_iter(
                 moves.iter().filter(|planned| !planned.is_home).map(|planned| &planned.moved.topic),
@@ -155,6 +156,17 @@ impl Cursors {
             ));
         }
         Ok(CatalogError::unless_accepted(mode, impacts)?)
+    }
+
+    /// The impact of discarding the HTTP calls of the moved lanes' unfinished records; None if there are none.
+    fn abandoned_calls(&self, request: &ResetRequest, moves: &[Move]) -> Option<Impact> {
+        let cursors = moves.iter().filter_map(|planned| self.db.views.cursor(planned.lane));
+        let records: usize = cursors.map(|cursor| cursor.parked_records.with_calls().count()).sum();
+        let text = format!(
+            "abandon the HTTP calls of unfinished records of {} ({records}), although the calls may have had effects",
+            request.name
+        );
+        (records > 0).then(|| Impact::new(ImpactKind::AbandonsCalls, &request.name, text))
     }
 
     async fn describe_seek(&self, request: &ResetRequest, moves: &[Move]) -> Result<String, Error> {
@@ -210,10 +222,8 @@ impl Cursors {
             return Ok(Vec::new());
         }
         // The lanes have advanced since the impacts were accepted.
-        CatalogError::unless_accepted(
-            &request.mode,
-            Vec::from_iter(self.resending(request, &moves)),
-        )?;
+        let impacts = [self.resending(request, &moves), self.abandoned_calls(request, &moves)];
+        CatalogError::unless_accepted(&request.mode, impacts.into_iter().flatten().collect())?;
         if request.forget_state {
             // The pause and the deletions are not undone, so the later steps must be possible.
             self.db.check_space(CommitClass::Progress)?;

@@ -78,6 +78,13 @@ impl Executor {
                 .into_iter()
                 .filter_map(|lane| Some(db.lag(lane, &db.views.cursor(lane)?)))
                 .sum(),
+            DeploymentMeasure::WaitingCalls(source) => catalog
+                .lanes(id, [source])
+                .into_iter()
+                .filter_map(|lane| {
+                    Some(db.views.cursor(lane)?.parked_records.with_calls().count() as u64)
+                })
+                .sum(),
             DeploymentMeasure::StateBytes(_) | DeploymentMeasure::LanesAbove(_) if !has_state => 0,
             DeploymentMeasure::StateBytes(source) => {
                 let store = self.reconciler.deployment_store(name, id).await?;

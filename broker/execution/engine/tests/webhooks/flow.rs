@@ -10,7 +10,7 @@ use crate::harness::until;
 
 const PARTITIONS: u32 = 4;
 
-/// Responds after a few milliseconds, and counts its requests.
+/// Counts its requests, and how many of them overlap.
 #[derive(Default)]
 struct Api {
     /// It responds with 429 to this many requests, before it accepts any.
@@ -26,7 +26,10 @@ impl HttpClient for Api {
             let earlier = self.requests.fetch_add(1, Ordering::SeqCst);
             let in_flight = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
             self.peak_in_flight.fetch_max(in_flight, Ordering::SeqCst);
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            // Other requests can start meanwhile, so they overlap with this one.
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
             self.in_flight.fetch_sub(1, Ordering::SeqCst);
             let status = if earlier < self.rejected { 429 } else { 200 };
             Ok(HttpResponse { status, ..HttpResponse::default() })

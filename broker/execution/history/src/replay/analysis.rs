@@ -25,7 +25,7 @@ use logmill_wire::Decision;
 
 use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry};
-use super::history::{HistoryReader, RecordedCommit, is_dead_letter, is_retried, takes_effect};
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter, runs_again, takes_effect};
 use super::job::Job;
 use super::pages::read_page;
 use super::spill::{SpillMap, key_of};
@@ -79,6 +79,8 @@ pub(super) struct LaneAnalysis {
     missing_outcomes: u64,
     /// The records that await a retry at the end of the analysis, each with the commit of its first attempt.
     pub(super) parked: HashMap<RecordPosition, Csn>,
+    /// For those of them that have made HTTP calls, the commit of the last one.
+    last_calls: HashMap<RecordPosition, Csn>,
     /// By record, oldest first. A record has several if resets have made the lane process it again.
     failures: SpillMap<Vec<FailureHistory>>,
     /// The amendments of earlier repairs, by [`Amendment::key`]. The replay removes those of timers once it has compared them.
@@ -205,7 +207,7 @@ impl Analysis {
             has_attempt_in_window |= lane.window.is_some();
             self.is_from_beginning &=
                 lane.window.is_some() || commit.append_ts >= job.record.created_ts;
-            if attempt.is_redriven && !is_retried(attempt.decision) {
+            if attempt.is_redriven && !runs_again(attempt.decision) {
                 self.redrives += 1;
             }
             // The deployment may have had another dead-letter topic at that time.
@@ -222,7 +224,7 @@ impl Analysis {
             && let Some(why) = settings_conflict(job, commit)
         {
             self.settings_conflict =
-                Some(Error::SettingTooNew { why, earliest: commit.append_ts.plus_ms(1) });
+                Some(Error::StartTooEarly { why, earliest: commit.append_ts.plus_ms(1) });
         }
         Ok(())
     }
@@ -401,6 +403,7 @@ impl LaneAnalysis {
                 .map(|input| input.from.distance_to(input.to))
                 .sum(),
             parked: HashMap::new(),
+            last_calls: HashMap::new(),
             failures: SpillMap::new(db),
             amendments: SpillMap::new(db),
             successful_retries: SpillMap::new(db),
@@ -449,7 +452,10 @@ impl LaneAnalysis {
                 is_retry = true;
             }
         }
-        if is_retried(attempt.decision) {
+        if attempt.decision == Decision::Waiting {
+            self.last_calls.insert(attempt.position, commit.csn);
+        }
+        if runs_again(attempt.decision) {
             self.parked.insert(attempt.position, first_attempt);
             return Ok(());
         }
@@ -464,6 +470,10 @@ impl LaneAnalysis {
             last_attempt: commit.csn,
             decision: attempt.decision,
             is_redriven: attempt.is_redriven,
+            last_call: self
+                .last_calls
+                .remove(&attempt.position)
+                .filter(|csn| *csn >= first_attempt),
             amendment: amendment.as_ref(),
         };
         // Processing a record again supersedes its earlier failures. One that has expired was not processed.
@@ -496,7 +506,7 @@ impl LaneAnalysis {
         let lowest = self.lowest[input].get_or_insert(offset);
         *lowest = offset.min(*lowest);
 
-        if !is_retried(attempt.decision) {
+        if !runs_again(attempt.decision) {
             self.missing_outcomes = self.missing_outcomes.saturating_sub(1);
         }
         // A reset repeats outcomes, so their number alone does not prove that the range is complete.
@@ -533,9 +543,10 @@ impl LaneAnalysis {
 }
 
 /// Whether an attempt at a parked record shows that a reset has ended its retries. A retry has a higher number, but
-/// a redrive or an expiry can be numbered 1 too.
+/// a redrive, an expiry or the run after an HTTP call can be numbered 1 too.
 fn is_first_after_reset(attempt: &RecordedAttempt<'_>) -> bool {
     attempt.attempt == 1
         && !attempt.is_redriven
+        && !attempt.is_resumed()
         && attempt.decision.reason() != Some(FailureReason::Expired)
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{RecordSource, Timer, Timestamp, serialize_as_array};
+use logmill_model::{HttpCall, RecordSource, Timer, Timestamp, serialize_as_array};
 use logmill_runtime::lanes::stream::fingerprint;
 use logmill_state::internal::{RecordPosition, RecordWrite, RecordedAttempt, RecordedClaim};
 use logmill_wasm::Failure;
@@ -17,7 +17,7 @@ use logmill_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::downstream::Standing;
-use super::history::{RecordedCommit, is_retried};
+use super::history::{RecordedCommit, runs_again};
 use super::outputs::RecordedOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
@@ -67,6 +67,11 @@ pub(super) struct ReplayedOutcome {
     pub(super) standing: Option<Standing>,
     /// The value of the version's own timer, if the outcome is a failure of one.
     pub(super) timer_value: Option<Bytes>,
+    /// Describes a pinned HTTP call that has got its recorded response although the version makes it differently.
+    pub(super) changed_call: Option<String>,
+    /// In a module test, the HTTP calls that were sent, each with the number of its attempt.
+    #[serde(skip)]
+    pub(super) sent_calls: Vec<(u32, HttpCall)>,
     /// Whether the record was behind the watermark.
     pub(super) is_late: bool,
     /// Orders the outcomes of a lane by when they took effect. They are reported in another order, since a record that
@@ -88,6 +93,8 @@ impl ReplayedOutcome {
             drop_reason: None,
             standing: None,
             timer_value: None,
+            changed_call: None,
+            sent_calls: Vec::new(),
             is_late: false,
             sequence: None,
         }
@@ -95,7 +102,7 @@ impl ReplayedOutcome {
 
     /// Whether no retry follows.
     pub(super) fn is_final(&self) -> bool {
-        !is_retried(self.decision)
+        !runs_again(self.decision)
     }
 }
 
@@ -150,6 +157,7 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
         Decision::Duplicate => *duplicate += 1,
         Decision::DeadLettered(_) => *dead_letter += 1,
         Decision::Retried(_) => *retry += 1,
+        Decision::Waiting => {}
     }
 }
 
@@ -177,6 +185,10 @@ pub(super) struct OriginalAttempt {
     pub(super) is_redriven: bool,
     /// The results that the module got for the idempotency keys that it claimed.
     pub(super) claims: Vec<RecordedClaim>,
+    /// Whether it continued an attempt that had waited for an HTTP call.
+    pub(super) is_resumed: bool,
+    /// Whether the record had a pinned HTTP call after it.
+    pub(super) has_pinned_call: bool,
     pub(super) effective: EffectiveOutcome,
     /// The position of the record's dead letter, if that is neither redriven nor purged.
     pub(super) open_letter: Option<RecordPosition>,

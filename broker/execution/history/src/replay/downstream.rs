@@ -20,7 +20,7 @@ use super::{Result, rejected};
 /// Why a failed record or timer stays a dead letter, although the replayed version succeeds on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Standing {
-    /// It would make an HTTP request.
+    /// It would make an HTTP request, or a call that has no recorded result.
     MakesRequest,
     /// It would write an output that a reader must act on.
     HasReaders,

@@ -20,6 +20,7 @@ use logmill_model::{
     Clocks, Csn, Envelope, FailureReason, MisplacedKeys, Offset, Order, PartitionId,
     RecordView as _, TimeDomain, Timer, Timestamp, TopicId,
 };
+use logmill_runtime::calls::history::OpenHistory;
 use logmill_runtime::lanes::call::{Call, Consumer};
 use logmill_runtime::lanes::stream::partitioners::Partitioners;
 use logmill_state::delivery::InputOffset;
@@ -33,10 +34,11 @@ use logmill_wire::{DeadLetterStatus, Decision, ReplayMode};
 use super::Result;
 use super::amendments::AmendmentKey;
 use super::analysis::{AttemptPoint, FailureHistory, LaneAnalysis};
+use super::calls::RecordedHistories;
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
 use super::history::{
-    Change, HistoryReader, RecordedCommit, StoredRecord, is_retried, takes_effect,
+    Change, HistoryReader, RecordedCommit, StoredRecord, runs_again, takes_effect,
 };
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
@@ -102,6 +104,10 @@ pub(super) struct Attempt {
     pub(super) continues: bool,
     /// Whether its outcome is reported. Otherwise it only changes the state.
     pub(super) is_selected: bool,
+    /// The record's HTTP calls with their results, if it has any and the module is called.
+    pub(super) calls: Option<Arc<OpenHistory>>,
+    /// Whether a pinned one of those calls gets its result even if the version has changed it.
+    pub(super) accepts_changed_calls: bool,
     /// `None` if the lane has not made this attempt.
     pub(super) recorded: Option<OriginalAttempt>,
 }
@@ -135,6 +141,8 @@ pub(super) struct Events<'a> {
     /// `None` before the first commit.
     pub(super) epoch: Option<StateEpoch>,
     parked: ParkedRecords,
+    /// Set from the first commit with HTTP calls on.
+    call_histories: Option<RecordedHistories>,
     /// Set in a repair.
     restart_points: Option<RestartSchedule>,
     /// In a repair, the offset after the highest attempted one in each input.
@@ -181,6 +189,7 @@ impl<'a> Events<'a> {
             position: ReplayPosition::default(),
             epoch: None,
             parked: ParkedRecords::default(),
+            call_histories: None,
             restart_points: RestartSchedule::for_repair(job),
             reached: analysis.plan.inputs.iter().map(|input| (input.source, input.from)).collect(),
             after_restart_point: None,
@@ -223,6 +232,14 @@ impl<'a> Events<'a> {
             return Ok(None);
         }
         Ok(Some(commit))
+    }
+
+    /// Frees the batches that it has read.
+    pub(super) fn shrink(&mut self) {
+        self.history.shrink();
+        if let Some(histories) = &mut self.call_histories {
+            histories.shrink();
+        }
     }
 
     /// Whether the range has records, and none of them is from before the lane began.
@@ -273,6 +290,14 @@ impl<'a> Events<'a> {
         {
             self.check_tables_are_the_same(stream)?;
             self.queue.push_back((Event::Rows(self.history.rows(&commit)?), false));
+        }
+
+        if !commit.decisions.calls.is_empty() {
+            let histories = match &mut self.call_histories {
+                Some(histories) => histories,
+                None => self.call_histories.insert(RecordedHistories::before(self.job, &commit)?),
+            };
+            histories.advance(self.job, &commit)?;
         }
 
         for (index, recorded) in commit.decisions.attempts().enumerate() {
@@ -400,7 +425,7 @@ impl<'a> Events<'a> {
         match self.selection {
             Selection::All => Ok(true),
             Selection::Ranges => Ok(is_in_range()),
-            Selection::FirstPass if is_retried(attempt.decision) => Ok(false),
+            Selection::FirstPass if runs_again(attempt.decision) => Ok(false),
             Selection::FirstPass => {
                 let is_first_outcome =
                     self.unrecorded.remove(attempt.position, &mut self.history)?;
@@ -435,15 +460,16 @@ impl<'a> Events<'a> {
             csn: commit.csn,
             decision,
             is_retained: stored.is_some(),
-            parked_since: if is_retried(decision) {
+            parked_since: if runs_again(decision) {
                 analysis.parked.get(&position).copied()
             } else {
                 None
             },
             skip_reason: failure.skip_reason(self.job.record.mode),
             edited_redrive: if is_edited { failure.final_redrive } else { None },
-            is_retried_successfully: is_retried(decision)
+            is_retried_successfully: runs_again(decision)
                 && analysis.is_retried_successfully(position, commit.csn)?,
+            last_call: failure.last_call,
         });
         let mut timer = None;
         if let Some(stored) = &stored {
@@ -458,6 +484,18 @@ impl<'a> Events<'a> {
         }
         self.track_parking(commit, attempt, stored.as_ref());
 
+        let mut calls = None;
+        if let Some(histories) = &self.call_histories
+            && attempt.calls.is_some()
+            && action == Action::Call
+        {
+            calls = histories.get(position)?.map(Arc::new);
+        }
+        // One wrong call must not block the repair of all other keys. A failed record can be redriven instead.
+        let accepts_changed_calls = calls.is_some()
+            && takes_effect(decision)
+            && (self.job.is_repair() || analysis.was_repaired(position));
+
         let open_letter =
             failure.dead_letter.filter(|letter| letter.status == DeadLetterStatus::Open);
         let original = OriginalAttempt {
@@ -466,6 +504,8 @@ impl<'a> Events<'a> {
             decision,
             is_redriven,
             claims: attempt.claims.to_vec(),
+            is_resumed: attempt.is_resumed(),
+            has_pinned_call: attempt.calls.is_some_and(|calls| calls.has_pinned),
             effective: effective_outcome(commit, attempt, amended),
             open_letter: open_letter.map(|letter| letter.position),
         };
@@ -487,8 +527,10 @@ impl<'a> Events<'a> {
             failure_may_stand: !takes_effect(decision)
                 && failure.has_failed_at(commit.csn)
                 && self.lets_failure_stand(analysis, position, &failure),
-            continues: is_retried(decision) || is_redriven_later,
+            continues: runs_again(decision) || is_redriven_later,
             is_selected,
+            calls,
+            accepts_changed_calls,
             recorded: Some(original),
         })
     }
@@ -529,7 +571,7 @@ impl<'a> Events<'a> {
         stored: Option<&StoredRecord>,
     ) {
         let last_attempt = match attempt.clocks {
-            Some(clocks) if is_retried(attempt.decision) => Some(LastAttempt {
+            Some(clocks) if runs_again(attempt.decision) => Some(LastAttempt {
                 key: key_hash(stored.and_then(|stored| stored.record.key()).unwrap_or_default()),
                 processing: clocks.processing,
                 decisions: commit.offset,
@@ -721,6 +763,8 @@ impl From<UnrecordedRecord> for Attempt {
             failure_may_stand: false,
             continues: false,
             is_selected,
+            calls: None,
+            accepts_changed_calls: false,
             recorded: None,
         }
     }
@@ -736,9 +780,14 @@ impl Attempt {
         self.recorded.as_ref().is_some_and(|recorded| recorded.is_redriven)
     }
 
-    /// Whether it is neither a retry nor a redrive.
+    /// Whether it follows a failed attempt, or a run that has waited for an HTTP call.
+    pub(super) fn is_continuation(&self) -> bool {
+        self.number > 1 || self.recorded.as_ref().is_some_and(|recorded| recorded.is_resumed)
+    }
+
+    /// Whether it is the module's first run at its record.
     pub(super) fn is_first(&self) -> bool {
-        self.number <= 1 && !self.is_redriven()
+        !self.is_continuation() && !self.is_redriven()
     }
 
     /// The recorded timer that leaves the state with this attempt. Its retries and redrives read it from its record.

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Result;
 use super::amendments::{Amendment, RepairEntry};
+use super::calls::CallConflicts;
 use super::compare::ReplayedOutcome;
 use super::downstream::{is_last_value, is_missed};
 use super::history::{RecordedCommit, is_dead_letter};
@@ -42,6 +43,7 @@ pub(super) struct Findings {
     /// The topics with retracted delayed outputs that may be pending.
     pub(super) topics_with_delays: BTreeSet<TopicName>,
     pub(super) requests: RequestChanges,
+    pub(super) call_conflicts: CallConflicts,
     last_values: Arc<Mutex<LastValues>>,
     /// The commit that is being replayed, and the number of its successful attempts that have not been.
     unreplayed_in_commit: (Csn, usize),
@@ -105,6 +107,7 @@ impl Findings {
                 added: SpillMap::new(db),
                 count: 0,
             },
+            call_conflicts: CallConflicts::default(),
             last_values,
             unreplayed_in_commit: (Csn::ZERO, 0),
             omitted: None,

@@ -390,6 +390,7 @@ impl<'a> LaneReplay<'a> {
     ) -> Result<()> {
         let job = self.job;
         job.pace()?;
+        self.check_calls(subject, current, outcomes.replayed.as_ref());
         self.compare(subject, current, &outcomes)?;
         if job.record.mode == ReplayMode::Shadow
             && let Some(replayed) = outcomes.replayed
@@ -428,7 +429,7 @@ impl<'a> LaneReplay<'a> {
     pub(super) fn complete(&mut self) -> Result<()> {
         let state = self.runner.state().flush()?;
         self.runner.restart_with(state);
-        self.events.history.shrink();
+        self.events.shrink();
         self.letters.shrink();
         self.outputs = OutputReader::new(self.job);
         self.progress.is_complete = true;
@@ -487,7 +488,14 @@ struct StepsMemory {
 impl StepsMemory {
     fn add(&mut self, event: &Event) {
         match event {
-            Event::Attempt(Attempt { stored: Some(StoredRecord { envelope, record }), .. }) => {
+            Event::Attempt(Attempt {
+                stored: Some(StoredRecord { envelope, record }),
+                calls,
+                ..
+            }) => {
+                let parts = calls.as_ref().and_then(|calls| calls.recorded_parts());
+                self.bytes +=
+                    parts.iter().flat_map(|parts| parts.values()).map(Bytes::len).sum::<usize>();
                 // The first record of a batch keeps all of it in memory. The others count too, as it may be compressed.
                 let is_new_batch = self.batches.insert(envelope.crc);
                 let value_bytes = record.value().map_or(0, <[u8]>::len);

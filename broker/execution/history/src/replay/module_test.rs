@@ -1,14 +1,15 @@
 //! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
 
 mod lane;
-mod requests;
+mod responses;
 
 use logmill_catalog::settings::{ResolvedSettings, rejected};
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
-    Clocks, DeploymentSpec, Envelope, EventTime, FailureReason, Message, ModuleLimits, Offset,
-    Output, Record, RecordBatch, Timer, Timestamp, TopicName, World, without_source_positions,
+    Clocks, DeploymentSpec, Envelope, EventTime, FailureReason, HttpCall, Message, ModuleLimits,
+    Offset, Output, Record, RecordBatch, Timer, Timestamp, TopicName, World,
+    without_source_positions,
 };
 use logmill_runtime::modules::handler::Guest;
 use logmill_runtime::modules::outputs::Grants;
@@ -25,7 +26,7 @@ use crate::CatalogError;
 use crate::{Error, StateError};
 use lane::TestLane;
 
-pub use requests::TestResponse;
+pub use responses::{TestResponse, TestResponses};
 
 /// A module under test. Each of its sources has one partition, and time passes only on request.
 pub struct ModuleTest {
@@ -71,6 +72,8 @@ pub struct TestedAttempt {
     pub reason: Option<String>,
     /// The retry delay that the module requested, in milliseconds.
     pub after_ms: Option<u64>,
+    /// The HTTP calls that it has sent, without those whose stored responses it has reused.
+    pub calls: Vec<HttpCall>,
 }
 
 impl ModuleTest {
@@ -233,7 +236,7 @@ impl ModuleTest {
     }
 
     /// Its state by source, key and name, without the rows of tables; `None` for a router or filter. A stream
-    /// module's keys of the `state` interface precede its entries.
+    /// module's keys of the `lane-state` interface precede its entries.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -241,27 +244,18 @@ impl ModuleTest {
         self.lane().map(TestLane::values).transpose()
     }
 
-    /// The method and URL of its oldest HTTP request that awaits a response.
-    #[must_use]
-    pub fn oldest_request(&self) -> Option<&str> {
-        self.lane()?.requests.oldest()
-    }
-
-    /// Responds to an HTTP request; `None` if no pending one matches. The result has the attempt to send it,
-    /// and its reply record, if any. After the verdict `retry`, the request is still pending.
-    ///
-    /// # Errors
-    /// If the content type is not a valid header value.
-    pub fn respond(&mut self, response: &TestResponse) -> Result<Option<TestedRecord>, Error> {
-        let now = self.now;
-        self.lane_mut().map_or(Ok(None), |lane| lane.requests.respond(response, now))
+    /// Answers the module's HTTP calls with these responses, including those that are added later.
+    pub fn set_responses(&mut self, responses: TestResponses) {
+        if let Some(lane) = self.lane_mut() {
+            lane.runner.set_responses(responses);
+        }
     }
 
     /// Copies a record if its topic is a table, and handles it until it is settled if that is a source. Retries are immediate
     /// and move no clock. Returns `None` if the topic is not a source.
     ///
     /// # Errors
-    /// If the module's `init` fails, its state is full, or the record of a table has no valid key.
+    /// If the module's `init` fails, its state is full, a call has no response, or the record of a table has no valid key.
     pub fn handle(
         &mut self,
         topic: &TopicName,
@@ -357,12 +351,12 @@ fn output(write: RecordWrite) -> (TopicName, Record, u8) {
 }
 
 fn attempt(verdict: TracedVerdict) -> TestedAttempt {
-    TestedAttempt { verdict, reason: None, after_ms: None }
+    TestedAttempt { verdict, reason: None, after_ms: None, calls: Vec::new() }
 }
 
 impl From<ReplayedOutcome> for TestedRecord {
     fn from(handled: ReplayedOutcome) -> Self {
-        let ReplayedOutcome { decision, outputs, failures, drop_reason, .. } = handled;
+        let ReplayedOutcome { decision, outputs, failures, drop_reason, sent_calls, .. } = handled;
         let failures_len = failures.len();
         let mut attempts: Vec<_> = failures
             .iter()
@@ -379,11 +373,14 @@ impl From<ReplayedOutcome> for TestedRecord {
                 };
                 let verdict =
                     if is_last { TracedVerdict::DeadLetter } else { TracedVerdict::Retry };
-                TestedAttempt { verdict, reason: Some(reason), after_ms }
+                TestedAttempt { reason: Some(reason), after_ms, ..attempt(verdict) }
             })
             .collect();
         if !matches!(decision, Decision::DeadLettered(_)) {
             attempts.push(TestedAttempt { reason: drop_reason, ..attempt(decision.into()) });
+        }
+        for (number, call) in sent_calls {
+            attempts[number as usize - 1].calls.push(call);
         }
         let failures = failures.into_iter().map(|(failure, _)| failure).collect();
         Self { attempts, outputs: outputs.into_iter().map(output).collect(), failures }

@@ -36,6 +36,7 @@ use parking_lot::Mutex;
 
 use super::amendments::RepairEntry;
 use super::analysis::Analysis;
+use super::calls::CallConflicts;
 use super::downstream;
 use super::events::Selection;
 use super::job::{Job, POLL_INTERVAL};
@@ -303,6 +304,7 @@ impl<'a> Repair<'a> {
         self.job.in_parallel(&mut self.lanes, |lane| {
             lane.run_round(&context, &analyses[&lane.replay.id.source])
         })?;
+        CallConflicts::check(self.lanes.iter_mut().map(|lane| &lane.findings().call_conflicts))?;
 
         self.summary = RepairSummary::default();
         for lane in &mut self.lanes {

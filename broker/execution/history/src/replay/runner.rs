@@ -24,6 +24,7 @@ use super::claims::ReplayClaims;
 use super::compare::{ReplayedOutcome, timer_identity};
 use super::events::Step;
 use super::job::Job;
+use super::module_test::TestResponses;
 use super::version::Version;
 use super::{Result, consumer_of, plan, rejected};
 use crate::Error;
@@ -117,6 +118,11 @@ impl Runner {
             Arc::make_mut(&mut self.consumer).inputs[input].topic.clone_from(topic);
             self.driver().consumer = Arc::clone(&self.consumer);
         }
+    }
+
+    /// Answers HTTP calls with these responses, in a module test.
+    pub(super) fn set_responses(&mut self, responses: TestResponses) {
+        self.driver().responses = responses;
     }
 
     /// The memory of the instance, in bytes.

@@ -96,6 +96,8 @@ impl Traces {
                 verdict: TracedVerdict::Duplicate,
                 reason: None,
                 ts,
+                call_result: None,
+                call: None,
                 outputs: vec![TracedOutput {
                     delayed: false,
                     http: false,

@@ -4,26 +4,31 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::limits::{DETAIL_BYTES_MAX, HOPS_MAX};
+use logmill_model::limits::{CALL_OUTPUT_BYTES_MAX, DETAIL_BYTES_MAX, HOPS_MAX};
 use logmill_model::{
     Backoff, Clocks, ConsumerSpec, DeadLetter, EncodedRecord, Envelope, FailureReason, Idempotency,
-    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Output, Record,
-    RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
+    IdempotencyScope, LogLevel, Message, MisplacedKeys, NoIdempotencyKey, Offset, Order, Output,
+    Record, RecordView, RetryRequest, Timer, Timestamp, Verdict, VerdictRef,
 };
 use logmill_state::clock::Clock;
 use logmill_state::delivery::{AttemptResult, FailedRecord, InputOffset};
-use logmill_state::fingerprints;
-use logmill_state::internal::{FailedAttempts, RecordPosition, RecordWrite, VersionRecord};
+use logmill_state::fingerprints::{self, Fingerprint};
+use logmill_state::internal::{
+    CallStage, FailedAttempts, RecordPosition, RecordWrite, StoredInput, VersionRecord,
+};
 use logmill_wasm::{Attempt, CallContext, Called, Failure, Seed};
+use logmill_wire::Decision;
 use tokio::sync::Semaphore;
 
 use super::blocker::Blocker;
 use super::breaker::CircuitBreaker;
+use super::calls::CallsLoader;
 use super::spec::LaneSpec;
-use super::store::{Buffered, CallClaims, ClaimCheck};
+use super::store::{Buffered, CallClaims, CallRules, ClaimCheck, RunEnd};
 use super::stream::transit::Transit;
 use super::stream::watermarks::{LaneActivities, is_in_future};
 use super::stream::{StreamCall, StreamContext, TIMERS, fingerprint};
+use crate::calls::history::OpenHistory;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
@@ -45,6 +50,7 @@ pub struct Consumer {
     /// When the version was deployed. Passed to `init` as the current time.
     pub created_ts: Timestamp,
     pub grants: Grants,
+    pub(crate) call_rules: Arc<CallRules>,
     pub(crate) handlers: Arc<dyn HandlerFactory>,
     /// Runs before each call of the module, and may replace it.
     pub(crate) before_call: Option<BeforeCall>,
@@ -68,6 +74,7 @@ pub(crate) struct LaneContext {
     /// Limits the workers that the deployment may use at once.
     pub(crate) slots: Arc<Semaphore>,
     pub(crate) deployment_store: Arc<DeploymentStore>,
+    pub(crate) calls_loader: Arc<CallsLoader>,
     /// Shared by the lanes of a stream module whose partitions can become idle.
     pub(crate) activities: Option<Arc<LaneActivities>>,
     /// Shared by the lanes of a stream module in a cluster of several shards.
@@ -99,6 +106,8 @@ pub struct Call {
     pub failed: Option<Box<FailedAttempts>>,
     /// Set for a stream module, by [`Consumer::set_clocks`].
     pub stream: Option<StreamCall>,
+    /// Set if earlier runs at the record have made HTTP calls.
+    pub history: Option<Arc<OpenHistory>>,
 }
 
 impl Call {
@@ -119,6 +128,7 @@ impl Call {
             now,
             failed: None,
             stream: None,
+            history: None,
         }
     }
 
@@ -128,7 +138,10 @@ impl Call {
         self.record = EncodedRecord::new(&DeadLetter::original(&dead_letter));
         self.append_ts =
             DeadLetter::from_record(&dead_letter).and_then(|letter| letter.source_append_ts);
-        Self { dead_letter: Some(Box::new(dead_letter)), hops: self.hops.saturating_sub(1), ..self }
+        // A record that was stopped at the hop limit would otherwise be stopped again at once.
+        let is_at_limit = DeadLetter::is_for_hops(&dead_letter);
+        let hops = if is_at_limit { 0 } else { self.hops.saturating_sub(1) };
+        Self { dead_letter: Some(Box::new(dead_letter)), hops, ..self }
     }
 
     /// Prepares the next attempt at the same record.
@@ -170,12 +183,14 @@ pub enum CallOutcome<T> {
     Dropped(String),
     /// Skipped: an earlier record has the same idempotency key.
     Duplicate,
-    /// Skipped and dropped: the record exceeded the hop limit.
+    /// Skipped and dropped: it is the dead letter of a record that has exceeded the hop limit.
     TooManyHops,
     /// Skipped and dropped: the record's TTL has expired.
     Expired,
     /// Failed, with the retry delay that the module requested, in milliseconds.
     Failed(Failure, Option<u64>),
+    /// The module has made the HTTP call with this ticket, and must run again with its result.
+    Waiting(u32),
 }
 
 impl CallOutcome<Writes<'_>> {
@@ -190,6 +205,7 @@ impl CallOutcome<Writes<'_>> {
             Self::Dropped(_) | Self::TooManyHops => AttemptResult::Dropped,
             Self::Duplicate => AttemptResult::Duplicate,
             Self::Expired => AttemptResult::Expired,
+            Self::Waiting(ticket) => AttemptResult::Waiting { ticket: *ticket },
             // The retry delay counts from the failure, not from the start of the attempt.
             Self::Failed(Failure { reason, .. }, after_ms) => {
                 AttemptResult::Failed { reason: *reason, at: now(), after_ms: *after_ms }
@@ -207,11 +223,17 @@ impl Consumer {
         settings: &ConsumerSpec,
         guest: &Guest,
     ) -> Self {
+        let grants = Grants::from_settings(&version.settings);
+        let call_rules = CallRules {
+            access: Arc::clone(&grants.http),
+            is_ordered_by_key: settings.delivery.order != Order::Partition,
+        };
         Self {
             inputs,
             stream,
             created_ts: version.created_ts,
-            grants: Grants::from_settings(&version.settings),
+            grants,
+            call_rules: Arc::new(call_rules),
             handlers: Arc::new(guest.clone()),
             before_call: None,
             idempotency: settings.idempotency.clone(),
@@ -247,8 +269,9 @@ impl Consumer {
             timer: call.timer(),
             append_ts: call.append_ts,
             number: call.attempt(),
+            is_last: call.attempt() >= spec.policy.max_attempts,
             first_failed_ts: call.failed.as_ref().map(|failed| failed.first_failed_ts),
-            now: call.now,
+            now: call.history.as_ref().map_or(call.now, |history| history.visible_time(call.now)),
             event_ts,
             clocks,
         }
@@ -292,6 +315,7 @@ impl Consumer {
             now,
             failed: None,
             stream,
+            history: None,
         }
     }
 
@@ -306,6 +330,34 @@ impl Consumer {
         }
     }
 
+    /// Describes the end of a run for its record's call history.
+    pub fn run_end(
+        &self,
+        call: &Call,
+        decision: Decision,
+        reset_ts: Option<Timestamp>,
+        reserved_claims: Vec<Fingerprint>,
+    ) -> RunEnd {
+        let stage = match decision {
+            Decision::Waiting => CallStage::Waiting,
+            Decision::Retried(_) => CallStage::Retrying,
+            Decision::DeadLettered(_) => CallStage::DeadLetter(self.spec().dlq.clone()),
+            _ => CallStage::Finished,
+        };
+        // The first call of each attempt copies the record, since a redrive may have edited it.
+        let is_resumed = call.history.as_ref().is_some_and(|history| history.arrived().is_some());
+        let input = (stage == CallStage::Waiting && !is_resumed).then(|| StoredInput {
+            record: match &call.dead_letter {
+                Some(dead_letter) => Record::clone(dead_letter),
+                None => call.record.to_record(),
+            },
+            append_ts: call.append_ts,
+            hops: call.hops,
+        });
+        let origin = Origin { edited_ts: None, ..self.origin(call, reset_ts) }.encode(0);
+        RunEnd { stage, input, origin, reserved_claims }
+    }
+
     /// Begins an attempt. Returns its outcome if the module is not to be called: the attempt has already
     /// failed, or the record is invalid, is a duplicate or exceeds the hop limit.
     #[inline]
@@ -315,19 +367,19 @@ impl Consumer {
         call: &Call,
         failure: Option<Failure>,
     ) -> Result<Option<CallOutcome<Writes<'static>>>, Blocker> {
-        store.begin(
-            self.position(call.at),
-            call.now,
-            call.record.key(),
-            self.stream.as_ref().zip(call.stream.as_ref()),
-        )?;
+        let position = self.position(call.at);
+        let stream = self.stream.as_ref().zip(call.stream.as_ref());
+        store.begin(position, call.now, call.record.key(), stream)?;
+        store.calls.begin(&self.call_rules, position, call.now, call.history.as_deref());
+        // A dead letter keeps its claims while a call is pinned, even if a reset has deleted its history.
+        if let Some(letter) = &call.dead_letter
+            && (call.history.is_some() || DeadLetter::lists_pinned_call(letter))
+        {
+            store.claims.pass_own_claims();
+        }
+
         if call.hops > HOPS_MAX {
-            let text = format!(
-                "dropped: {}: record passed through more than {HOPS_MAX} modules; check for a loop",
-                FailureReason::Hops
-            );
-            self.log(call, LogLevel::Warn, &text);
-            return Ok(Some(CallOutcome::TooManyHops));
+            return Ok(Some(self.stop_loop(call)));
         }
         if let Some(failure) = failure {
             return Ok(Some(CallOutcome::Failed(failure, None)));
@@ -338,10 +390,26 @@ impl Consumer {
         };
         match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claims.claim_declared(key))) {
             Ok(ClaimCheck::First) => Ok(None),
-            Ok(ClaimCheck::Duplicate) => Ok(Some(CallOutcome::Duplicate)),
+            Ok(ClaimCheck::Duplicate) => Ok(Some(match store.calls.find_omitted() {
+                Some(failure) => self.fail(call, failure),
+                None => CallOutcome::Duplicate,
+            })),
             Ok(ClaimCheck::Waits(wait)) => Err(Blocker::Claim(wait)),
             Err(failure) => Ok(Some(self.fail(call, failure))),
         }
+    }
+
+    /// The outcome of a record that has passed through too many modules. It becomes a dead letter, but only once: a module
+    /// that reads its own dead letters would otherwise loop forever.
+    #[cold]
+    fn stop_loop<T>(&self, call: &Call) -> CallOutcome<T> {
+        let detail =
+            format!("the record has passed through more than {HOPS_MAX} modules; check for a loop");
+        if DeadLetter::is_for_hops(&call.record) {
+            self.log(call, LogLevel::Warn, &format!("dropped a dead letter: {detail}"));
+            return CallOutcome::TooManyHops;
+        }
+        self.fail(call, Failure { reason: FailureReason::Hops, detail, instance_lost: false })
     }
 
     /// Sets the scope of a call's claims, and returns the key that the broker claims for its record.
@@ -483,7 +551,8 @@ impl Consumer {
         result
     }
 
-    /// Ends an attempt with the module's result: logs it, and checks its outputs and the state's size.
+    /// Ends a run with the module's result: logs it, and checks its outputs and the state's size. The result is ignored if
+    /// an HTTP call is pending.
     #[inline]
     pub fn conclude<'a>(
         &'a self,
@@ -491,6 +560,17 @@ impl Consumer {
         call: &Call,
         result: Result<VerdictRef<'a>, Failure>,
     ) -> Result<CallOutcome<Writes<'a>>, Blocker> {
+        if let Some(history) = store.calls.open() {
+            if store.calls.awaited().is_some() {
+                return Ok(CallOutcome::Waiting(history.next_ticket()));
+            }
+            if matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_)))
+                && let Some(failure) = store.calls.find_omitted()
+            {
+                return Ok(self.fail(call, failure));
+            }
+        }
+
         let failure = |reason, detail| Failure { reason, detail, instance_lost: false };
         Ok(match result {
             Ok(Verdict::Done(outputs)) => {
@@ -504,6 +584,9 @@ impl Consumer {
                 ) {
                     Ok(_) if store.state.exceeds(self.max_state_bytes) => {
                         return Err(self.state_full());
+                    }
+                    Ok(writes) if let Some(failure) = check_size_with_responses(store, &writes) => {
+                        self.failed(call, failure, None)
                     }
                     Ok(mut writes) => {
                         if call.stream.is_some() {
@@ -596,6 +679,19 @@ impl Consumer {
             failed,
         )
     }
+}
+
+/// Returns a failure if the outputs of a run and the responses to its calls do not fit into one commit.
+#[inline]
+fn check_size_with_responses<C>(store: &Buffered<C>, writes: &Writes<'_>) -> Option<Failure> {
+    let bytes = store.calls.open()?.history().response_bytes() + writes.bytes();
+    if bytes <= CALL_OUTPUT_BYTES_MAX {
+        return None;
+    }
+    let detail = format!(
+        "the outputs and the responses to the calls must have at most {CALL_OUTPUT_BYTES_MAX} bytes together, got {bytes}"
+    );
+    Some(Failure { reason: FailureReason::InvalidOutput, detail, instance_lost: false })
 }
 
 /// Borrows the outputs of a module's result.

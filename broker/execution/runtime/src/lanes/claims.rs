@@ -4,7 +4,11 @@
 //! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
 //! [`ClaimLookup::Held`], releases its own keys, and retries once the claimant is settled, so lanes
 //! cannot deadlock.
+//!
+//! A record that waits for an unsafe HTTP [call](crate::calls) may take hours, so it does not hold its keys. They are *reserved*
+//! for it instead, and other records find them taken. Its call history makes that durable.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
@@ -34,6 +38,8 @@ pub struct Claims {
 #[derive(Debug, Default)]
 struct InFlight {
     held: HashTable<(Fingerprint, Claimant)>,
+    /// The record that each reserved key belongs to.
+    reserved: HashMap<Fingerprint, RecordPosition>,
     /// How many more keys may be held before the budget is checked again.
     admitted: u64,
 }
@@ -99,14 +105,43 @@ impl Claims {
         if let Some(claim) = window.get(key, now) {
             return ClaimLookup::Seen(claim.record);
         }
-        if in_flight.admitted == 0 {
-            let room = window.room(now).saturating_sub(in_flight.held.len() as u64);
-            in_flight.admitted = room.min(ADMITTED_MAX);
+        match in_flight.reserved.get(&key) {
+            Some(owner) if *owner != by.record => return ClaimLookup::Seen(*owner),
+            // The key was admitted before it was reserved.
+            Some(_) => {}
+            None => {
+                if in_flight.admitted == 0 {
+                    let taken = in_flight.held.len() + in_flight.reserved.len();
+                    let room = window.room(now).saturating_sub(taken as u64);
+                    in_flight.admitted = room.min(ADMITTED_MAX);
+                }
+                if in_flight.admitted == 0 {
+                    return ClaimLookup::Full;
+                }
+                in_flight.admitted -= 1;
+            }
         }
-        let Some(admitted) = in_flight.admitted.checked_sub(1) else { return ClaimLookup::Full };
-        in_flight.admitted = admitted;
         in_flight.held.insert_unique(key.hash(), (key, by), |entry| entry.0.hash());
         ClaimLookup::First
+    }
+
+    /// Replaces all reserved keys, each with its record.
+    pub(super) fn replace_reserved(&self, reserved: Vec<(Fingerprint, RecordPosition)>) {
+        self.in_flight.lock().reserved = reserved.into_iter().collect();
+    }
+
+    /// Reserves some keys for a record, and ends its reservation of others.
+    pub(super) fn update_reserved(
+        &self,
+        record: RecordPosition,
+        reserved: &[Fingerprint],
+        released: &[Fingerprint],
+    ) {
+        let mut in_flight = self.in_flight.lock();
+        in_flight.reserved.extend(reserved.iter().map(|key| (*key, record)));
+        for key in released {
+            in_flight.reserved.remove(key);
+        }
     }
 
     /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
@@ -140,6 +175,8 @@ pub struct HeldKeys {
     claims: Arc<Claims>,
     lane: PartitionId,
     keys: Vec<StoredKey>,
+    /// Keys that the run holds only until they are reserved. Its commit does not store them as claims.
+    to_reserve: Vec<StoredKey>,
     /// Number of keys that belong to the run.
     kept: usize,
     /// Size of the current call's keys, in bytes.
@@ -148,11 +185,11 @@ pub struct HeldKeys {
 
 impl HeldKeys {
     pub fn none(claims: Arc<Claims>, lane: PartitionId) -> Self {
-        Self { claims, lane, keys: Vec::new(), kept: 0, call_bytes: 0 }
+        Self { claims, lane, keys: Vec::new(), to_reserve: Vec::new(), kept: 0, call_bytes: 0 }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.keys.is_empty() && self.to_reserve.is_empty()
     }
 
     /// Size of the current call's keys, in bytes.
@@ -168,13 +205,35 @@ impl HeldKeys {
         now: Timestamp,
     ) -> (Fingerprint, ClaimLookup) {
         let fingerprint = Fingerprint::from_key(key);
-        let by = Claimant { lane: self.lane, record };
-        let lookup = self.claims.try_claim(fingerprint, by, now);
+        let lookup = self.try_claim_fingerprint(fingerprint, record, now);
         if lookup == ClaimLookup::First {
-            self.call_bytes += HELD_OVERHEAD_BYTES + key.len();
-            self.keys.push(StoredKey { fingerprint, record, time: StoredKey::TIME_OF_ENTRY });
+            self.call_bytes += key.len();
         }
         (fingerprint, lookup)
+    }
+
+    /// Claims the key with this fingerprint for a record.
+    #[inline]
+    pub(super) fn try_claim_fingerprint(
+        &mut self,
+        fingerprint: Fingerprint,
+        record: RecordPosition,
+        now: Timestamp,
+    ) -> ClaimLookup {
+        let lookup = self.claims.try_claim(fingerprint, Claimant { lane: self.lane, record }, now);
+        if lookup == ClaimLookup::First {
+            self.call_bytes += HELD_OVERHEAD_BYTES;
+            self.keys.push(StoredKey { fingerprint, record, time: StoredKey::TIME_OF_ENTRY });
+        }
+        lookup
+    }
+
+    /// Keeps holding the call's keys without committing them, and returns them.
+    pub(super) fn reserve_call(&mut self) -> Vec<Fingerprint> {
+        let keys = self.keys.split_off(self.kept);
+        self.to_reserve.extend(&keys);
+        self.call_bytes = 0;
+        keys.iter().map(|key| key.fingerprint).collect()
     }
 
     /// Moves the call's keys to the run; returns their size, in bytes.
@@ -200,8 +259,10 @@ impl HeldKeys {
 
 impl Drop for HeldKeys {
     fn drop(&mut self) {
-        if !self.keys.is_empty() {
-            self.claims.release(&self.keys);
+        for keys in [&self.keys, &self.to_reserve] {
+            if !keys.is_empty() {
+                self.claims.release(keys);
+            }
         }
     }
 }

@@ -169,7 +169,7 @@ impl Lane {
 
     /// Whether new records and due entries may be handled.
     pub(super) fn accepts_new(&self) -> bool {
-        self.drivers.has_room()
+        self.drivers.has_room() && !self.calls.is_saturated
     }
 
     /// The earliest due time that the wall clock reaches.

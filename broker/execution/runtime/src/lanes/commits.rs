@@ -79,6 +79,7 @@ impl Lane {
             && result.blocker.is_none()
             // The retry of a timer reads its record.
             && !result.has_failed_timers
+            && !result.frees_claims
             && result.failures.after(self.context.breaker.length()) == 0
             && self.records_max == self.context.run_records
             && self.poison.is_empty()
@@ -197,6 +198,7 @@ impl Lane {
             self.store.state.apply(&state, state_bytes, logged.unwrap_or_default());
         }
         self.store.state.set_revision(revision);
+        self.apply_call_updates(result.calls);
         drop(claims);
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);

@@ -11,6 +11,7 @@ use logmill_state::database::Database;
 use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
+use crate::calls::pending::PendingCalls;
 use crate::lanes::claims::Claims;
 use crate::requests::tries::RequestTries;
 use swap::Swaps;
@@ -23,6 +24,8 @@ pub struct DeploymentStore {
     pub swaps: Swaps,
     /// Which of the deployment's unfinished HTTP requests may have arrived.
     pub request_tries: Arc<RequestTries>,
+    /// The HTTP calls that the deployment's records wait for.
+    pub calls: Arc<PendingCalls>,
     claims: OnceLock<Arc<Claims>>,
 }
 
@@ -34,6 +37,7 @@ impl DeploymentStore {
             deployment,
             swaps: Swaps::default(),
             request_tries: Arc::default(),
+            calls: Arc::default(),
             state,
             claims: OnceLock::new(),
         }

@@ -154,11 +154,8 @@ impl<T> CommitPipeline<T> {
         if commit.appends.is_empty() {
             return Ok(Ok(Reach::default()));
         }
-        // The lane of a module's HTTP requests writes responses, which cannot be requested again.
-        let is_requests = self.lane.source.topic.is_internal();
-        let on_failure = if is_requests { OnFailure::Store } else { OnFailure::Reject };
         let table = self.rules.table();
-        match self.rules.apply(&table, &mut commit.appends, on_failure).await {
+        match self.rules.apply(&table, &mut commit.appends, OnFailure::Reject).await {
             Ok((_, reach)) => Ok(Ok(reach)),
             Err(Error::State(StateError::ShuttingDown)) => Err(StateError::ShuttingDown.into()),
             Err(error) => Ok(Err(to_rejection(error))),
@@ -298,6 +295,14 @@ impl<T> CommitPipeline<T> {
                 counter!("logmill_lane_failed_attempts_total", "deployment" => deployment(), "cause" => cause)
                     .increment(count);
             }
+        }
+        if after.calls > before.calls {
+            counter!("logmill_http_calls_total", "deployment" => deployment())
+                .increment(after.calls - before.calls);
+        }
+        if after.failed_calls > before.failed_calls {
+            counter!("logmill_http_failed_calls_total", "deployment" => deployment())
+                .increment(after.failed_calls - before.failed_calls);
         }
         counter!("logmill_lane_outputs_total", "deployment" => deployment())
             .increment(after.outputs - before.outputs);

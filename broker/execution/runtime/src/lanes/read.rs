@@ -7,14 +7,14 @@ use std::sync::{Arc, OnceLock};
 use logmill_log::StoredBatch;
 use logmill_model::{Csn, EventTime, Offset, PartitionId, Timestamp};
 use logmill_state::delivery::{Delivery, InputOffset, LaneDelivery as _};
-use logmill_state::internal::RecordPosition;
+use logmill_state::internal::{ParkedRecord, RecordPosition};
 use logmill_wire::LostOffsets;
 
 use super::source::{corruption, covers};
 use super::stream::TIMERS;
 use super::stream::watermarks::is_in_future;
 use super::{Flow, Interrupt, Lane};
-use crate::limits::{DUE_BATCHES_MAX, READ_BYTES_MAX};
+use crate::limits::{CALLING_READ_BYTES_MAX, DUE_BATCHES_MAX, READ_BYTES_MAX};
 use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
 
@@ -35,10 +35,17 @@ pub(super) struct Batches {
 #[derive(Clone, Copy)]
 pub(super) struct DueRecord {
     pub(super) at: InputOffset,
+    /// `None` if the record is read from its call history.
+    pub(super) in_batch: Option<InBatch>,
+}
+
+/// Where a due record is among the batches of a run.
+#[derive(Clone, Copy)]
+pub(super) struct InBatch {
     /// An index into [`Batches::due_batches`].
     pub(super) batch: usize,
-    /// Its offset in that batch's partition, which differs for a dead letter.
-    pub(super) stored_offset: Offset,
+    /// The offset in that batch's partition, which differs from the record's for a dead letter.
+    pub(super) offset: Offset,
 }
 
 /// The first unread batches of a lane's inputs.
@@ -182,7 +189,7 @@ impl Lane {
     pub(super) async fn read(&mut self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = self.read_due(due).await?;
         // Settling due records may make room. A redriven record also needs the new ones for its clocks.
-        if self.drivers.has_room() || batches.has_due() {
+        if !self.calls.is_saturated && (self.drivers.has_room() || batches.has_due()) {
             batches.new = Some(self.read_new().await?);
         }
         // Last, so that a record finds the rows that were written before it.
@@ -205,11 +212,13 @@ impl Lane {
             behind
                 .extend((next < inputs[input].end).then_some(InputOffset { input, offset: next }));
         }
+        let is_calling = self.drivers.calling_records() > 0;
+        let bytes_max = if is_calling { CALLING_READ_BYTES_MAX } else { READ_BYTES_MAX };
         let mut read_ahead = std::mem::take(&mut self.read_ahead);
         for from in &behind {
             let mut read = read_ahead.remove(&from.input).unwrap_or_default();
             if !read.advance(from.offset) {
-                let batches = self.read_at(*from, READ_BYTES_MAX / behind.len()).await?;
+                let batches = self.read_at(*from, bytes_max / behind.len()).await?;
                 read.batches = SharedBatches::new(batches);
             }
             inputs[from.input].batches = read.batches.clone();
@@ -223,6 +232,11 @@ impl Lane {
         let mut bytes = 0;
         for at in due.iter().copied() {
             let driver = &self.drivers[at.input];
+            let parked = driver.delivery.parked_record(at.offset);
+            if parked.is_some_and(|parked| parked.calls.is_some()) {
+                batches.due.push(DueRecord { at, in_batch: None });
+                continue;
+            }
             let dead_letter = driver.dead_letter_of(at.offset);
             let position = dead_letter.unwrap_or_else(|| driver.source.position(at.offset));
             let mut read = batches.due_batches.iter();
@@ -244,7 +258,8 @@ impl Lane {
                 bytes += stored.bytes();
                 batches.due_batches.push(stored);
             }
-            batches.due.push(DueRecord { at, batch, stored_offset: position.offset });
+            let in_batch = Some(InBatch { batch, offset: position.offset });
+            batches.due.push(DueRecord { at, in_batch });
         }
         Continue(batches)
     }
@@ -331,8 +346,10 @@ impl Lane {
     /// Returns an input's next unreadable offsets, if an operator has accepted their loss.
     pub(super) fn accepted_loss(&self, due: &[InputOffset]) -> Option<(usize, LostOffsets)> {
         let next = self.drivers.iter().map(|driver| driver.delivery.cursor().next).enumerate();
-        let due =
-            due.iter().filter(|at| self.drivers[at.input].dead_letter_of(at.offset).is_none());
+        let due = due.iter().filter(|at| {
+            let parked = self.drivers[at.input].delivery.parked_record(at.offset);
+            parked.is_none_or(ParkedRecord::is_in_source)
+        });
         next.chain(due.map(|at| (at.input, at.offset))).find_map(|(input, from)| {
             Some((input, self.drivers[input].source.accepted_loss(from)?))
         })

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::Lane;
+use super::call::LaneContext;
 use crate::{Error, StateError};
 
 impl Lane {
@@ -11,15 +12,18 @@ impl Lane {
         loop {
             let recovery = async {
                 self.context.deployment_store.recover(&self.db).await?;
-                self.store
-                    .claims
-                    .loss()
-                    .map_or(Ok(()), |why| Err(StateError::Quarantined(why).into()))
+                if let Some(why) = self.store.claims.loss() {
+                    return Err(StateError::Quarantined(why).into());
+                }
+                let LaneContext { calls_loader, deployment_store, .. } = &*self.context;
+                let access = &self.context.call_rules.access;
+                Ok(calls_loader.load(&self.db, deployment_store, access).await?)
             };
             match self.home().stop.run_until_cancelled(recovery).await {
                 None => return Break(()),
                 Some(Ok(())) => {
                     self.publish_revision();
+                    self.calls.inbox.announce();
                     return Continue(());
                 }
                 // An accepted loss takes effect only after a restart.

@@ -7,6 +7,7 @@
 mod batch;
 mod blocker;
 mod budget;
+mod calls;
 mod order;
 mod records;
 mod stream;
@@ -16,7 +17,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    BatchPacker, DiskLevel, FailureReason, LogLevel, Offset, PartitionId, RecordView, VerdictRef,
+    BatchPacker, DeadLetter, DiskLevel, FailureReason, LogLevel, Offset, PartitionId, RecordView,
+    VerdictRef,
 };
 use logmill_state::database::Database;
 use logmill_state::delivery::{Delivery, ExpiryPolicy, InputOffset, RecordInfo, Settlement};
@@ -34,14 +36,17 @@ use super::blocker::Blocker;
 use super::breaker::FailureStreak;
 use super::call::{Call, CallOutcome, LaneContext, borrow};
 use super::read::Batches;
-use super::store::{RunStore, WriteSet};
-use super::traced::{TracedAttempt, continued_request};
+use super::store::{ReadError, RunStore, WriteSet};
+use super::traced::{TracedAttempt, continue_call, continued_request};
+use crate::calls::history::list_calls;
+use crate::calls::sweep::ObsoleteHistory;
 use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
 use crate::modules::instances::InstanceSlot;
 use crate::modules::outputs::{BatchAccumulator, Writes};
 
 pub(super) use budget::RunBudget;
+pub(super) use calls::CallUpdate;
 pub(super) use order::RunOrder;
 pub use records::OpenBatch;
 pub(super) use stream::{Observation, StreamRun};
@@ -62,6 +67,8 @@ pub(super) struct Run {
     pub(super) failed: Option<(InputOffset, Failure)>,
     /// Records that may have crashed the process, by input. They are parked, to be handled in isolation.
     pub(super) suspects: Vec<(usize, Range<Offset>)>,
+    /// The call histories that the run deletes first.
+    pub(super) obsolete_histories: Vec<ObsoleteHistory>,
     /// On a full disk, the run ends before the first record that writes anything.
     pub(super) disk_level: DiskLevel,
     /// Asked whether a delayed output has room.
@@ -88,6 +95,12 @@ pub(super) struct RunResult {
     pub(super) has_failed_timers: bool,
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
+    /// One for each record that has HTTP calls.
+    pub(super) calls: Vec<CallUpdate>,
+    /// Whether one of them frees idempotency keys that were reserved.
+    pub(super) frees_claims: bool,
+    /// Set if the state failed while the run changed a call history. Nothing of the run may be committed.
+    pub(super) aborted_by: Option<ReadError>,
     /// The outcome of each attempt; None if nothing was handled.
     pub(super) decisions: Option<DecisionsRecord>,
     /// How many records and timers were handled or parked.
@@ -163,6 +176,7 @@ impl Run {
         if let Err(blocker) = self.start(batches, now) {
             self.end_before(blocker);
         }
+        self.delete_obsolete_histories();
         let mut attempt = Attempt::default();
         while self.begin_next(&mut attempt) {
             self = self.call_batch(std::mem::take(&mut attempt));
@@ -215,7 +229,8 @@ impl Run {
         if let Some((_, failure)) = self.failed.take_if(|(at, _)| *at == call.at) {
             return Some(failure);
         }
-        let may_expire = call.dead_letter.is_none() && call.timer().is_none();
+        let may_expire =
+            call.dead_letter.is_none() && call.timer().is_none() && call.history.is_none();
         let append_ts = call.append_ts.filter(|_| may_expire)?;
         self.expiry[call.at.input].check(append_ts, call.hops, &call.record, call.now)
     }
@@ -269,7 +284,10 @@ impl Run {
         self.result.times.count(decision, duration);
         self.result.failures.count(decision);
         self.result.last = Some(call.at);
-        self.budget.bytes += self.store.settle(decision, self.result.decisions.as_mut());
+        self.budget.bytes += match self.store.calls.open() {
+            Some(_) => self.settle_with_calls(call, decision),
+            None => self.store.settle(decision, self.result.decisions.as_mut()),
+        };
         self.count_record();
         if self.result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
             self.order.is_over = true;
@@ -303,10 +321,20 @@ impl Run {
             (CallOutcome::Duplicate, _) => Decision::Duplicate,
             (CallOutcome::TooManyHops, _) => Decision::TooManyHops,
             (CallOutcome::Expired, _) => Decision::Expired,
+            (CallOutcome::Waiting(_), _) => {
+                if let Some(request) = self.store.calls.new_request() {
+                    continue_call(request, &call.record.to_record(), traced);
+                }
+                Decision::Waiting
+            }
             (CallOutcome::Failed(failure, _), Settlement::DeadLetter(failed)) => {
                 attempt = failed.attempts.max(1);
                 let reset_ts = self.deliveries[call.at.input].cursor().reset_ts;
-                self.write(call, &self.context.dead_letter(call, failure, &failed, reset_ts));
+                let mut dead_letter = self.context.dead_letter(call, failure, &failed, reset_ts);
+                if let Some(calls) = self.store.calls.open() {
+                    DeadLetter::set_calls(&mut dead_letter.record, &list_calls(calls.history()));
+                }
+                self.write(call, &dead_letter);
                 Decision::DeadLettered(failure.reason)
             }
             (CallOutcome::Failed(failure, _), _) => Decision::Retried(failure.reason),
@@ -394,7 +422,7 @@ impl Times {
             Decision::Duplicate
             | Decision::Expired
             | Decision::TooManyHops
-            | Decision::DeadLettered(FailureReason::Expired) => {}
+            | Decision::DeadLettered(FailureReason::Expired | FailureReason::Hops) => {}
             _ => {
                 self.calls += 1;
                 self.first_call = self.first_call.or(duration);

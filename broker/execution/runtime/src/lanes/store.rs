@@ -5,6 +5,7 @@
 //! are discarded and its claimed keys are released.
 
 mod backend;
+mod calls;
 mod claims;
 mod due;
 mod read_ahead;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use logmill_model::{LaneId, PartitionId, Timestamp, TopicName};
 use logmill_state::database::Database;
+use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_state::store::{LaneState, StateChanges};
 use logmill_state::views::catalog::CatalogCopy;
@@ -32,6 +34,7 @@ use claims::ClaimBuffer;
 use read_ahead::UsedNames;
 use table::Table;
 
+pub use calls::{AwaitedCall, CallRules, CallScope, RunEnd};
 pub use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub use due::{DueEntries, DueEntry, to_timer};
 pub use state::{ReadError, StateAhead, StateBuffer};
@@ -40,6 +43,9 @@ pub use state::{ReadError, StateAhead, StateBuffer};
 pub trait CallClaims: Send + 'static {
     /// Starts a record, releasing the keys of the previous one that were not kept.
     fn begin(&mut self, record: RecordPosition, now: Timestamp);
+
+    /// Lets the current record pass the claims that were committed for it when it became a dead letter with a pinned call.
+    fn pass_own_claims(&mut self) {}
 
     /// Claims the idempotency key of the record.
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
@@ -82,6 +88,7 @@ pub(crate) struct WriteSet {
 pub struct Buffered<C> {
     pub state: StateBuffer,
     pub claims: C,
+    pub calls: CallScope,
     /// Set in a stream module.
     stream: Option<StreamScope>,
     /// The buffers for the state key and the value of an entry.
@@ -96,6 +103,19 @@ pub struct Buffered<C> {
     catalog: Option<Arc<CatalogCopy>>,
     /// Under the key scope: the fingerprint of the current record's key, or why the record cannot claim.
     scope: Option<Result<u128, Failure>>,
+}
+
+/// What a run has done with the idempotency keys that are reserved for its record.
+#[derive(Debug, Default)]
+pub(crate) struct ReservedClaims {
+    /// The keys that are reserved after the run.
+    pub(crate) reserved: Vec<Fingerprint>,
+    /// The keys that no longer are.
+    pub(crate) released: Vec<Fingerprint>,
+    /// Whether the released keys become free, instead of being committed.
+    pub(crate) are_given_up: bool,
+    /// The size of the keys that are committed, in bytes.
+    pub(crate) bytes: usize,
 }
 
 /// Which changes of a record are kept.
@@ -236,6 +256,37 @@ impl RunStore {
         bytes
     }
 
+    /// Decides what becomes of the idempotency keys that are reserved for a record with calls. Call it before
+    /// [`settle`](Self::settle).
+    ///
+    /// A record that sends an unsafe call reserves the keys that it has claimed, so that its duplicates are skipped while it
+    /// waits. The keys are committed if the record takes effect, or if it fails while that call may have had an effect.
+    pub(crate) fn settle_reserved_claims(&mut self, decision: Decision) -> ReservedClaims {
+        let history = self.calls.open().expect("the run has calls").history();
+        let mut keys = history.reserved_claims.clone();
+        let is_pinned_failure =
+            matches!(decision, Decision::DeadLettered(_)) && history.has_pinned();
+        match decision {
+            Decision::Waiting | Decision::Retried(_) => {
+                if self.calls.awaited().is_some_and(|call| !call.stored.is_safe) {
+                    self.claims.reserve_call(&mut keys);
+                }
+                ReservedClaims { reserved: keys, ..ReservedClaims::default() }
+            }
+            _ if kept(decision) != Kept::Nothing || is_pinned_failure => {
+                if is_pinned_failure {
+                    self.claims.release_keys();
+                }
+                let bytes = self.claims.commit_reserved(&keys);
+                ReservedClaims { released: keys, bytes, ..ReservedClaims::default() }
+            }
+            _ => {
+                let are_given_up = !keys.is_empty();
+                ReservedClaims { released: keys, are_given_up, ..ReservedClaims::default() }
+            }
+        }
+    }
+
     /// Takes the changes of the run.
     pub(crate) fn take(&mut self) -> WriteSet {
         let (state, state_bytes) = self.state.take();
@@ -250,6 +301,7 @@ pub fn kept(decision: Decision) -> Kept {
         Decision::Duplicate
         | Decision::TooManyHops
         | Decision::Expired
+        | Decision::Waiting
         | Decision::Retried(_)
         | Decision::DeadLettered(_) => Kept::Nothing,
     }
@@ -257,19 +309,18 @@ pub fn kept(decision: Decision) -> Kept {
 
 impl<C> Buffered<C> {
     pub fn new(state: StateBuffer, claims: C) -> Self {
-        let (stream, entry_key, entry_value, used) = Default::default();
-        let (read_error, is_spread, catalog, scope) = Default::default();
         Self {
             state,
             claims,
-            stream,
-            entry_key,
-            entry_value,
-            used,
-            read_error,
-            is_spread,
-            catalog,
-            scope,
+            calls: CallScope::default(),
+            stream: None,
+            entry_key: Vec::new(),
+            entry_value: Vec::new(),
+            used: UsedNames::default(),
+            read_error: None,
+            is_spread: false,
+            catalog: None,
+            scope: None,
         }
     }
 

@@ -48,6 +48,7 @@ use super::driver::LaneChannels;
 use super::redrive::Redrive;
 use super::spec::LaneSpec;
 use super::status::SharedStatus;
+use super::store::CallRules;
 use super::stream::StreamContext;
 use super::*;
 use crate::lanes::deployment_store::DeploymentStore;
@@ -301,11 +302,14 @@ impl Bench {
             tracer: None,
         };
         self.db.keys.claims(LANE.deployment).unwrap().set_window(self.window_ms);
+        let grants = Grants::new(&[OutputGrant { alias: None, topic: name("out") }]);
+        let call_rules = CallRules { access: Arc::clone(&grants.http), is_ordered_by_key: false };
         let consumer = Consumer {
             inputs: inputs.iter().map(spec).collect(),
             stream,
             created_ts: Timestamp(0),
-            grants: Grants::new(&[OutputGrant { alias: None, topic: name("out") }]),
+            grants,
+            call_rules: Arc::new(call_rules),
             handlers,
             before_call: None,
             scope: logmill_model::IdempotencyScope::Topic,
@@ -324,6 +328,9 @@ impl Bench {
             slots: Arc::new(tokio::sync::Semaphore::new(1)),
             deployment_store: Arc::clone(&self.deployment_store),
             activities: None,
+            calls_loader: Arc::new(calls::CallsLoader::new(vec![
+                inputs.iter().map(|input| input.0.source).collect(),
+            ])),
         };
         let driver = |input: &(LaneId, &str)| {
             let cursor = self.db.views.cursor(input.0).unwrap();

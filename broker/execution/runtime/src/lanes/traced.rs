@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use logmill_model::limits::PRODUCED_HEADERS_MAX;
-use logmill_model::{Header, Offset, Record, RecordView, Timestamp};
+use logmill_model::{Header, HttpHeaderValue, HttpOutput, Offset, Record, RecordView, Timestamp};
 use logmill_state::clock::Clock;
 use logmill_state::internal::RecordWrite;
 use logmill_state::seed::mix;
@@ -80,19 +80,40 @@ pub(super) fn continued_request(
     source: &Record,
     attempt: Option<&TracedAttempt>,
 ) -> Option<RecordWrite> {
-    let mut context = trace_headers(source);
     let own = &request.record.headers;
-    let is_set = |added: &Header| own.iter().any(|set| set.name.eq_ignore_ascii_case(&added.name));
-    if context.is_empty()
-        || context.iter().any(is_set)
-        || own.len() + context.len() > PRODUCED_HEADERS_MAX
-    {
+    let context = trace_context(own.iter().map(|header| header.name.as_str()), source, attempt);
+    if context.is_empty() || own.len() + context.len() > PRODUCED_HEADERS_MAX {
         return None;
-    }
-    if let Some(attempt) = attempt {
-        attempt.propagate(&mut context);
     }
     let mut request = request.clone();
     request.record.headers.extend(context);
     Some(request)
+}
+
+/// Adds the trace context of its `source` record to the request of a call, unless the module has set one itself.
+pub(super) fn continue_call(
+    request: &mut HttpOutput,
+    source: &Record,
+    attempt: Option<&TracedAttempt>,
+) {
+    let own = request.headers.iter().map(|(name, _)| name.as_str());
+    for header in trace_context(own, source, attempt) {
+        request.headers.push((header.name, HttpHeaderValue::Text(header.value)));
+    }
+}
+
+/// The headers that continue the trace of a record in a request. There are none if the request has one of their names.
+fn trace_context<'a>(
+    mut own_names: impl Iterator<Item = &'a str>,
+    source: &Record,
+    attempt: Option<&TracedAttempt>,
+) -> Vec<Header> {
+    let mut context = trace_headers(source);
+    if own_names.any(|own| context.iter().any(|added| own.eq_ignore_ascii_case(&added.name))) {
+        return Vec::new();
+    }
+    if let Some(attempt) = attempt {
+        attempt.propagate(&mut context);
+    }
+    context
 }

@@ -1,5 +1,6 @@
 //! The outputs of modules: resolves their topics, checks them, and packs them into batches. Pure.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,9 +11,9 @@ use logmill_catalog::egress::url::host_of;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     BatchBuilder, DeliverAt, DeploymentId, DeploymentSpec, FailureReason, Header, HeaderRef,
-    HeaderRole, HttpOutput, Idempotency, Output, OutputGrant, OutputRef, OutputSources,
-    PartitionId, Record, RecordBatch, RecordIndex, RecordParts, RecordView, Timestamp, TopicName,
-    limits,
+    HeaderRole, HttpOutput, Idempotency, Output, OutputGrant, OutputOptions, OutputRef,
+    OutputSources, PartitionId, Record, RecordBatch, RecordIndex, RecordParts, RecordView,
+    TTL_HEADER, Timestamp, TopicName, limits,
 };
 use logmill_state::Append;
 use logmill_state::internal::{RecordWrite, ScheduleRecord};
@@ -27,6 +28,8 @@ use crate::requests::origin::key_of;
 pub(crate) struct WriteRef<'a> {
     pub(crate) topic: &'a TopicName,
     record: RecordParts<'a>,
+    /// The control headers that the output's options stand for. They follow those of `record`.
+    controls: Vec<Header>,
     hops: u8,
     pub(crate) deliver_at: Option<Timestamp>,
     has_custom_time: bool,
@@ -35,16 +38,36 @@ pub(crate) struct WriteRef<'a> {
 impl<'a> From<&'a RecordWrite> for WriteRef<'a> {
     fn from(write: &'a RecordWrite) -> Self {
         let RecordWrite { ref topic, ref record, hops, deliver_at, has_custom_time } = *write;
-        Self { topic, record: record.into(), hops, deliver_at, has_custom_time }
+        Self {
+            topic,
+            record: record.into(),
+            controls: Vec::new(),
+            hops,
+            deliver_at,
+            has_custom_time,
+        }
     }
 }
 
-impl<'a> WriteRef<'a> {
+impl WriteRef<'_> {
+    /// The record with all its headers.
+    #[inline]
+    fn record(&self) -> Cow<'_, RecordParts<'_>> {
+        let mut record = Cow::Borrowed(&self.record);
+        if !self.controls.is_empty() {
+            record.to_mut().headers.extend(self.controls.iter().map(Header::borrowed));
+        }
+        record
+    }
+
     /// A copy with one more header; `None` if it has one of that name.
-    pub(crate) fn with_default_header(&self, header: &'a Header) -> Option<Self> {
-        let mut write = self.record.find_header(&header.name).is_none().then(|| self.clone())?;
-        write.record.headers.push(header.borrowed());
-        Some(write)
+    pub(crate) fn with_default_header<'s>(&'s self, header: &'s Header) -> Option<WriteRef<'s>> {
+        if self.record.find_header(&header.name).is_some() {
+            return None;
+        }
+        let mut record = self.record().into_owned();
+        record.headers.push(header.borrowed());
+        Some(WriteRef { record, controls: Vec::new(), ..*self })
     }
 }
 
@@ -60,6 +83,14 @@ pub struct Writes<'a> {
 }
 
 impl Writes<'_> {
+    /// Their encoded size, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let outputs =
+            self.outputs.iter().map(|(_, write)| BatchBuilder::encoded_bytes(&*write.record()));
+        let requests = self.requests.iter().map(|write| BatchBuilder::encoded_bytes(&write.record));
+        outputs.chain(requests).sum()
+    }
+
     /// Their [`OutputsHash`].
     pub fn hash(&self) -> Option<u32> {
         self.hash_each(|_| {})
@@ -81,10 +112,10 @@ impl Writes<'_> {
     /// Copies them out of the module's verdict.
     pub fn into_owned(self) -> Vec<RecordWrite> {
         let outputs = self.outputs.into_iter().map(|(_, write)| {
-            let WriteRef { topic, record, hops, deliver_at, has_custom_time } = write;
+            let WriteRef { topic, hops, deliver_at, has_custom_time, .. } = write;
             RecordWrite {
                 topic: topic.clone(),
-                record: record.to_owned_record(),
+                record: write.record().to_owned_record(),
                 hops,
                 deliver_at,
                 has_custom_time,
@@ -99,7 +130,7 @@ impl Writes<'_> {
 pub struct Grants {
     /// Sorted.
     by_name: Vec<(String, TopicName)>,
-    http: Arc<HttpAccess>,
+    pub(crate) http: Arc<HttpAccess>,
 }
 
 impl Grants {
@@ -176,7 +207,7 @@ impl Grants {
             requests: Vec::new(),
             were_sent: false,
         };
-        for (index, OutputRef { topic, mut record }) in outputs.into_iter().enumerate() {
+        for (index, OutputRef { topic, mut record, options }) in outputs.into_iter().enumerate() {
             if topic == Some(HttpOutput::TOPIC) {
                 record.create_ts = now;
                 let mut request = self.request(&record.to_owned_record())?;
@@ -187,63 +218,36 @@ impl Grants {
             }
             let (grant, topic) = self.resolve(topic)?;
             record.create_ts = input_ts;
-            let mut write =
-                WriteRef { topic, record, hops, deliver_at: None, has_custom_time: false };
-            if !write.record.headers.is_empty() {
-                Self::apply_controls(
-                    index,
-                    &mut write,
-                    input.find_header(Idempotency::HEADER),
-                    now,
-                )?;
+            // Only the options control an output. The role is stored, so copies, delays and recovery agree.
+            for header in &mut record.headers {
+                if is_control(header) {
+                    header.role = HeaderRole::Data;
+                }
             }
-            check(index, &write.record)?;
+            let mut write = WriteRef {
+                topic,
+                record,
+                controls: Vec::new(),
+                hops,
+                deliver_at: None,
+                has_custom_time: false,
+            };
+            if let Some(options) = options {
+                apply_options(index, &mut write, *options, now)?;
+            }
+            check(index, &write.record())?;
             writes.outputs.push((grant, write));
         }
         Ok(writes)
-    }
-
-    /// Interprets the control headers of an output that has the create time of its input.
-    fn apply_controls(
-        index: usize,
-        write: &mut WriteRef<'_>,
-        input_key: Option<&[u8]>,
-        now: Timestamp,
-    ) -> Result<(), Failure> {
-        let RecordParts { headers, create_ts, .. } = &mut write.record;
-        let due = take_time(index, headers, DeliverAt::HEADER)?;
-        if let Some(Err(error)) = due.map(|due| DeliverAt::Time(due).time(now)) {
-            return Err(invalid(index, format!("is rejected: {error}")));
-        }
-        // A due time that has passed counts too, so that the result does not depend on the lane's lag.
-        let default_ts = due.filter(|due| *due > now.min(*create_ts)).unwrap_or(*create_ts);
-        *create_ts = take_time(index, headers, Header::CREATE_TIME)?.unwrap_or(default_ts);
-        write.has_custom_time = *create_ts != default_ts;
-        write.deliver_at = due.filter(|due| *due > now);
-        for header in headers {
-            if header.is_invalid_ttl() {
-                let what = "has a bad ttl header; use milliseconds or a duration such as 30s";
-                return Err(invalid(index, what.to_owned()));
-            }
-            // An inherited idempotency key identifies the input, which may have many outputs, so it becomes data.
-            // The role is stored, so copies, delays and recovery agree.
-            if header.is_control(Idempotency::HEADER) && Some(header.value) == input_key {
-                header.role = HeaderRole::Data;
-            }
-        }
-        Ok(())
     }
 
     /// Validates an HTTP request and converts it to a record keyed by its host.
     fn request(&self, record: &Record) -> Result<RecordWrite, Failure> {
         let invalid =
             |what| output_failure(FailureReason::InvalidOutput, format!("HTTP request: {what}"));
-        let mut request = HttpOutput::from_record(record).map_err(invalid)?;
+        let request = HttpOutput::from_record(record).map_err(invalid)?;
         let url =
             self.http.check(&request).map_err(|(reason, detail)| output_failure(reason, detail))?;
-        if let Some(name) = &request.reply_to {
-            request.reply_to = Some(self.resolve(Some(name))?.1.to_string());
-        }
         let Output { value, headers, .. } = request.into_output();
         let key = Some(host_of(&url).into());
         let record = Record { key, value, headers, create_ts: record.create_ts };
@@ -256,20 +260,40 @@ fn invalid(index: usize, what: String) -> Failure {
     output_failure(FailureReason::InvalidOutput, format!("output {index} {what}"))
 }
 
-/// Removes an output's control headers of this name, and returns the time in the first.
-fn take_time(
+/// Whether the broker would act on a header.
+#[inline]
+fn is_control(header: &HeaderRef<'_>) -> bool {
+    header.role == HeaderRole::Native && Header::CONTROLS.contains(&header.name)
+}
+
+/// Applies the options of an output that has the create time of its input.
+fn apply_options(
     index: usize,
-    headers: &mut Vec<HeaderRef<'_>>,
-    name: &str,
-) -> Result<Option<Timestamp>, Failure> {
-    let Some(header) = headers.iter().find(|header| header.is_control(name)) else {
-        return Ok(None);
-    };
-    let time = Timestamp::from_header(header.value).ok_or_else(|| {
-        invalid(index, format!("has a bad {name} header; use milliseconds since 1970, or RFC 3339"))
-    })?;
-    headers.retain(|header| !header.is_control(name));
-    Ok(Some(time))
+    write: &mut WriteRef<'_>,
+    options: OutputOptions,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let OutputOptions { create_ts, deliver_at, ttl_ms, idempotency_key } = options;
+    if let Some(Err(error)) = deliver_at.map(|due| DeliverAt::Time(due).time(now)) {
+        return Err(invalid(index, format!("is rejected: {error}")));
+    }
+    // A due time that has passed counts too, so that the result does not depend on the lane's lag.
+    let input_ts = write.record.create_ts;
+    let default_ts = deliver_at.filter(|due| *due > now.min(input_ts)).unwrap_or(input_ts);
+    write.record.create_ts = create_ts.unwrap_or(default_ts);
+    write.has_custom_time = write.record.create_ts != default_ts;
+    write.deliver_at = deliver_at.filter(|due| *due > now);
+
+    if let Some(ms) = ttl_ms {
+        write.controls.push(Header::new(TTL_HEADER, ms.to_string()));
+    }
+    if let Some(key) = idempotency_key {
+        if !Idempotency::is_key(&key) {
+            return Err(invalid(index, "has an empty idempotency key".to_owned()));
+        }
+        write.controls.push(Header::new(Idempotency::HEADER, key));
+    }
+    Ok(())
 }
 
 #[inline]
@@ -321,7 +345,8 @@ impl OutputsHash {
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the low bits are stored")]
     pub(crate) fn add_borrowed(&mut self, write: &WriteRef<'_>) -> u32 {
-        let RecordParts { key, value, headers, create_ts } = &write.record;
+        let record = write.record();
+        let RecordParts { key, value, headers, create_ts } = &*record;
         let mut hash = 0_u64;
         let mut field = |bytes: Option<&[u8]>| {
             hash =
@@ -334,9 +359,13 @@ impl OutputsHash {
         for header in headers.iter().filter(|header| !header.is_reserved()) {
             field(Some(header.name.as_bytes()));
             field(Some(header.value));
+            // A control differs from data of the same name.
+            if is_control(header) {
+                field(None);
+            }
         }
         if write.has_custom_time {
-            field(Some(Header::CREATE_TIME.as_bytes()));
+            field(Some(b"create-time"));
             field(Some(&create_ts.0.to_le_bytes()));
         }
         if let Some(time) = write.deliver_at {
@@ -444,16 +473,17 @@ impl BatchAccumulator {
             || write.record.find_control(logmill_model::DeadLetter::MARKER).is_some();
         let index = place(topic, write.record.key, is_dead_letter, self.is_transactional, keyless);
         let partition = PartitionId::new(topic.id, index);
+        let record = write.record();
         if let Some(due) = write.deliver_at {
-            self.count(BatchBuilder::encoded_bytes(&write.record));
+            self.count(BatchBuilder::encoded_bytes(&*record));
             // Its key determines the partition when it is due.
             let partition = write.record.key.is_none().then_some(index);
             let schedule = ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
-            self.delayed.push((schedule, write.record.to_owned_record()));
+            self.delayed.push((schedule, record.to_owned_record()));
             self.delayed_sources.extend_from_slice(&self.sources);
             return PartitionId::SCHEDULES;
         }
-        self.add_to(partition, &write.record, write.hops);
+        self.add_to(partition, &*record, write.hops);
         partition
     }
 
@@ -589,8 +619,9 @@ mod tests {
         assert_eq!(reason(&grants, reserved), Some(FailureReason::InvalidOutput));
         let large = Output { value: Some(vec![0; (16 << 20) + 1].into()), ..Output::default() };
         assert_eq!(reason(&grants, large), Some(FailureReason::InvalidOutput));
-        let ttl = Output { headers: vec![Header::new("ttl", "soon")], ..Output::default() };
-        assert_eq!(reason(&grants, ttl), Some(FailureReason::InvalidOutput));
+        let options = OutputOptions { idempotency_key: Some("".into()), ..Default::default() };
+        let empty_key = Output { options: options.boxed(), ..Output::default() };
+        assert_eq!(reason(&grants, empty_key), Some(FailureReason::InvalidOutput));
         let many = Output { headers: vec![Header::new("h", ""); 1025], ..Output::default() };
         assert_eq!(reason(&grants, many), Some(FailureReason::InvalidOutput));
     }
@@ -598,23 +629,45 @@ mod tests {
     #[test]
     fn an_output_has_the_time_of_its_input_unless_it_sets_another_or_is_delayed() {
         let grants = Grants::new(&[grant(None, "t")]);
-        for (headers, create_ts, deliver_at) in [
-            (&[][..], 10, None),
-            (&[("create-time", "5")], 5, None),
-            (&[("create-time", "1970-01-01T00:00:01Z"), ("create-time", "5")], 1000, None),
-            (&[("deliver-at", "200")], 200, Some(200)),
-            (&[("deliver-at", "50")], 50, None),
-            (&[("deliver-at", "0")], 10, None),
-            (&[("deliver-at", "200"), ("create-time", "5")], 5, Some(200)),
+        for ((set_create_ts, set_deliver_at), create_ts, deliver_at) in [
+            ((None, None), 10, None),
+            ((Some(5), None), 5, None),
+            ((None, Some(200)), 200, Some(200)),
+            ((None, Some(50)), 50, None),
+            ((None, Some(0)), 10, None),
+            ((Some(5), Some(200)), 5, Some(200)),
         ] {
-            let controls = headers.iter().map(|(name, value)| Header::new(*name, *value));
-            let output = Output { headers: controls.collect(), ..Output::default() };
+            let options = OutputOptions {
+                create_ts: set_create_ts.map(Timestamp),
+                deliver_at: set_deliver_at.map(Timestamp),
+                ..OutputOptions::default()
+            };
+            let output = Output { options: options.clone().boxed(), ..Output::default() };
             let input = Record { create_ts: Timestamp(10), ..Record::default() };
             let writes = grants.writes(&[output], &input, 1, Timestamp(100)).unwrap();
             let record = Record { create_ts: Timestamp(create_ts), ..Record::default() };
-            assert_eq!(writes[0].record, record, "{headers:?}");
-            assert_eq!(writes[0].deliver_at, deliver_at.map(Timestamp), "{headers:?}");
+            assert_eq!(writes[0].record, record, "{options:?}");
+            assert_eq!(writes[0].deliver_at, deliver_at.map(Timestamp), "{options:?}");
         }
+    }
+
+    #[test]
+    fn only_the_options_of_an_output_control_it_and_never_its_headers() {
+        let grants = Grants::new(&[grant(None, "t")]);
+        let write = |output: Output| {
+            grants.writes(&[output], &Record::default(), 1, Timestamp(100)).unwrap().remove(0)
+        };
+
+        let headers = Header::CONTROLS.map(|name| Header::new(name, "64000")).into();
+        let plain = write(Output { headers, ..Output::default() });
+        assert_eq!(plain.record.headers, Header::CONTROLS.map(|name| Header::data(name, "64000")));
+        assert_eq!((plain.deliver_at, plain.record.create_ts), (None, Timestamp::ZERO));
+
+        let idempotency_key = Some("k".into());
+        let options = OutputOptions { ttl_ms: Some(64), idempotency_key, ..Default::default() };
+        let controlled = write(Output { options: options.boxed(), ..Output::default() });
+        let expected = [Header::new("ttl", "64"), Header::new("idempotency-key", "k")];
+        assert_eq!(controlled.record.headers, expected);
     }
 
     #[test]

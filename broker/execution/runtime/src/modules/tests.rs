@@ -7,7 +7,7 @@ use super::*;
 use crate::limits::COMPILED_KEPT;
 
 /// A stored build of `tests/guests/scripted`.
-const COMPONENT: &[u8] = include_bytes!("../../../../../tests/golden/modules/scripted-0.1.0.wasm");
+const COMPONENT: &[u8] = include_bytes!("../../../../../tests/golden/modules/scripted-1.0.0.wasm");
 
 async fn open(objects: &MemoryObjects) -> Modules {
     let runtime = Runtime::new(logmill_wasm::Settings::default()).unwrap();

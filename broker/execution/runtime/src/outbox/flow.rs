@@ -45,6 +45,8 @@ impl ShardShare {
 pub(super) struct Flow {
     /// A permit for each request that may await its response.
     concurrency: Arc<Semaphore>,
+    /// The number of those permits.
+    pub(super) concurrency_max: usize,
     /// The configured rate, and the throttle that enforces this shard's part of it.
     rate: Option<(Rate, Arc<Throttle>)>,
 }
@@ -76,6 +78,7 @@ impl Flow {
         };
         Self {
             concurrency: Arc::new(Semaphore::new(permits)),
+            concurrency_max: permits,
             rate: limits.rate.map(|rate| (rate, Throttle::new(share.part_of_rate(rate)))),
         }
     }

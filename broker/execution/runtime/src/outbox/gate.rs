@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use logmill_model::{Timestamp, as_ms};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::adaptive_rate::{AdaptiveRate, Generation};
@@ -39,7 +39,7 @@ pub(super) struct Gate {
     /// Limits the requests of all deployments to the host.
     permits: Arc<Semaphore>,
     /// Limits this host's in-flight records, so it cannot starve the lane's other hosts.
-    pub(super) slots: Semaphore,
+    pub(super) slots: Arc<Semaphore>,
     breaker: Mutex<Breaker>,
     /// What the last failed request shows about the host, and why it failed.
     failure: Mutex<(Health, String)>,
@@ -58,7 +58,7 @@ struct Pacing {
 /// Staggers the first requests of a burst. If the host has a rate limit, only a few of them are then in flight when its
 /// first 429 arrives. A host that responds quickly is not slowed.
 struct SlowStart {
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     burst: Mutex<Burst>,
 }
 
@@ -69,9 +69,9 @@ struct Burst {
 }
 
 /// The permits that a request holds until its response arrives.
-pub(super) struct Entered<'a> {
-    _host: Option<SemaphorePermit<'a>>,
-    _slow_start: Option<SemaphorePermit<'a>>,
+pub(super) struct Entered {
+    _host: Option<OwnedSemaphorePermit>,
+    _slow_start: Option<OwnedSemaphorePermit>,
 }
 
 /// The name under which `HOST:PORT` is limited. The default ports of HTTP and HTTPS count as one host.
@@ -100,14 +100,14 @@ impl Hosts {
         Gate {
             host: host.to_owned(),
             permits,
-            slots: Semaphore::new(SENDS_MAX / 2),
+            slots: Arc::new(Semaphore::new(SENDS_MAX / 2)),
             breaker: Mutex::default(),
             failure: Mutex::new((Health::Up, String::new())),
             pacing: Mutex::new(Pacing { rate, last_postponed: now }),
             // Its rate is set before its first use.
             throttle: Throttle::new(1.0),
             slow_start: SlowStart {
-                permits: Semaphore::new(SLOW_START_REQUESTS),
+                permits: Arc::new(Semaphore::new(SLOW_START_REQUESTS)),
                 burst: Mutex::new(Burst { start: now, last_request: now, requests: 0 }),
             },
         }
@@ -116,7 +116,7 @@ impl Hosts {
 
 impl SlowStart {
     /// Waits for one of the first permits, but only until it is this request's turn to join without one.
-    async fn enter(&self) -> Option<SemaphorePermit<'_>> {
+    async fn enter(&self) -> Option<OwnedSemaphorePermit> {
         let now = Instant::now();
         let turn = {
             let mut burst = self.burst.lock();
@@ -132,19 +132,25 @@ impl SlowStart {
         if turn <= now {
             return None;
         }
-        timeout_at(turn, self.permits.acquire()).await.ok()?.ok()
+        timeout_at(turn, Arc::clone(&self.permits).acquire_owned()).await.ok()?.ok()
     }
 }
 
 impl Gate {
+    /// Whether requests to `HOST:PORT` pass this gate.
+    pub(super) fn is_for(&self, host_and_port: &str) -> bool {
+        self.host == gate_name(host_and_port)
+    }
+
     pub(super) fn breaker(&self) -> MutexGuard<'_, Breaker> {
         self.breaker.lock()
     }
 
     /// Waits until the host has room for another request.
-    pub(super) async fn enter(&self) -> Entered<'_> {
+    pub(super) async fn enter(&self) -> Entered {
         let slow_start = self.slow_start.enter().await;
-        Entered { _host: self.permits.acquire().await.ok(), _slow_start: slow_start }
+        let host = Arc::clone(&self.permits).acquire_owned().await.ok();
+        Entered { _host: host, _slow_start: slow_start }
     }
 
     /// The throttle that a request needs a token of, while the host's 429 responses limit the rate.
@@ -249,7 +255,7 @@ mod tests {
             assert!(start.elapsed() < Duration::from_millis(400));
 
             drop(entered);
-            tokio::time::sleep(SLOW_START_AFTER_IDLE).await;
+            tokio::time::advance(SLOW_START_AFTER_IDLE).await;
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Masks the secrets that a receiver echoes, as in `invalid token: …`. A response ends up in logs, dead
-//! letters and reply records. Pure.
+//! letters and call histories. Pure.
 
 use http::HeaderValue;
 

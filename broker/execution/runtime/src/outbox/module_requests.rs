@@ -1,30 +1,27 @@
 //! HTTP requests emitted by a consumer's module.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{CONTENT_TYPE, HeaderName};
+use http::header::HeaderName;
 use http::{HeaderMap, HeaderValue, Method};
 use logmill_catalog::egress::access::{HttpAccess, Rejected};
 use logmill_catalog::egress::url::host_of;
 use logmill_model::{
-    FailureReason, Header, HttpGrants, HttpHeaderValue, HttpLimits, HttpOutput, Record, Secret,
-    TopicId, TopicName,
+    FailureReason, HttpGrants, HttpHeaderValue, HttpLimits, HttpOutput, Record, Secret,
 };
-use logmill_state::internal::RecordWrite;
 
 use super::gate::{Gate, gate_name};
-use super::{HttpRequest, HttpResponse, Outbox, SetupError};
-use crate::limits::{RESPONSE_BYTES_MAX, RESPONSE_QUOTED_BYTES_MAX};
-use crate::requests::origin::RequestSource;
-use crate::spans::trace_headers;
+use super::{HttpRequest, Outbox, SetupError};
+use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 
 /// The configuration of a consumer's sender.
 pub struct ModuleRequests {
     access: HttpAccess,
     secrets: BTreeMap<String, Secret>,
     /// The gate of each granted host, by its [name](gate_name).
-    gates: BTreeMap<String, Gate>,
+    gates: BTreeMap<String, Arc<Gate>>,
     timeout: Duration,
 }
 
@@ -47,14 +44,20 @@ impl ModuleRequests {
             Ok((name.clone(), secret))
         });
         let secrets = secrets.collect::<Result<_, SetupError>>()?;
+        let hosts = access.hosts.iter();
         let gates =
-            access.hosts.iter().map(|host| (gate_name(host).to_owned(), outbox.hosts.gate(host)));
+            hosts.map(|host| (gate_name(host).to_owned(), Arc::new(outbox.hosts.gate(host))));
         let timeout = Duration::from_millis(limits.effective_timeout_ms());
         Ok(Self { gates: gates.collect(), access, secrets, timeout })
     }
 
-    pub(super) fn gates(&self) -> impl ExactSizeIterator<Item = &Gate> {
+    pub(super) fn gates(&self) -> impl ExactSizeIterator<Item = &Arc<Gate>> {
         self.gates.values()
+    }
+
+    /// The granted hosts, as `HOST:PORT`, that share a gate.
+    pub(super) fn hosts_behind(&self, gate: &Gate) -> Vec<String> {
+        self.access.hosts.iter().filter(|host| gate.is_for(host)).cloned().collect()
     }
 
     /// The secrets that no response may reveal.
@@ -64,10 +67,15 @@ impl ModuleRequests {
 
     /// Builds a record's request, and returns it with the gate of its host.
     pub(super) fn request(&self, record: &Record) -> Result<(HttpRequest, &Gate), Rejected> {
+        let request = HttpOutput::from_record(record)
+            .map_err(|error| (FailureReason::InvalidOutput, error.to_string()))?;
+        self.build(&request)
+    }
+
+    /// Checks a request against the grants and fills in its secrets. Returns it with the gate of its host.
+    pub(super) fn build(&self, request: &HttpOutput) -> Result<(HttpRequest, &Gate), Rejected> {
         let invalid = |what| (FailureReason::InvalidOutput, what);
-        let request =
-            HttpOutput::from_record(record).map_err(|error| invalid(error.to_string()))?;
-        let url = self.access.check(&request)?;
+        let url = self.access.check(request)?;
         let no_gate = || (FailureReason::NotGranted, "its host is not granted".to_owned());
         let gate = self.gates.get(gate_name(&host_of(&url))).ok_or_else(no_gate)?;
         let mut headers = HeaderMap::new();
@@ -93,65 +101,20 @@ impl ModuleRequests {
             method: method.map_err(|error| invalid(error.to_string()))?,
             url,
             headers,
-            body: request.body,
+            body: request.body.clone(),
             allow_private: self.access.allow_private,
             time_max: self.timeout,
-            response_bytes_max: match request.reply_to {
-                Some(_) => RESPONSE_BYTES_MAX,
-                None => RESPONSE_QUOTED_BYTES_MAX,
-            },
+            response_bytes_max: RESPONSE_QUOTED_BYTES_MAX,
+            large_bodies: None,
         };
         Ok((request, gate))
     }
 }
 
-/// Converts a response to a record, if the request has a reply topic. Its headers name the request
-/// and the source record.
-pub fn reply(
-    record: &Record,
-    hops: u8,
-    id: &str,
-    response: &HttpResponse,
-    now: logmill_model::Timestamp,
-    topic_name: impl FnOnce(TopicId) -> Option<TopicName>,
-) -> Option<RecordWrite> {
-    let HttpOutput { method, mut url, reply_to, .. } = HttpOutput::from_record(record).ok()?;
-    let topic: TopicName = reply_to?.parse().ok()?;
-    // A query often has credentials.
-    url.truncate(url.find(['?', '#']).unwrap_or(url.len()));
-    let mut headers = vec![
-        Header::new("http-status", response.status.to_string()),
-        Header::new("idempotency-key", id.to_owned()),
-        Header::new("http-request-method", method),
-        Header::new("http-request-url", url),
-    ];
-    if let Some(RequestSource { partition, offset, index }) = RequestSource::from_request(record) {
-        headers.push(Header::new("http-request-index", index.to_string()));
-        let source = topic_name(partition.topic);
-        headers.extend(source.map(|name| Header::new("http-source-topic", name.to_string())));
-        headers.push(Header::new("http-source-partition", partition.index.to_string()));
-        headers.push(Header::new("http-source-offset", offset.to_string()));
-    }
-    headers.extend(trace_headers(record));
-    if let Some(content_type) = response.headers.get(CONTENT_TYPE) {
-        headers.push(Header::new("content-type", content_type.as_bytes().to_vec()));
-    }
-    if response.is_truncated {
-        headers.push(Header::new("http-cut", "true"));
-    }
-    // Strip the host prefix.
-    let key = record.key.as_ref().and_then(|key| {
-        let space = key.iter().position(|byte| *byte == b' ')?;
-        Some(key.slice(space + 1..))
-    });
-    let record = Record { key, value: Some(response.body.clone()), headers, create_ts: now };
-    Some(RecordWrite::new(topic, record, hops.saturating_add(1)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbox::{BoxError, HttpClient, HttpError};
+    use crate::outbox::{BoxError, HttpClient, HttpError, HttpResponse};
     use crate::requests::origin::key_of;
 
     struct Client;
@@ -187,11 +150,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_in_the_request_and_in_no_record() {
-        let outbox = Outbox::new(
-            Some(std::sync::Arc::new(Client)),
-            logmill_state::secrets_key::Secrets(None),
-            &[],
-        );
+        let outbox =
+            Outbox::new(Some(Arc::new(Client)), logmill_state::secrets_key::Secrets(None), &[]);
         let error = ModuleRequests::new(&grants("env:OTHER"), HttpLimits::default(), &outbox)
             .err()
             .unwrap()
@@ -205,7 +165,6 @@ mod tests {
             method: "GET".to_owned(),
             url: "https://a.com/x".to_owned(),
             headers: vec![("authorization".to_owned(), secret)],
-            reply_to: Some("answers".to_owned()),
             ..HttpOutput::default()
         };
         let output = output.into_output();
@@ -217,10 +176,5 @@ mod tests {
         let (request, _) = requests.request(&record).unwrap();
         assert_eq!(request.headers["authorization"], "Bearer hunter2");
         assert!(!format!("{request:?}").contains("hunter2"));
-        let response = HttpResponse { status: 200, body: "ok".into(), ..HttpResponse::default() };
-        let now = logmill_model::Timestamp(5);
-        let reply = reply(&record, 2, "id", &response, now, |_| None).unwrap();
-        assert_eq!((reply.topic.as_str(), reply.hops), ("answers", 3));
-        assert_eq!(reply.record.key, Some("k 1".into()));
     }
 }

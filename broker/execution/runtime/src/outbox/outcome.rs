@@ -15,7 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
-use logmill_model::{Backoff, FailureReason, Timestamp, as_ms};
+use logmill_model::{Backoff, CallResponse, FailureReason, Timestamp, as_ms};
 use logmill_state::delivery::AttemptResult;
 
 use super::breaker::Health;
@@ -99,7 +99,10 @@ fn retry_after_ms(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
 
 /// Whether a result proves that its try has had no effect: there was no connection, or the receiver rejected it.
 pub(super) fn had_no_effect(result: &Result<HttpResponse, HttpError>) -> bool {
-    matches!(result, Err(HttpError::Unreachable(_)) | Ok(HttpResponse { status: 400..=499, .. }))
+    match result {
+        Ok(response) => CallResponse::is_rejection(response.status),
+        Err(error) => matches!(error, HttpError::Unreachable(_)),
+    }
 }
 
 #[cfg(test)]

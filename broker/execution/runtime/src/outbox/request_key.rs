@@ -1,10 +1,30 @@
 //! Derives the idempotency key of an HTTP request from its [`Origin`]. Pure.
 
-use logmill_model::{DeadLetter, LaneId, Timestamp};
+use logmill_model::{DeadLetter, DeploymentId, LaneId, Timestamp};
 use ring::hmac;
 
 use crate::queues::QueuedRecord;
 use crate::requests::origin::{ORIGIN_HEADER, Origin};
+
+/// Derives the idempotency keys of one deployment.
+#[derive(Clone)]
+pub(super) struct RequestKeys {
+    deployment: DeploymentId,
+    secret: hmac::Key,
+}
+
+impl RequestKeys {
+    pub(super) fn new(deployment: DeploymentId, secret: [u64; 2]) -> Self {
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &secret.map(u64::to_be_bytes).concat());
+        Self { deployment, secret }
+    }
+
+    /// The key of the request with this identity, as 32 hexadecimal digits.
+    pub(super) fn derive(&self, identity: &[u8]) -> String {
+        let message = [&self.deployment.0.to_be_bytes()[..], identity].concat();
+        hex::encode(&hmac::sign(&self.secret, &message).as_ref()[..16])
+    }
+}
 
 /// Inputs shared by all keys of one sending lane.
 #[derive(Clone, Copy)]
@@ -15,8 +35,8 @@ pub(crate) struct KeyScope {
 
 impl KeyScope {
     /// The key of a record's request, as 32 hexadecimal digits.
-    pub(super) fn key(self, secret: &hmac::Key, queued: &QueuedRecord) -> String {
-        let Self { lane: LaneId { deployment, source }, reset_ts } = self;
+    pub(super) fn key(self, keys: &RequestKeys, queued: &QueuedRecord) -> String {
+        let Self { lane: LaneId { source, .. }, reset_ts } = self;
         let QueuedRecord { offset, append_ts, edited_ts, ref record, .. } = *queued;
         // A redriven record keeps the key of its first delivery.
         let first = queued.redriven_from.as_deref().and_then(DeadLetter::from_record);
@@ -29,7 +49,6 @@ impl KeyScope {
                 .encode(0)
                 .into_bytes(),
         };
-        let tag = hmac::sign(secret, &[&deployment.0.to_be_bytes()[..], &identity].concat());
-        hex::encode(&tag.as_ref()[..16])
+        keys.derive(&identity)
     }
 }

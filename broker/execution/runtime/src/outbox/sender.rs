@@ -7,32 +7,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
-use http::header::HeaderName;
 use logmill_catalog::egress::access::Rejected;
-use logmill_model::{FailureReason, HttpLimits, LaneId, PartitionId};
+use logmill_model::{DeploymentId, FailureReason, HttpLimits, LaneId, PartitionId};
 use logmill_state::clock::Clock;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::RepairPhase;
-use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::breaker::Waits;
+use super::calls::{CallRetries, CallSender};
 use super::flow::{Flow, Permit, ShardShare};
 use super::format::WebhookDelivery;
 use super::gate::Gate;
 use super::masking::mask;
-use super::module_requests::{ModuleRequests, reply};
+use super::module_requests::ModuleRequests;
 use super::outcome::{Outcome, had_no_effect};
 use super::webhook::Webhook;
-use super::{HttpClient, HttpError, HttpRequest, HttpResponse, Outbox, SetupError};
-use crate::lanes::status::SharedStatus;
-use crate::limits::{
-    LANE_RETRY_WAIT, SEND_BYTES_PER_SECOND_MIN, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX,
+use super::{
+    HttpClient, HttpError, HttpRequest, HttpResponse, IDEMPOTENCY_KEY, Outbox, SetupError,
+    WAIT_MAX, upload_time,
 };
-use crate::outbox::request_key::KeyScope;
+use crate::calls::pending::PendingCalls;
+use crate::lanes::status::SharedStatus;
+use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
+use crate::outbox::request_key::{KeyScope, RequestKeys};
 use crate::queues::{
     Leased, QueueRequest, QueuedRecord, Receive, ReceiveMode, SettleOutcome, SettledRecord,
 };
@@ -40,9 +41,6 @@ use crate::requests::origin::ORIGIN_HEADER;
 use crate::requests::tries::RequestTries;
 use crate::requests::withheld::Withheld;
 
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Maximum sleep before rechecking the clock, which may have been adjusted.
-const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Retry delay when a slow host has no free slot, in milliseconds.
 const NO_SLOT_MS: u64 = 100;
 /// Minimum delay for a record whose host is down, in milliseconds. Each delay costs a commit.
@@ -56,16 +54,15 @@ pub(crate) struct Sender {
     client: Arc<dyn HttpClient>,
     db: Arc<Database>,
     clock: Clock,
-    /// Key for deriving request IDs.
-    key: hmac::Key,
+    keys: RequestKeys,
     requests: Requests,
-    flow: Flow,
+    flow: Arc<Flow>,
 }
 
 /// How a sender converts records to requests.
 pub(crate) enum Requests {
     Webhook(Box<Webhook>),
-    Module(ModuleRequests, Arc<RequestTries>),
+    Module(Arc<ModuleRequests>, Arc<RequestTries>),
 }
 
 impl Requests {
@@ -76,7 +73,9 @@ impl Requests {
     fn sole_gate(&self) -> Option<&Gate> {
         match self {
             Self::Webhook(webhook) => Some(&webhook.gate),
-            Self::Module(requests, _) if requests.gates().len() == 1 => requests.gates().next(),
+            Self::Module(requests, _) if requests.gates().len() == 1 => {
+                requests.gates().next().map(Arc::as_ref)
+            }
             Self::Module(..) => None,
         }
     }
@@ -118,15 +117,38 @@ impl Sender {
     pub(crate) fn new(
         outbox: Arc<Outbox>,
         db: Arc<Database>,
-        key: [u64; 2],
+        deployment: DeploymentId,
+        secret: [u64; 2],
         requests: Requests,
         limits: HttpLimits,
         share: ShardShare,
     ) -> Result<Self, SetupError> {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.map(u64::to_be_bytes).concat());
+        let keys = RequestKeys::new(deployment, secret);
         let clock = db.clock.clone();
-        let flow = Flow::new(limits, share, requests.sole_gate().is_some());
-        Ok(Self { client: outbox.client()?, outbox, db, clock, key, requests, flow })
+        let flow = Arc::new(Flow::new(limits, share, requests.sole_gate().is_some()));
+        Ok(Self { client: outbox.client()?, outbox, db, clock, keys, requests, flow })
+    }
+
+    /// Creates the sender of a module's calls, which shares this one's limits. Returns `None` for a webhook.
+    pub(crate) fn for_calls(
+        &self,
+        calls: Arc<PendingCalls>,
+        retries: CallRetries,
+        status: SharedStatus,
+    ) -> Option<CallSender> {
+        let Requests::Module(requests, _) = &self.requests else { return None };
+        Some(CallSender {
+            outbox: Arc::clone(&self.outbox),
+            client: Arc::clone(&self.client),
+            clock: self.clock.clone(),
+            keys: self.keys.clone(),
+            requests: Arc::clone(requests),
+            flow: Arc::clone(&self.flow),
+            calls,
+            retries,
+            large_bodies: Arc::new(Semaphore::new(crate::limits::CALL_LARGE_BODIES_MAX)),
+            status,
+        })
     }
 
     /// Sends the lane's records until the deployment is stopped.
@@ -288,7 +310,7 @@ impl Sender {
         permit: Permit,
     ) -> SettledRecord {
         let offset = record.offset;
-        let id = keys.key(&self.key, &record);
+        let id = keys.key(&self.keys, &record);
         let delivery = WebhookDelivery { id: &id, topic: keys.lane.source.topic, queued: &record };
         let sent = match self.decided_by_repair(keys.lane, delivery) {
             Some(settled) => Ok(settled),
@@ -425,22 +447,8 @@ impl Sender {
             *reason = FailureReason::Retry;
         }
         gate.report(sent_in, &outcome, now);
-        let is_done = matches!(outcome.result, AttemptResult::Done { .. });
-        let reply = match (&self.requests, &result) {
-            (Requests::Module(..), Ok(response)) if is_done => {
-                let topic_name = |topic| self.db.views.catalog().topic_name(topic).cloned();
-                reply(&record.record, record.hops, id, response, now, topic_name)
-            }
-            _ => None,
-        };
-        Ok(SettledRecord { reply, ..SettledRecord::new(outcome.result, outcome.detail) })
+        Ok(SettledRecord::new(outcome.result, outcome.detail))
     }
-}
-
-/// The time that a body of this size may take on a slow link. The progress of an upload cannot be observed instead,
-/// because sockets and proxies buffer megabytes of it.
-fn upload_time(body_bytes: usize) -> Duration {
-    Duration::from_secs((body_bytes / SEND_BYTES_PER_SECOND_MIN) as u64)
 }
 
 fn value_kib(queued: &QueuedRecord) -> usize {

@@ -155,6 +155,7 @@ impl Webhook {
             allow_private,
             time_max: self.timeout,
             response_bytes_max: RESPONSE_QUOTED_BYTES_MAX,
+            large_bodies: None,
         }
     }
 }

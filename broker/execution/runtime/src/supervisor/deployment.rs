@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
 
+use crate::calls::pending::CallsStatus;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::redrive::Redrive;
 use crate::lanes::status::{LaneStatus, SharedStatus};
@@ -63,6 +64,8 @@ pub(super) struct Lanes {
     pub(super) cancel: CancelFlag,
     pub(super) tasks: Vec<LaneTask>,
     pub(super) statuses: BTreeMap<LaneId, SharedStatus>,
+    /// Shows why the HTTP calls of a consumer are held back.
+    pub(super) calls_status: SharedStatus,
     /// Sends redrive requests to the running lanes.
     pub(super) redrives: BTreeMap<LaneId, mpsc::Sender<Redrive>>,
     /// Set if the deployment is a queue.
@@ -101,6 +104,14 @@ impl Deployment {
 
     pub fn lane_status(&self, lane: LaneId) -> Option<LaneStatus> {
         self.lanes.lock().statuses.get(&lane).map(SharedStatus::get)
+    }
+
+    /// The HTTP calls that its records wait for, and the status of their sender.
+    pub fn calls_status(&self, id: DeploymentId) -> (CallsStatus, LaneStatus) {
+        let store = self.deployment_store.lock().clone();
+        let calls =
+            store.filter(|store| store.deployment() == id).map(|store| store.calls.status());
+        (calls.unwrap_or_default(), self.lanes.lock().calls_status.get())
     }
 
     /// The state of its lanes. A later deployment of the same name has another id, and gets a new store.

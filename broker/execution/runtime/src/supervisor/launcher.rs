@@ -20,9 +20,11 @@ use tracing::{Instrument, Span};
 use super::Supervisor;
 use super::deployment::{Deployment, Lanes};
 use crate::StateError;
+use crate::calls::sweep::Sweep;
 use crate::lanes::Lane;
 use crate::lanes::breaker::CircuitBreaker;
 use crate::lanes::call::{Consumer, LaneContext};
+use crate::lanes::calls::CallsLoader;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::driver::{LaneChannels, LaneDriver};
 use crate::lanes::spec::LaneSpec;
@@ -37,6 +39,7 @@ use crate::limits::{
 };
 use crate::modules::handler::Guest;
 use crate::outbox::SetupError;
+use crate::outbox::calls::CallRetries;
 use crate::outbox::flow::ShardShare;
 use crate::outbox::module_requests::ModuleRequests;
 use crate::outbox::request_key::KeyScope;
@@ -92,7 +95,12 @@ impl<'a> Launcher<'a> {
         let partitioners = stream_context.as_ref().and_then(|context| context.partitioners.clone());
         self.share(SharedByLanes { activities: activities.clone(), partitioners });
         let transit = stream.and_then(|stream| self.start_transit(stream));
-        for inputs in group_inputs(planned, stream) {
+        let lanes = group_inputs(planned, stream);
+        let partitions =
+            lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
+        let calls_loader = Arc::new(CallsLoader::new(partitions.collect()));
+        self.start_sweep(consumer, &lanes, &calls_loader);
+        for inputs in lanes {
             // Created for all inputs, so that each reports why it is halted.
             let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
             let Some(drivers) = drivers.into_iter().collect::<Option<Vec<_>>>() else { continue };
@@ -109,14 +117,40 @@ impl<'a> Launcher<'a> {
                 breaker: Arc::clone(&breaker),
                 slots: Arc::clone(&self.deployment.slots),
                 deployment_store: self.deployment.deployment_store(self.record.id),
+                calls_loader: Arc::clone(&calls_loader),
                 activities: activities.clone(),
                 transit: transit.clone(),
             };
             let store = Some(Arc::clone(&context.deployment_store));
             self.spawn(&inputs[0], store, Lane::new(drivers, Arc::clone(rules), context).run());
         }
-        self.start_requests(consumer);
+        self.start_requests(consumer, calls_loader);
         self.deployment.set_lanes(Lanes { cancel: guest.cancel.clone(), ..self.lanes });
+    }
+
+    /// Starts the task that finds the obsolete call histories of these lanes.
+    fn start_sweep(
+        &self,
+        consumer: &ConsumerSpec,
+        lanes: &[Vec<PlannedLane>],
+        loader: &Arc<CallsLoader>,
+    ) {
+        let store = self.deployment.deployment_store(self.record.id);
+        let homes = lanes.iter().map(|inputs| inputs[0].id.source);
+        let sweep = Sweep {
+            db: Arc::clone(&self.supervisor.db),
+            deployment: self.record.id,
+            name: self.deployment.name.clone(),
+            lanes: homes.map(|home| (home, store.lane(home))).collect(),
+            calls: Arc::clone(&store.calls),
+            may_call: !consumer.http.hosts.is_empty(),
+        };
+        let loader = Arc::clone(loader);
+        let sweeping = self.stop.clone().run_until_cancelled_owned(async move {
+            loader.wait().await;
+            sweep.run().await;
+        });
+        logmill_log::spawn_logged("search for obsolete call histories", sweeping.map(drop));
     }
 
     /// Connects the lanes of a stream module to those in its other shards.
@@ -201,8 +235,8 @@ impl<'a> Launcher<'a> {
         Ok(())
     }
 
-    /// Starts the lane that sends the HTTP requests of a consumer's module.
-    fn start_requests(&mut self, consumer: &ConsumerSpec) {
+    /// Starts the lane that sends the HTTP requests of a consumer's module, and the sender of its calls.
+    fn start_requests(&mut self, consumer: &ConsumerSpec, calls_loader: Arc<CallsLoader>) {
         let Supervisor { db, lane_services, .. } = self.supervisor;
         let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
         let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
@@ -224,14 +258,31 @@ impl<'a> Launcher<'a> {
         };
         let tries = Arc::clone(&self.deployment.deployment_store(self.record.id).request_tries);
         tries.start_sender(&lane.cursor, db.log.end_offset(id.source));
-        match requests.and_then(|requests| self.sender(Requests::Module(requests, tries))) {
-            Ok(sender) => self.start_sending(&lane, &sender, None),
+        match requests.and_then(|requests| self.sender(Requests::Module(requests.into(), tries))) {
+            Ok(sender) => {
+                self.start_sending(&lane, &sender, None);
+                self.start_calls(&lane, &sender, calls_loader);
+            }
             Err(error) => {
                 let why = error.to_string();
                 tracing::error!(deployment = %self.deployment.name, why, "cannot send the deployment's HTTP requests");
                 lane.status.set_waiting(Some(why.into()));
             }
         }
+    }
+
+    /// Starts the sender of a module's calls. It retries them as `lane` does the module's other requests.
+    fn start_calls(&mut self, lane: &PlannedLane, sender: &Sender, loader: Arc<CallsLoader>) {
+        let calls = Arc::clone(&self.deployment.deployment_store(self.record.id).calls);
+        let DeliveryPolicy { max_attempts, backoff, .. } = &lane.spec.policy;
+        let retries = CallRetries { max_tries: *max_attempts, backoff: backoff.clone() };
+        let status = self.lanes.calls_status.clone();
+        let Some(sender) = sender.for_calls(calls, retries, status) else { return };
+        let sending = self.stop.clone().run_until_cancelled_owned(async move {
+            loader.wait().await;
+            Arc::new(sender).run().await;
+        });
+        self.spawn(lane, None, sending.map(drop));
     }
 
     /// Starts a lane and its sender.
@@ -389,7 +440,8 @@ impl<'a> Launcher<'a> {
         let outbox = Arc::clone(&self.supervisor.lane_services.outbox);
         let db = Arc::clone(&self.supervisor.db);
         let limits = self.version.settings.http_limits();
-        Sender::new(outbox, db, key, requests, limits, self.shard_share()).map(Arc::new)
+        let share = self.shard_share();
+        Sender::new(outbox, db, self.record.id, key, requests, limits, share).map(Arc::new)
     }
 
     fn shard_share(&self) -> ShardShare {

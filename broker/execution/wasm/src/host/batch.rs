@@ -14,11 +14,11 @@ use logmill_model::{
 };
 use wasmtime::Store;
 
-use super::Host;
-use crate::bindings::logmill::module::{batch_source, settlement};
+use super::{Host, forward_lines};
+use crate::bindings::logmill::batch::batch_source;
 use crate::guest::Guest;
 use crate::limits::InputSize;
-use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest};
+use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest, to_guest};
 
 /// An attempt at a record or timer. Most fields are those of a [`Message`].
 #[derive(Clone, Copy)]
@@ -37,9 +37,11 @@ pub struct Attempt<'a> {
     pub append_ts: Option<Timestamp>,
     /// 1 for the first attempt.
     pub number: u32,
+    /// Whether the attempts are used up if this one fails.
+    pub is_last: bool,
     /// When the first attempt failed; None in the first.
     pub first_failed_ts: Option<Timestamp>,
-    /// The time of the attempt; it does not advance during the attempt.
+    /// The time of the attempt; it advances only with the results of HTTP calls.
     pub now: Timestamp,
     /// As [`StateBackend::event_time`].
     pub event_ts: Timestamp,
@@ -58,6 +60,7 @@ impl<'a> Attempt<'a> {
             timer: None,
             append_ts: Some(Timestamp::ZERO),
             number: 1,
+            is_last: false,
             first_failed_ts: None,
             now: Timestamp::ZERO,
             event_ts: Timestamp::ZERO,
@@ -134,10 +137,10 @@ pub(crate) fn run(guest: &Guest, store: &mut Store<Host>) -> wasmtime::Result<()
     }
     loop {
         let attempt = store.data().open_batch()?.driver.attempt();
-        let number = attempt.number;
+        let count = to_guest::attempt(attempt.number, attempt.is_last, attempt.first_failed_ts);
         let returned = match attempt.timer.cloned() {
-            Some(timer) => guest.on_timer(&timer, number, store)?,
-            None => guest.handle(&attempt.to_message(), store)?,
+            Some(timer) => guest.on_timer(&timer, count, store)?,
+            None => guest.handle(&attempt.to_message(), count, store)?,
         };
         let returned =
             returned.unwrap_or_else(|| Err("the module has no such function".to_owned()));
@@ -174,7 +177,7 @@ impl Host {
                 failure => Err(failure),
             },
         };
-        self.lines.forward(&mut |level, text| driver.log(level, text));
+        forward_lines(&self.lines, self.is_waiting, &mut |level, text| driver.log(level, text));
         self.budget.end();
         *has_ended = !driver.settle(result, self.budget.is_running_low());
         let deadline_ms = limits.deadline_ms;
@@ -201,13 +204,7 @@ impl batch_source::Host for Host {
     }
 }
 
-impl settlement::Host for Host {
-    fn settle(&mut self, _: Vec<u8>) -> wasmtime::Result<bool> {
-        Err(outside_batch().into())
-    }
-}
-
 #[cold]
-fn outside_batch() -> Failure {
+pub(crate) fn outside_batch() -> Failure {
     failure::misuse("calls `settle` outside `handle-batch`")
 }

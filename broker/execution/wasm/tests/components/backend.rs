@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_model::{Clocks, Due, Entry, Timestamp};
+use logmill_model::{CallResult, Clocks, Due, Entry, HttpCall, Timestamp};
 use logmill_platform::thread_cpu_time;
-use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
+use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExceeded};
 use parking_lot::Mutex;
 
 /// Returns fixed responses and records the requests.
 pub(crate) struct Fake {
     pub value: Option<&'static str>,
     pub claim: Claim,
+    /// The result of every HTTP call; None if they are pending.
+    pub call_result: Option<CallResult>,
     pub is_full: bool,
     /// The response to every read.
     pub error: Option<StateError>,
@@ -28,6 +30,7 @@ impl Fake {
         Self {
             value: None,
             claim: Claim::First,
+            call_result: None,
             is_full: false,
             error: None,
             read_time: Duration::ZERO,
@@ -74,8 +77,8 @@ impl StateBackend for Fake {
         Ok(self.write(format!("delete {key}"))?)
     }
 
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
-        self.write(format!("claim {key}"))?;
+    fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded> {
+        self.write(format!("claim {}", String::from_utf8_lossy(key)))?;
         Ok(self.claim.clone())
     }
 
@@ -106,6 +109,14 @@ impl StateBackend for Fake {
 
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
         self.read(format!("row {topic} {}", String::from_utf8_lossy(key)))
+    }
+
+    fn fetch(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
+        self.write(format!("fetch {} {} {}", call.name, call.request.method, call.is_safe))?;
+        Ok(match self.call_result.clone() {
+            Some(result) => CallProgress::Answered { result, now: Timestamp(44) },
+            None => CallProgress::Pending,
+        })
     }
 
     fn event_time(&self) -> Timestamp {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use logmill_model::{
-    Clocks, EncodedRecord, Entry, FailureReason, Header, LogLevel, Offset, Output, OutputRef,
-    Record, RetryRequest, TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef, World,
+    Clocks, EncodedRecord, Entry, FailureReason, Header, LogLevel, Offset, Output, OutputOptions,
+    OutputRef, Record, RetryRequest, TimeDomain, Timer, Timestamp, TopicName, Verdict, VerdictRef,
+    World,
 };
 use logmill_wasm::{
     Attempt, BatchDriver, Called, CancelFlag, Claim, Failure, Limits, Module, Seed, StateBackend,
@@ -18,23 +19,22 @@ use crate::compiled;
 use crate::support::{Guest, component_with, importing_text, limits, start, start_with, with_init};
 
 const WORLD: &str =
-    "include logmill:module/stream-module@0.1.1; include logmill:module/batch-calls@0.1.1;";
+    "include logmill:module/stream-module@1.0.0; include logmill:batch/batch-calls@0.1.0;";
 const IMPORTS: &str = r#"
-    (import "logmill:module/batch-source@0.1.1" "settle" (func $next (param i32 i32 i32)))
-    (import "logmill:module/state@0.1.1" "get" (func $get (param i32 i32 i32)))
-    (import "logmill:module/state@0.1.1" "delete" (func $delete (param i32 i32)))
-    (import "logmill:module/keyed@0.1.1" "delete" (func $delete_entry (param i32 i32)))
-    (import "logmill:module/idempotency@0.1.1" "claim-key" (func $claim (param i32 i32 i32)))
-    (import "logmill:module/http@0.1.1" "send"
-        (func $send (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32)))"#;
+    (import "logmill:batch/batch-source@0.1.0" "settle" (func $next (param i32 i32 i32)))
+    (import "logmill:module/lane-state@1.0.0" "get" (func $get (param i32 i32 i32)))
+    (import "logmill:module/lane-state@1.0.0" "delete" (func $delete (param i32 i32)))
+    (import "logmill:module/keyed-state@1.0.0" "delete" (func $delete_entry (param i32 i32)))
+    (import "logmill:module/idempotency@1.0.0" "claim" (func $claim (param i32 i32 i32)))
+    (import "logmill:module/http@1.0.0" "send"
+        (func $send (param i32 i32 i32 i32 i32 i32 i32 i32)))"#;
 /// Settles a record as done, without outputs.
 const DONE: &str = "(drop (call $settle (i32.const 0) (i32.const 1)))";
 const GET: &str = "(call $get (i32.const 512) (i32.const 2) (i32.const 96))";
 const CLAIM: &str = "(call $claim (i32.const 512) (i32.const 2) (i32.const 96))";
 /// Sends a request with a body of 1,000 bytes.
 const SEND: &str = "(call $send (i32.const 512) (i32.const 2) (i32.const 512) (i32.const 2)
-    (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 1000)
-    (i32.const 0) (i32.const 0) (i32.const 0))";
+    (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 1000))";
 const LOG: &str = "(call $log (i32.const 2) (i32.const 515) (i32.const 5))";
 const LOOP: &str = "(loop $forever (br $forever))";
 const NONE: [u8; 4] = [0xff; 4];
@@ -45,11 +45,11 @@ fn text(body: &str) -> String {
     let items = format!(
         r#"(func $settle (param i32 i32) (result i32)
             (call $next (local.get 0) (local.get 1) (i32.const 128)) (i32.load (i32.const 132)))
-        (func (export "logmill:module/batch-handler@0.1.1#handle-batch")
+        (func (export "logmill:batch/batch-handler@0.1.0#handle-batch")
             (param $records i32) (param $length i32)
             {body})
-        (func (export "logmill:module/timers@0.1.1#on-timer")
-            (param i32 i32 i32 i32 i32 i32 i32 i64 i32 i32) (result i32)
+        (func (export "logmill:module/timers@1.0.0#on-timer")
+            (param i32 i32 i32 i32 i32 i32 i32 i64 i32 i32 i32 i64) (result i32)
             {DONE} (i32.const 0))"#
     );
     importing_text(IMPORTS, &items, &format!("{DONE} (i32.const 0)"))
@@ -87,12 +87,12 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
 /// Settles a record as done, with one output whose value has `bytes` zeros.
 fn settle_zeros(bytes: u32) -> String {
     let head = [&[0_u8][..], &NONE, &NONE, &bytes.to_le_bytes()].concat();
-    format!("{} {}", store(&head), settle_stored(head.len() + bytes as usize + 4))
+    format!("{} {}", store(&head), settle_stored(head.len() + bytes as usize + 5))
 }
 
 /// Like [`settle_zeros`], with two outputs.
 fn settle_two(bytes: u32) -> String {
-    let length = 16 + bytes;
+    let length = 17 + bytes;
     let at = 65_537 + length;
     let second = format!(
         "(i64.store (i32.const {at}) (i64.const -1)) (i32.store offset=8 (i32.const {at}) (i32.const {bytes}))"
@@ -106,7 +106,7 @@ fn settle_value(address: &str, length: &str) -> String {
     format!(
         "{} (i32.store (i32.const 65545) {length})
          (memory.copy (i32.const 65549) {address} {length})
-         (drop (call $settle (i32.const 65536) (i32.add {length} (i32.const 17))))",
+         (drop (call $settle (i32.const 65536) (i32.add {length} (i32.const 18))))",
         store(&[&[0_u8][..], &NONE, &NONE].concat())
     )
 }
@@ -252,9 +252,11 @@ fn attempts_are_encoded_as_the_interface_specifies() {
 #[test]
 fn each_kind_of_verdict_is_decoded_and_keeps_the_instance() {
     let fields = [sized(b"out"), sized(b"k"), sized(b"")].concat();
-    let headers = [sized(b"ttl"), sized(b"5"), sized(b"ttl"), sized(b"6")].concat();
+    let headers = [sized(b"ttl"), sized(b"5"), sized(b"null"), NONE.into()].concat();
+    let options = [&[2 | 8][..], &7_u64.to_le_bytes(), &sized(b"id")].concat();
     let verdicts = [
-        [&[0_u8][..], &fields, &2_u32.to_le_bytes(), &headers, &[0xff; 12], &[0; 4]].concat(),
+        [&[0_u8][..], &fields, &2_u32.to_le_bytes(), &headers, &options, &[0xff; 12], &[0; 5]]
+            .concat(),
         [&[1_u8][..], &9_u64.to_le_bytes(), b"soon"].concat(),
         [&[1_u8][..], &[0xff; 8]].concat(),
         b"\x02bad".to_vec(),
@@ -265,7 +267,13 @@ fn each_kind_of_verdict_is_decoded_and_keeps_the_instance() {
         topic: Some("out".to_owned()),
         key: Some("k".into()),
         value: Some(Bytes::new()),
-        headers: vec![Header::data("ttl", "5"), Header::new("ttl", "6")],
+        headers: vec![Header::data("ttl", "5"), Header::null("null")],
+        options: OutputOptions {
+            deliver_at: Some(Timestamp(7)),
+            idempotency_key: Some("id".into()),
+            ..OutputOptions::default()
+        }
+        .boxed(),
     };
     let detail = "oops".to_owned();
     let expected = [
@@ -370,13 +378,13 @@ fn a_guest_that_stops_fails_the_first_unsettled_record() {
 
 #[test]
 fn outputs_have_the_limits_of_a_single_call() {
-    let grow = "(drop (memory.grow (i32.const 1100)))";
-    // Zeros are outputs of 16 bytes, or headers of 8.
+    let grow = "(drop (memory.grow (i32.const 1400)))";
+    // Zeros are outputs of 17 bytes, or headers of 8.
     let endless_headers = store(&[&[0_u8][..], &[0xff; 16]].concat());
     for (code, expected) in [
         (settle_two(17_900_000), "its limit is 35651584"),
-        (settle_stored(1 + 16 * 262_145), "returned 262145 outputs, its limit is 262144"),
-        (settle_stored((66 << 20) + 1), "passed more than its limit of output at once"),
+        (settle_stored(1 + 17 * 262_145), "returned 262145 outputs, its limit is 262144"),
+        (settle_stored((82 << 20) + 1), "passed more than its limit of output at once"),
         (
             format!("{endless_headers} {}", settle_stored(16 << 20)),
             "passed more than its limit of output at once",
@@ -400,10 +408,12 @@ fn a_malformed_verdict_fails_its_record() {
         (vec![0, 0xfe, 0xff, 0xff, 0xff], "it is truncated"),
         (bare.clone(), "it is truncated"),
         ([&bare[..], &NONE].concat(), "it is truncated"),
-        ([&bare[..], &[0; 5]].concat(), "it is truncated"),
-        ([&bare[..], &one, &sized(b"name"), &NONE].concat(), "a header lacks its name or value"),
+        ([&bare[..], &[0; 6]].concat(), "it is truncated"),
+        ([&bare[..], &[0; 4], &[1]].concat(), "it is truncated"),
+        ([&bare[..], &[0; 4], &[16]].concat(), "flag"),
+        ([&bare[..], &one, &NONE, &NONE, &[0]].concat(), "a header has no name"),
         ([&bare[..], &one, &sized(b"\xff"), &sized(b"")].concat(), "not UTF-8"),
-        ([&[0_u8][..], &sized(b"\xff"), &NONE, &NONE, &[0; 4]].concat(), "not UTF-8"),
+        ([&[0_u8][..], &sized(b"\xff"), &NONE, &NONE, &[0; 5]].concat(), "not UTF-8"),
         ([&[1_u8][..], &[0xff; 9]].concat(), "not UTF-8"),
         (vec![2, 0xff], "not UTF-8"),
         (vec![3, 0xff], "not UTF-8"),
@@ -494,4 +504,19 @@ fn a_batch_ends_before_a_leak_fails_an_attempt() {
     assert_eq!(leaking(0, 1), (33, true));
     assert_eq!(leaking(53, 1), (6, true));
     assert_eq!(leaking(63, 0), (100, false));
+}
+
+#[test]
+fn a_component_with_an_unknown_batch_version_is_called_for_each_record() {
+    let source = text("unreachable").replace(&format!("{DONE} (i32.const 0)"), "(i32.const 0)");
+    let mut bytes = component_with(WORLD, &source);
+    let (known, unknown) = (b"@0.1.0", b"@0.9.0");
+    for at in 0..=bytes.len() - known.len() {
+        if bytes[at..].starts_with(known) {
+            bytes[at..][..known.len()].copy_from_slice(unknown);
+        }
+    }
+    let mut guest = start(&compiled(&bytes), World::Consumer, limits()).unwrap();
+    assert!(!guest.instance.supports_batches());
+    assert_eq!(guest.handle(), Ok(Verdict::Done(vec![])));
 }

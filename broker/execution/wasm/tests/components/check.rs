@@ -21,7 +21,7 @@ fn a_components_exports_are_its_worlds() {
     let description = module.description();
     assert_eq!(description.worlds, [World::Consumer]);
     assert!(!description.is_stream);
-    let log = "logmill:module/log@0.1.1".to_owned();
+    let log = "logmill:module/host@1.0.0".to_owned();
     assert!(description.imports.contains(&log), "{description:?}");
     assert_eq!(description.bytes, consumer("(i32.const 0)").len() as u64);
     assert_ne!(description.compile_ms, 0);
@@ -56,7 +56,7 @@ fn a_component_without_a_known_export_is_rejected_with_both_lists() {
     let error = rejected(&text("(component)"));
     assert!(matches!(error, Error::NoKnownExport { .. }), "{error}");
     assert!(error.to_string().contains("exports nothing"), "{error}");
-    assert!(error.to_string().contains("logmill:module/router@0.1.1"), "{error}");
+    assert!(error.to_string().contains("logmill:module/router@1.0.0"), "{error}");
     let other = text(
         r#"(component (instance $i) (export "other:package/thing@1.0.0" (instance $i)) (export "plain" (instance $i)))"#,
     );
@@ -65,13 +65,24 @@ fn a_component_without_a_known_export_is_rejected_with_both_lists() {
 }
 
 #[test]
-fn another_version_of_the_package_is_named() {
+fn an_older_component_is_rejected_with_a_hint_to_rebuild() {
     let error = rejected(&text(
-        r#"(component (instance $i) (export "logmill:module/consumer@0.2.0" (instance $i)))"#,
+        r#"(component (import "logmill:module/log@0.1.1" (instance)) (instance $i)
+            (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
     ));
-    assert!(matches!(error, Error::WrongVersion { .. }), "{error}");
-    assert!(error.to_string().contains("consumer@0.2.0"), "{error}");
-    assert!(error.to_string().contains("consumer@0.1.1"), "{error}");
+    assert!(matches!(error, Error::OutdatedVersion { .. }), "{error}");
+    assert!(error.to_string().contains("@0.1.1"), "{error}");
+    assert!(error.to_string().contains("rebuild it"), "{error}");
+}
+
+#[test]
+fn a_newer_component_is_rejected_with_a_hint_to_upgrade() {
+    let error = rejected(&text(
+        r#"(component (instance $i) (export "logmill:module/consumer@1.1.0" (instance $i)))"#,
+    ));
+    assert!(matches!(error, Error::UnknownVersion { .. }), "{error}");
+    assert!(error.to_string().contains("consumer@1.1.0"), "{error}");
+    assert!(error.to_string().contains("upgrade the broker"), "{error}");
 }
 
 #[test]
@@ -79,15 +90,13 @@ fn an_import_that_is_not_granted_is_named() {
     for import in [
         "wasi:http/outgoing-handler@0.2.0",
         "wasi:clocks/wall-clock@0.3.0",
-        "logmill:module/state@0.2.0",
-        "logmill:module/secrets@0.1.1",
-        "logmill:module/log@0.2.0",
+        "logmill:module/secrets@1.0.0",
         "acme:things/network@1.0.0",
         "anything",
     ] {
         let bytes = text(&format!(
             r#"(component (import "{import}" (instance)) (instance $i)
-                (export "logmill:module/consumer@0.1.1" (instance $i)))"#
+                (export "logmill:module/consumer@1.0.0" (instance $i)))"#
         ));
         let error = rejected(&bytes);
         let Error::NotGranted { import: named, .. } = &error else { panic!("{error}") };
@@ -95,19 +104,19 @@ fn an_import_that_is_not_granted_is_named() {
     }
     let function = text(
         r#"(component (import "wasi" (func)) (instance $i)
-            (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
+            (export "logmill:module/consumer@1.0.0" (instance $i)))"#,
     );
     assert!(matches!(rejected(&function), Error::NotGranted { .. }));
 }
 
 #[test]
 fn only_consumers_may_use_state() {
-    for import in ["state", "idempotency", "keyed", "tables"] {
+    for import in ["lane-state", "idempotency", "http", "keyed-state"] {
         for world in [World::Router, World::Filter] {
             let bytes = text(&format!(
-                r#"(component (import "logmill:module/{import}@0.1.1" (instance)) (instance $i)
-                    (export "logmill:module/consumer@0.1.1" (instance $i))
-                    (export "logmill:module/{world}@0.1.1" (instance $i)))"#
+                r#"(component (import "logmill:module/{import}@1.0.0" (instance)) (instance $i)
+                    (export "logmill:module/consumer@1.0.0" (instance $i))
+                    (export "logmill:module/{world}@1.0.0" (instance $i)))"#
             ));
             let error = rejected(&bytes);
             let Error::OnlyForConsumers { world: named, .. } = &error else { panic!("{error}") };
@@ -125,12 +134,12 @@ fn an_export_of_other_types_is_a_mismatch() {
             (core instance $c (instantiate $m))
             (func $f (result u32) (canon lift (core func $c "f")))
             (instance $i (export "init" (func $f)) (export "handle" (func $f)))
-            (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
+            (export "logmill:module/consumer@1.0.0" (instance $i)))"#,
     );
     let error = runtime().compile(&bytes).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
     let empty =
-        text(r#"(component (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#);
+        text(r#"(component (instance $i) (export "logmill:module/consumer@1.0.0" (instance $i)))"#);
     let error = runtime().compile(&empty).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
 }
@@ -139,17 +148,17 @@ fn an_export_of_other_types_is_a_mismatch() {
 fn an_import_of_other_types_is_a_mismatch() {
     let bytes = text(
         r#"(component
-            (import "logmill:module/clock@0.1.1" (instance (export "now" (func (result string)))))
-            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
+            (import "logmill:module/host@1.0.0" (instance (export "now" (func (result string)))))
+            (instance $i) (export "logmill:module/consumer@1.0.0" (instance $i)))"#,
     );
     let error = runtime().compile(&bytes).unwrap_err();
     assert!(matches!(error, Error::Mismatch(_)), "{error}");
 }
 
 #[test]
-fn earlier_and_later_compatible_versions_are_accepted() {
+fn all_patch_versions_are_accepted() {
     let current = consumer("(drop (call $now)) (i32.const 0)");
-    let from = b"@0.1.1";
+    let from = b"@1.0.0";
     for patch in *b"07" {
         let mut bytes = current.clone();
         for (at, _) in current.windows(from.len()).enumerate().filter(|(_, window)| window == from)
@@ -158,7 +167,7 @@ fn earlier_and_later_compatible_versions_are_accepted() {
         }
         let module = runtime().compile(&bytes).unwrap();
         assert_eq!(module.description().worlds, [World::Consumer]);
-        let clock = format!("logmill:module/clock@0.1.{}", char::from(patch));
+        let clock = format!("logmill:module/host@1.0.{}", char::from(patch));
         assert!(module.description().imports.contains(&clock), "{module:?}");
         let mut guest = start(&module, World::Consumer, limits()).unwrap();
         assert!(!guest.instance.supports_batches());
@@ -166,14 +175,23 @@ fn earlier_and_later_compatible_versions_are_accepted() {
     }
 }
 
+/// The name of an interface with its package and version.
+fn qualified(name: &str) -> String {
+    if name.starts_with("batch-") {
+        format!("logmill:batch/{name}@0.1.0")
+    } else {
+        format!("logmill:module/{name}@1.0.0")
+    }
+}
+
 /// A component with empty interfaces of these names.
 fn surface(imports: &[&str], exports: &[&str]) -> Vec<u8> {
     let mut items = String::from("(instance $i)");
     for name in imports {
-        items += &format!(r#"(import "logmill:module/{name}@0.1.1" (instance))"#);
+        items += &format!(r#"(import "{}" (instance))"#, qualified(name));
     }
     for name in exports {
-        items += &format!(r#"(export "logmill:module/{name}@0.1.1" (instance $i))"#);
+        items += &format!(r#"(export "{}" (instance $i))"#, qualified(name));
     }
     text(&format!("(component {items})"))
 }
@@ -181,8 +199,10 @@ fn surface(imports: &[&str], exports: &[&str]) -> Vec<u8> {
 #[test]
 fn an_interface_without_its_counterpart_is_rejected() {
     for (bytes, expected) in [
-        (surface(&["keyed"], &["consumer"]), "imports `keyed`, but does not export `timers`"),
-        (surface(&["tables"], &["consumer"]), "imports `tables`, but does not export `timers`"),
+        (
+            surface(&["keyed-state"], &["consumer"]),
+            "imports `keyed-state`, but does not export `timers`",
+        ),
         (surface(&[], &["router", "timers"]), "exports `timers`, but does not export `consumer`"),
         (
             surface(&["batch-source"], &["filter", "batch-handler"]),
@@ -196,10 +216,10 @@ fn an_interface_without_its_counterpart_is_rejected() {
             surface(&["batch-source"], &["consumer"]),
             "imports `batch-source`, but does not export `batch-handler`",
         ),
-        (surface(&[], &["timers"]), "timers@0.1.1, but none of logmill:module/consumer"),
+        (surface(&[], &["timers"]), "timers@1.0.0, but none of logmill:module/consumer"),
         (
             surface(&["batch-source"], &["batch-handler"]),
-            "batch-handler@0.1.1, but none of logmill:module/consumer",
+            "batch-handler@0.1.0, but none of logmill:module/consumer",
         ),
     ] {
         let error = rejected(&bytes).to_string();
@@ -208,30 +228,28 @@ fn an_interface_without_its_counterpart_is_rejected() {
 }
 
 #[test]
-fn an_optional_export_of_another_version_is_not_ignored() {
-    for name in ["timers", "batch-handler"] {
-        let error = rejected(&text(&format!(
-            r#"(component (instance $i)
-                (export "logmill:module/consumer@0.1.1" (instance $i))
-                (export "logmill:module/{name}@0.2.0" (instance $i)))"#
-        )));
-        assert!(matches!(error, Error::WrongVersion { .. }), "{error}");
-    }
+fn timers_of_another_version_are_not_ignored() {
+    let error = rejected(&text(
+        r#"(component (instance $i)
+            (export "logmill:module/consumer@1.0.0" (instance $i))
+            (export "logmill:module/timers@2.0.0" (instance $i)))"#,
+    ));
+    assert!(matches!(error, Error::UnknownVersion { .. }), "{error}");
 }
 
 /// The exports are built under other names of the same length, and then renamed.
 #[test]
 fn an_optional_export_of_other_types_is_a_mismatch() {
-    let settle = r#"(import "logmill:module/batch-source@0.1.1" "settle"
+    let settle = r#"(import "logmill:batch/batch-source@0.1.0" "settle"
         (func (param i32 i32 i32)))"#;
     for (name, function, import, imports) in [
         ("timers", "on-timer", "", ""),
-        ("batch-handler", "handle-batch", "import logmill:module/batch-source@0.1.1;", settle),
+        ("batch-handler", "handle-batch", "import logmill:batch/batch-source@0.1.0;", settle),
     ] {
-        let real = format!("logmill:module/{name}@0.1.1");
+        let real = qualified(name);
         let alias = "x".repeat(real.len());
         let world = format!(
-            "include logmill:module/consumer-module@0.1.1; {import}
+            "include logmill:module/consumer-module@1.0.0; {import}
              export {alias}: interface {{ {function}: func(); }}"
         );
         let export = format!(r#"(func (export "{alias}#{function}"))"#);
@@ -288,7 +306,7 @@ fn components_that_double_each_other_are_rejected() {
     }
     let bytes = text(&format!(
         r#"(component $root {all} (instance (instantiate $c39))
-            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#
+            (instance $i) (export "logmill:module/consumer@1.0.0" (instance $i)))"#
     ));
     assert!(bytes.len() < 10_000);
     let error = rejected(&bytes);
@@ -301,7 +319,7 @@ fn a_component_as_an_argument_is_rejected() {
         r#"(component
             (component $twice (import "c" (component $c)) (instance (instantiate $c)) (instance (instantiate $c)))
             (component $one) (instance (instantiate $twice (with "c" (component $one))))
-            (instance $i) (export "logmill:module/consumer@0.1.1" (instance $i)))"#,
+            (instance $i) (export "logmill:module/consumer@1.0.0" (instance $i)))"#,
     );
     assert!(matches!(rejected(&bytes), Error::TooComplex { .. }));
 }

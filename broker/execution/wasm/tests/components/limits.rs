@@ -238,17 +238,17 @@ fn outputs(count: u32, value_bytes: u32) -> String {
         "(i32.store8 (i32.const 280) (i32.const 1))
         (i32.store (i32.const 284) (i32.const 512))
         (i32.store (i32.const 288) (i32.const {value_bytes}))
-        (drop (memory.grow (i32.const 200)))
+        (drop (memory.grow (i32.const 500)))
         (local.set $n (i32.const 131072))
         (loop $again
-            (memory.copy (local.get $n) (i32.const 256) (i32.const 44))
-            (local.set $n (i32.add (local.get $n) (i32.const 44)))
+            (memory.copy (local.get $n) (i32.const 256) (i32.const 112))
+            (local.set $n (i32.add (local.get $n) (i32.const 112)))
             (br_if $again (i32.lt_u (local.get $n) (i32.const {end}))))
         (i32.store8 (i32.const 72) (i32.const 0))
         (i32.store (i32.const 80) (i32.const 131072))
         (i32.store (i32.const 84) (i32.const {count}))
         (i32.const 64)",
-        end = 131_072 + 44 * count,
+        end = 131_072 + 112 * count,
     )
 }
 

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use logmill_model::{FailureReason, Offset, RecordSource, RetryRequest, Verdict, World};
+use logmill_model::{
+    CallResponse, FailureReason, Offset, RecordSource, RetryRequest, Verdict, World,
+};
 use logmill_wasm::{Called, Claim};
 use parking_lot::Mutex;
 
@@ -11,10 +13,16 @@ use crate::compiled;
 use crate::support::{Guest, component, consumer, importing_text, limits, start};
 
 const IMPORTS: &str = r#"
-    (import "logmill:module/state@0.1.1" "get" (func $get (param i32 i32 i32)))
-    (import "logmill:module/state@0.1.1" "set" (func $set (param i32 i32 i32 i32)))
-    (import "logmill:module/state@0.1.1" "delete" (func $delete (param i32 i32)))
-    (import "logmill:module/idempotency@0.1.1" "claim-key" (func $claim (param i32 i32 i32)))"#;
+    (import "logmill:module/lane-state@1.0.0" "get" (func $get (param i32 i32 i32)))
+    (import "logmill:module/lane-state@1.0.0" "set" (func $set (param i32 i32 i32 i32)))
+    (import "logmill:module/lane-state@1.0.0" "delete" (func $delete (param i32 i32)))
+    (import "logmill:module/idempotency@1.0.0" "claim" (func $claim (param i32 i32 i32)))
+    (import "logmill:module/http@1.0.0" "fetch"
+        (func $fetch (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32)))"#;
+/// Makes the safe call `key` with the method `value`. Its progress is written to 128.
+const FETCH: &str = "(call $fetch (i32.const 600) (i32.const 3) (i32.const 610) (i32.const 5)
+    (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0)
+    (i32.const 1) (i32.const 128))";
 const DATA: &str = r#"(data (i32.const 600) "key") (data (i32.const 610) "value")"#;
 /// Returns `drop` with the text whose address and length lie at 100.
 const DROP_TEXT: &str = "
@@ -87,6 +95,31 @@ fn a_claim_of_a_busy_key_stops_the_call_without_a_failure() {
     let fake = Arc::new(Mutex::new(Fake { claim: Claim::Busy, ..Fake::new() }));
     assert_eq!(guest.call(Some(fake)), Ok(Called::Busy));
     assert!(guest.instance.is_lost(), "it was left in the middle of its code");
+}
+
+#[test]
+fn a_call_returns_its_response_and_moves_the_clock() {
+    let mut guest = guest(&format!(
+        "{FETCH}
+         (if (i32.ne (i32.load8_u (i32.const 128)) (i32.const 1)) (then unreachable))
+         (if (i32.ne (i32.load16_u (i32.const 132)) (i32.const 402)) (then unreachable))
+         (if (i64.ne (call $now) (i64.const 44)) (then unreachable))
+         (i64.store (i32.const 100) (i64.load (i32.const 144)))
+         {DROP_TEXT}"
+    ));
+    let response = CallResponse { status: 402, headers: Vec::new(), body: "declined".into() };
+    let fake = Fake { call_result: Some(Ok(response)), ..Fake::new() }.shared();
+    assert_eq!(guest.call(Some(fake.clone())), Ok(dropped("declined")));
+    assert_eq!(fake.lock().requests, ["fetch key value true"]);
+}
+
+#[test]
+fn a_pending_call_returns_to_the_guest_and_keeps_its_instance() {
+    let mut guest = guest(&format!(
+        "{FETCH} (if (i32.load8_u (i32.const 128)) (then unreachable)) (i32.const 0)"
+    ));
+    assert!(guest.call(Some(Fake::new().shared())).is_ok());
+    assert!(!guest.instance.is_lost());
 }
 
 #[test]

@@ -11,11 +11,12 @@ const SECTION: &str = "logmill:source";
 
 /// A consumer that logs its source in each call.
 fn interpreter() -> Vec<u8> {
-    let import = r#"(import "logmill:module/source@0.1.1" "read" (func $read (param i32)))"#;
+    let import = r#"(import "logmill:module/host@1.0.0" "source" (func $read (param i32)))"#;
     let body = "(call $read (i32.const 64))
-        (call $log (i32.const 2) (i32.load (i32.const 64)) (i32.load (i32.const 68)))
+        (if (i32.eqz (i32.load8_u (i32.const 64))) (then unreachable))
+        (call $log (i32.const 2) (i32.load (i32.const 68)) (i32.load (i32.const 72)))
         (i32.const 0)";
-    let worlds = "include logmill:module/consumer-module@0.1.1; include logmill:module/source-loading@0.1.1;";
+    let worlds = "include logmill:module/consumer-module@1.0.0;";
     component_with(worlds, &importing_text(import, "", body))
 }
 

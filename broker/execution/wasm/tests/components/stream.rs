@@ -11,18 +11,16 @@ use crate::support::{Guest, component, importing_text, limits, start, with_init}
 use crate::{RETURN_ERR, compiled};
 
 const IMPORTS: &str = r#"
-    (import "logmill:module/state@0.1.1" "get" (func $state (param i32 i32 i32)))
-    (import "logmill:module/keyed@0.1.1" "get" (func $get (param i32 i32 i32)))
-    (import "logmill:module/keyed@0.1.1" "set" (func $set (param i32 i32 i32 i32 i32 i32 i64 i32)))
-    (import "logmill:module/keyed@0.1.1" "delete" (func $delete (param i32 i32)))
-    (import "logmill:module/keyed@0.1.1" "scan" (func $scan (param i32 i32 i32 i32 i32 i32 i32)))
-    (import "logmill:module/keyed@0.1.1" "event-time" (func $event_time (result i64)))
-    (import "logmill:module/keyed@0.1.1" "watermark" (func $watermark (result i64)))
-    (import "logmill:module/keyed@0.1.1" "processing-time" (func $processing_time (result i64)))
-    (import "logmill:module/tables@0.1.1" "get" (func $row (param i32 i32 i32 i32 i32)))"#;
+    (import "logmill:module/lane-state@1.0.0" "get" (func $state (param i32 i32 i32)))
+    (import "logmill:module/keyed-state@1.0.0" "get" (func $get (param i32 i32 i32)))
+    (import "logmill:module/keyed-state@1.0.0" "set" (func $set (param i32 i32 i32 i32 i32 i32 i64)))
+    (import "logmill:module/keyed-state@1.0.0" "delete" (func $delete (param i32 i32)))
+    (import "logmill:module/keyed-state@1.0.0" "scan" (func $scan (param i32 i32 i32 i32 i32 i32 i32)))
+    (import "logmill:module/keyed-state@1.0.0" "get-clocks" (func $clocks (param i32)))
+    (import "logmill:module/keyed-state@1.0.0" "lookup" (func $row (param i32 i32 i32 i32 i32)))"#;
 const NAME: &str = "(i32.const 600) (i32.const 4)";
 const VALUE: &str = "(i32.const 610) (i32.const 5)";
-const NO_DUE: &str = "(i32.const 0) (i32.const 0) (i64.const 0) (i32.const 0)";
+const PERMANENT: &str = "(i32.const 0) (i32.const 0) (i64.const 0)";
 const NO_AFTER: &str = "(i32.const 0) (i32.const 0) (i32.const 0)";
 /// The address at which host functions return lists.
 const RESULT: &str = "(i32.const 96)";
@@ -32,10 +30,11 @@ const DONE: &str = "(i32.const 0)";
 fn text(handle: &str, on_timer: &str) -> String {
     let items = format!(
         r#"(data (i32.const 600) "name") (data (i32.const 610) "value")
-        (func (export "logmill:module/timers@0.1.1#on-timer")
+        (func (export "logmill:module/timers@1.0.0#on-timer")
             (param $key i32) (param $key_length i32) (param $name i32) (param $name_length i32)
             (param $value i32) (param $value_length i32)
-            (param $time i32) (param $at i64) (param $call i32) (param $attempt i32) (result i32)
+            (param $time i32) (param $at i64)
+            (param $attempt i32) (param $is_last i32) (param i32 i64) (result i32)
             {on_timer})"#
     );
     importing_text(IMPORTS, &items, handle)
@@ -62,7 +61,7 @@ fn done() -> Result<Called, Failure> {
     Ok(Called::Verdict(Verdict::Done(vec![])))
 }
 
-/// A call of each function of `keyed` and `tables` that reads the backend.
+/// A call of each function of `keyed-state` that reads the backend.
 fn reads() -> [String; 3] {
     [
         format!("(call $get {NAME} {RESULT})"),
@@ -81,9 +80,9 @@ fn a_consumer_that_exports_timers_is_a_stream_module() {
 #[test]
 fn changes_and_scans_reach_the_backend() {
     let body = format!(
-        "(call $set {NAME} {VALUE} {NO_DUE})
-         (call $set {NAME} {VALUE} (i32.const 1) (i32.const 0) (i64.const 5) (i32.const 0))
-         (call $set {NAME} {VALUE} (i32.const 1) (i32.const 1) (i64.const 6) (i32.const 1))
+        "(call $set {NAME} {VALUE} {PERMANENT})
+         (call $set {NAME} {VALUE} (i32.const 1) (i32.const 0) (i64.const 5))
+         (call $set {NAME} {VALUE} (i32.const 2) (i32.const 1) (i64.const 6))
          (call $delete {NAME})
          (call $scan {NAME} {NO_AFTER} (i32.const 7) {RESULT})
          (call $scan {NAME} (i32.const 1) {VALUE} (i32.const -1) {RESULT})
@@ -123,9 +122,10 @@ fn reads_return_the_values_of_the_backend() {
 #[test]
 fn the_clocks_are_those_of_the_backend() {
     let body = "
-        (if (i64.ne (call $event_time) (i64.const 11)) (then unreachable))
-        (if (i64.ne (call $watermark) (i64.const 22)) (then unreachable))
-        (if (i64.ne (call $processing_time) (i64.const 33)) (then unreachable))
+        (call $clocks (i32.const 96))
+        (if (i64.ne (i64.load (i32.const 96)) (i64.const 11)) (then unreachable))
+        (if (i64.ne (i64.load (i32.const 104)) (i64.const 22)) (then unreachable))
+        (if (i64.ne (i64.load (i32.const 112)) (i64.const 33)) (then unreachable))
         (i32.const 0)";
     assert_eq!(guest(body, DONE).call(Some(Fake::new().shared())), done());
 }
@@ -137,7 +137,7 @@ fn a_timer_reaches_the_module() {
         (call $delete (local.get $key) (local.get $key_length))
         (call $set (local.get $name) (local.get $name_length)
             (local.get $value) (local.get $value_length)
-            (i32.const 1) (local.get $time) (local.get $at) (local.get $call))
+            (i32.const 2) (local.get $time) (local.get $at))
         (i32.const 0)";
     let fake = Fake::new().shared();
     assert_eq!(guest("unreachable", on_timer).fire(fake.clone()), done());
@@ -162,11 +162,9 @@ fn a_timer_fails_like_a_record() {
 #[test]
 fn init_cannot_use_entries_tables_or_their_clocks() {
     let others = [
-        format!("(call $set {NAME} {VALUE} {NO_DUE})"),
+        format!("(call $set {NAME} {VALUE} {PERMANENT})"),
         format!("(call $delete {NAME})"),
-        "(drop (call $event_time))".to_owned(),
-        "(drop (call $watermark))".to_owned(),
-        "(drop (call $processing_time))".to_owned(),
+        format!("(call $clocks {RESULT})"),
     ];
     for call in reads().into_iter().chain(others) {
         let module = module(&with_init(&text(DONE, DONE), &call));
@@ -183,8 +181,8 @@ fn invalid_arguments_fail_the_attempt_before_the_backend() {
     for (call, reason) in [
         (format!("(call $get {long} {RESULT})"), limit),
         (format!("(call $delete {long})"), limit),
-        (format!("(call $set {long} {VALUE} {NO_DUE})"), limit),
-        (format!("(call $set {NAME} (i32.const 1000) (i32.const 1048577) {NO_DUE})"), limit),
+        (format!("(call $set {long} {VALUE} {PERMANENT})"), limit),
+        (format!("(call $set {NAME} (i32.const 1000) (i32.const 1048577) {PERMANENT})"), limit),
         (format!("(call $scan {long} {NO_AFTER} (i32.const 1) {RESULT})"), limit),
         (format!("(call $scan {NAME} (i32.const 1) {long} (i32.const 1) {RESULT})"), limit),
         (format!("(call $row {NAME} (i32.const 1000) (i32.const 4097) {RESULT})"), limit),

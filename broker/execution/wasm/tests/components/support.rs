@@ -18,7 +18,7 @@ pub(crate) fn component(world: &str, text: &str) -> Vec<u8> {
     encode(&resolve, world, text)
 }
 
-/// A component of a world with these WIT items, such as `include logmill:module/batch-calls@0.1.1;`.
+/// A component of a world with these WIT items, such as `include logmill:batch/batch-calls@0.1.0;`.
 pub(crate) fn component_with(items: &str, text: &str) -> Vec<u8> {
     let (mut resolve, _) = wit();
     let source = format!("package test:guest; world guest {{ {items} }}");
@@ -65,9 +65,9 @@ pub(crate) fn importing_text(imports: &str, items: &str, body: &str) -> String {
     format!(
         r#"(module
             {imports}
-            (import "logmill:module/log@0.1.1" "write" (func $log (param i32 i32 i32)))
-            (import "logmill:module/clock@0.1.1" "now" (func $now (result i64)))
-            (import "logmill:module/random@0.1.1" "bytes" (func $random (param i32 i32)))
+            (import "logmill:module/host@1.0.0" "log" (func $log (param i32 i32 i32)))
+            (import "logmill:module/host@1.0.0" "now" (func $now (result i64)))
+            (import "logmill:module/host@1.0.0" "random" (func $random (param i32 i32)))
             (memory (export "memory") 2)
             (global $heap (mut i32) (i32.const 4096))
             (data (i32.const 512) "an error of the guest")
@@ -79,9 +79,9 @@ pub(crate) fn importing_text(imports: &str, items: &str, body: &str) -> String {
                     (i32.sub (i32.const 0) (local.get 2))))
                 (global.set $heap (i32.add (local.get $at) (local.get 3)))
                 (local.get $at))
-            (func (export "logmill:module/consumer@0.1.1#init") (param i32 i32) (result i32)
+            (func (export "logmill:module/consumer@1.0.0#init") (param i32 i32) (result i32)
                 (i32.const 0))
-            (func $handle (export "logmill:module/consumer@0.1.1#handle") (param $message i32) (result i32)
+            (func $handle (export "logmill:module/consumer@1.0.0#handle") (param $message i32) (result i32)
                 (local $n i32)
                 (global.set $heap (i32.const 4096))
                 {body}))"#

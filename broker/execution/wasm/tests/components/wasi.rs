@@ -13,7 +13,7 @@ const WASI: &str = r"
 package test:guest;
 
 world guest {
-    include logmill:module/consumer-module@0.1.1;
+    include logmill:module/consumer-module@1.0.0;
     import wasi:io/poll@0.2.3;
     import wasi:io/streams@0.2.3;
     import wasi:clocks/monotonic-clock@0.2.3;

@@ -47,6 +47,8 @@ struct Show {
     timeline: Option<String>,
     value: String,
     editable: Option<String>,
+    /// The HTTP calls that its record has made.
+    calls: Vec<String>,
     /// The failures before the last one, the newest first.
     earlier: Vec<String>,
     /// Whether the dead letter is open, redriven or purged.
@@ -119,6 +121,7 @@ async fn show(
         timeline,
         value,
         editable,
+        calls: DeadLetter::calls(&record),
         earlier,
         status,
         is_late,

@@ -168,6 +168,7 @@ pub(super) async fn mark(
                         force: false,
                         reason: None,
                         accept: Default::default(),
+                        changed_calls: None,
                     };
                     broker.call(redrive).await
                 }

@@ -67,7 +67,7 @@ pub(super) fn list() -> OperationBuilder {
 
 /// Adds the parameters and the response that both operations have.
 fn with_page(operation: OperationBuilder) -> OperationBuilder {
-    let unkeyed = "Whether to read a stream module's values of the `state` interface instead of \
+    let unkeyed = "Whether to read a stream module's values of the `lane-state` interface instead of \
                    its entries.";
     let partition = "Only the lanes that read a partition with this number.";
     let after = format!("The `{NEXT}` header of the previous page.");

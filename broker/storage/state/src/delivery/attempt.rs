@@ -30,6 +30,11 @@ pub enum AttemptResult {
         at: Timestamp,
         after_ms: u64,
     },
+    /// The module has made the HTTP call with this [ticket](crate::internal::ParkedCalls). The record is parked until the
+    /// call is [answered](super::Delivery::answer_call). Does not count as an attempt.
+    Waiting {
+        ticket: u32,
+    },
 }
 
 /// The state of a record after an attempt.
@@ -60,6 +65,7 @@ impl AttemptResult {
             Self::Duplicate => counts.duplicates += 1,
             Self::Expired => counts.expired += 1,
             Self::Failed { reason, .. } => count_failure(counts, reason),
+            Self::Waiting { .. } => counts.calls += 1,
             Self::Released | Self::Postponed { .. } => {}
         }
     }
@@ -74,6 +80,9 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::Unsent
         | FailureReason::Conflicting
         | FailureReason::Retracted
+        | FailureReason::Hops
+        | FailureReason::CallChanged
+        | FailureReason::UnrecordedCall
         | FailureReason::ProbableDuplicate => {}
         FailureReason::Error | FailureReason::MissingKey | FailureReason::InvalidRecord => {
             counts.errors += 1;
@@ -85,7 +94,7 @@ fn count_failure(counts: &mut Counts, reason: FailureReason) {
         | FailureReason::NotGranted
         | FailureReason::InvalidOutput
         | FailureReason::StateLimit
-        | FailureReason::Hops
+        | FailureReason::InvalidCall
         | FailureReason::Crash => counts.trapped += 1,
     }
 }
@@ -114,9 +123,7 @@ impl DeliveryPolicy {
             last_failed_ts: at,
             retry_at: at.plus_ms(after_ms.unwrap_or_else(wait_ms)),
         };
-        let is_permanent = reason.is_undelivered()
-            || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
-        Some((failed, is_permanent || attempts >= self.max_attempts))
+        Some((failed, reason.is_permanent() || attempts >= self.max_attempts))
     }
 }
 

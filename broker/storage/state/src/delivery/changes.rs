@@ -66,7 +66,9 @@ impl Delivery {
         let mut changes = DeliveryChanges { before, after, parked: Vec::new(), leases: Vec::new() };
         for change in std::mem::take(&mut self.changed) {
             match change {
-                Change::Parked(at) => changes.parked.push((at, self.parked.get(at).cloned())),
+                Change::Parked(at) => {
+                    changes.parked.push((at, self.parked.get(at).map(ParkedRecord::to_stored)));
+                }
                 Change::Lease(part) => {
                     let records =
                         self.leases.of_part(part).map(|(at, leased)| (at, leased.clone()));

@@ -28,6 +28,9 @@ pub trait LaneDelivery {
     /// Whether any record is parked or leased.
     fn has_open(&self) -> bool;
 
+    /// The number of records that are [calling](ParkedRecord::is_calling).
+    fn calling_records(&self) -> usize;
+
     /// Whether new records may be handled.
     fn has_room(&self) -> bool;
 
@@ -44,7 +47,7 @@ pub trait LaneDelivery {
     /// Whether a parked record is due, and first among those of its key.
     fn is_due(&self, record: InputOffset, now: Timestamp) -> bool;
 
-    /// When the next parked record is due; `None` if none is parked.
+    /// When the next parked record is due; `None` if none is parked, or all wait for calls.
     fn next_due(&self) -> Option<Timestamp>;
 
     /// Whether a parked record has had no attempt, and is first among those of its key.
@@ -81,6 +84,10 @@ impl AsMut<Self> for Delivery {
 impl<D: AsRef<Delivery>> LaneDelivery for [D] {
     fn has_open(&self) -> bool {
         deliveries(self).any(|delivery| delivery.open_records() > 0)
+    }
+
+    fn calling_records(&self) -> usize {
+        deliveries(self).map(Delivery::calling_records).sum()
     }
 
     fn has_room(&self) -> bool {
@@ -213,14 +220,25 @@ fn queue_of_key<D: AsRef<Delivery>>(
     inputs: &[D],
     key: Option<u64>,
 ) -> impl Iterator<Item = (Rank, &ParkedRecord)> {
+    let ranked = move |input: usize, offset: Offset| {
+        let record = inputs[input].as_ref().parked.get(offset)?;
+        let sequence = record.arrival.as_ref().map_or(0, |arrival| arrival.sequence);
+        Some(((sequence, InputOffset { input, offset }), record))
+    };
+
+    // As within one input, a record that has made HTTP calls precedes all others.
+    let with_calls = deliveries(inputs)
+        .enumerate()
+        .filter_map(|(input, delivery)| ranked(input, delivery.parked.first_with_calls(key?)?))
+        .min_by_key(|(rank, _)| *rank);
+
     let queues = deliveries(inputs).enumerate().filter_map(move |(input, delivery)| {
-        Some(delivery.parked.offsets_with_key(key?, Offset::ZERO).filter_map(move |offset| {
-            let record = delivery.parked.get(offset)?;
-            let sequence = record.arrival.as_ref().map_or(0, |arrival| arrival.sequence);
-            Some(((sequence, InputOffset { input, offset }), record))
-        }))
+        let offsets = delivery.parked.offsets_with_key(key?, Offset::ZERO);
+        Some(offsets.filter_map(move |offset| ranked(input, offset)))
     });
-    queues.kmerge_by(|(one, _), (other, _)| one < other)
+    let by_rank = queues.kmerge_by(|(one, _), (other, _)| one < other);
+    let first_rank = with_calls.map(|(rank, _)| rank);
+    with_calls.into_iter().chain(by_rank.filter(move |(rank, _)| Some(*rank) != first_rank))
 }
 
 fn is_first<D: AsRef<Delivery>>(inputs: &[D], record: InputOffset) -> bool {

@@ -1,6 +1,9 @@
 //! Parked records, which wait for a retry or for an earlier record with their key. To preserve
 //! order, only the first record of each key is ever due, and only if no leased record
 //! [blocks](ParkedQueue::blocking_leases) it.
+//!
+//! The first record of a key is the one with the lowest offset, unless another one has made HTTP calls. A redriven record must
+//! not overtake that one: it could change the key's state, and with it a call that was already sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -8,11 +11,15 @@ use std::ops::Bound;
 use itertools::Itertools as _;
 use logmill_model::{ChunkMap, ChunkSet, Clocks, Offset, Order, TimeDomain, Timestamp};
 
-use crate::internal::{Arrival, ParkedRecord};
+use crate::internal::{Arrival, ParkedCalls, ParkedRecord};
 use crate::views::cursors::{Leases, ParkedRecords};
 
 /// Stands for an unknown key, which blocks all others. With partition order, all records use it.
 pub(super) const UNKNOWN_KEY: u64 = 0;
+/// The due time of a record that awaits the result of a call.
+const NEVER: Timestamp = Timestamp(u64::MAX);
+/// The due time of a record whose call has its result. Zero would mean that the record has not been tried.
+const ANSWERED: Timestamp = Timestamp(1);
 
 /// The key under which a record with this key hash waits behind parked records.
 pub fn ordering_key(order: Order, key: u64) -> u64 {
@@ -30,6 +37,8 @@ pub(super) struct ParkedQueue {
     /// As `keys`, for the records that have an [`Arrival`]. Redriven records have none, and any number
     /// of them may precede these.
     arrived_keys: ChunkSet<(u64, Offset)>,
+    /// As `keys`, for the records that have made HTTP calls.
+    keys_with_calls: ChunkSet<(u64, Offset)>,
     /// The first record of each key, by when it is due.
     due: ChunkSet<(Timestamp, Offset)>,
     /// Those of `due` that are due by `ready_ts`, by [`position`]. Only sessions need it.
@@ -54,6 +63,7 @@ impl ParkedQueue {
             keys: ChunkSet::default(),
             leased_keys: ChunkSet::default(),
             arrived_keys: ChunkSet::default(),
+            keys_with_calls: ChunkSet::default(),
             due: ChunkSet::default(),
             ready: ChunkSet::default(),
             ready_ts: None,
@@ -69,21 +79,31 @@ impl ParkedQueue {
         let mut keys = Vec::with_capacity(self.records.len());
         for (offset, record) in self.records.clone().range(..) {
             let ahead_ms = record.failed.as_ref().map_or(0, |at| now.ms_until(at.last_failed_ts));
-            let due_at = due_at(record).minus_ms(ahead_ms);
+            let mut due = due_at(record);
             if ahead_ms > 0 {
                 let mut record = record.clone();
-                record.failed.iter_mut().for_each(|failed| failed.retry_at = due_at);
+                if let Some(failed) = &mut record.failed {
+                    failed.retry_at = failed.retry_at.minus_ms(ahead_ms);
+                }
+                due = due_at(&record);
                 self.records.insert(offset, record);
             }
             self.count(offset, record);
-            keys.push((self.key_of(offset, record), offset, due_at));
+            let key = self.key_of(offset, record);
+            if record.calls.is_some() {
+                self.keys_with_calls.insert((key, offset), ());
+            }
+            keys.push((key, offset, due));
         }
         if self.order != Order::None {
             let leased = leases.range(..).map(|(at, leased)| (self.key_of(at, &leased.record), at));
             self.leased_keys = leased.collect();
         }
         keys.sort_unstable();
-        let firsts = keys.iter().dedup_by(|one, other| one.0 == other.0);
+        let may_be_first = |(key, offset, _): &&(u64, Offset, Timestamp)| {
+            self.first_with_calls(*key).is_none_or(|first| first == *offset)
+        };
+        let firsts = keys.iter().filter(may_be_first).dedup_by(|one, other| one.0 == other.0);
         let firsts = firsts.filter(|(key, offset, _)| !self.waits_for_lease(*key, *offset));
         self.due = firsts.map(|(_, offset, due_at)| (*due_at, *offset)).collect();
         self.keys = keys.into_iter().map(|(key, offset, _)| (key, offset)).collect();
@@ -95,6 +115,9 @@ impl ParkedQueue {
         self.count(offset, &record);
         self.update(key, |queue| {
             queue.keys.insert((key, offset), ());
+            if record.calls.is_some() {
+                queue.keys_with_calls.insert((key, offset), ());
+            }
             queue.records.insert(offset, record);
         });
     }
@@ -103,6 +126,9 @@ impl ParkedQueue {
         let key = self.key_of(offset, self.records.get(offset)?);
         let record = self.update(key, |queue| {
             queue.keys.remove(&(key, offset));
+            if !queue.keys_with_calls.is_empty() {
+                queue.keys_with_calls.remove(&(key, offset));
+            }
             queue.records.remove(offset)
         })?;
         if record.arrival.is_some() {
@@ -168,12 +194,12 @@ impl ParkedQueue {
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
-        self.due.first_key().map(|(due_at, _)| *due_at)
+        self.firsts().next().map(|(due_at, _)| due_at)
     }
 
-    /// The first record of each key, by when it is due.
+    /// The first record of each key, by when it is due. Omits those that await the result of a call.
     pub(super) fn firsts(&self) -> impl Iterator<Item = (Timestamp, Offset)> + '_ {
-        self.due.keys(..)
+        self.due.keys(..(NEVER, Offset::ZERO))
     }
 
     /// The first record of each key, if it is due.
@@ -279,9 +305,18 @@ impl ParkedQueue {
         with_key(&self.leased_keys, key, from)
     }
 
+    /// The first of a key's records that has made HTTP calls.
+    pub(super) fn first_with_calls(&self, key: u64) -> Option<Offset> {
+        if self.keys_with_calls.is_empty() {
+            return None;
+        }
+        with_key(&self.keys_with_calls, key, Offset::ZERO).next()
+    }
+
     /// The next deliverable record of a key.
     fn first_of(&self, key: u64) -> Option<First> {
-        let offset = self.offsets_with_key(key, Offset::ZERO).next()?;
+        let lowest = || self.offsets_with_key(key, Offset::ZERO).next();
+        let offset = self.first_with_calls(key).or_else(lowest)?;
         let record = self.records.get(offset).filter(|_| !self.waits_for_lease(key, offset))?;
         Some((due_at(record), position(offset, record)))
     }
@@ -352,7 +387,11 @@ fn sequence(record: &ParkedRecord) -> u64 {
 
 /// When a record is due once it is the first of its key.
 fn due_at(record: &ParkedRecord) -> Timestamp {
-    record.failed.as_ref().map_or(Timestamp::ZERO, |failed| failed.retry_at)
+    match record.calls {
+        Some(ParkedCalls::Awaiting(_)) => NEVER,
+        Some(ParkedCalls::Answered(_)) => ANSWERED,
+        _ => record.failed.as_ref().map_or(Timestamp::ZERO, |failed| failed.retry_at),
+    }
 }
 
 #[cfg(test)]

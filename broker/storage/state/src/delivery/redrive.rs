@@ -1,6 +1,6 @@
 //! Redrives dead letters by parking their records again at their source offsets.
 
-use logmill_model::{Offset, Timestamp};
+use logmill_model::{ChangedCalls, Offset, Timestamp};
 
 use super::lane::describe_parked;
 use super::passes::Repeated;
@@ -20,6 +20,8 @@ pub struct RedriveCandidate {
     pub is_edited: bool,
     /// As in [`RecordInfo`].
     pub key: u64,
+    /// What to do if the module no longer repeats the record's calls.
+    pub changed_calls: Option<ChangedCalls>,
 }
 
 /// The outcome of redriving a dead letter.
@@ -46,7 +48,8 @@ impl Delivery {
         is_open: impl Fn(RecordPosition) -> bool,
     ) -> Vec<RedriveOutcome> {
         let outcomes = candidates.iter().map(|candidate| {
-            let RedriveCandidate { source, position, since, is_edited, key } = *candidate;
+            let RedriveCandidate { source, position, since, is_edited, key, changed_calls } =
+                *candidate;
             if !is_open(position) {
                 return RedriveOutcome::NotOpen;
             }
@@ -70,7 +73,8 @@ impl Delivery {
                 return RedriveOutcome::NoRoom(describe_parked(std::slice::from_ref(self)));
             }
             let record = ParkedRecord::from(RecordInfo::new(key));
-            self.park(source, ParkedRecord { place: Some(Box::new(position)), ..record });
+            let place = Some(Box::new(position));
+            self.park(source, ParkedRecord { place, changed_calls, ..record });
             RedriveOutcome::Accepted
         });
         outcomes.collect()

@@ -100,7 +100,10 @@ impl Delivery {
         let parked = std::mem::replace(&mut self.parked, empty);
         let leases: LeaseQueue = std::mem::take(&mut self.leases);
         if self.cursor.passes.is_some() {
-            parked.in_source(..).chain(leases.in_source(..)).for_each(|at| self.note_skipped(at));
+            let unredriven = parked.range(..).filter(|(_, record)| record.place.is_none());
+            for offset in unredriven.map(|(offset, _)| offset).chain(leases.in_source(..)) {
+                self.note_skipped(offset);
+            }
         }
         self.skip_to(next);
         self.cursor.resets = self.cursor.resets.wrapping_add(1);

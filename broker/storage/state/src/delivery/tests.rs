@@ -58,6 +58,7 @@ fn candidate(source: u64) -> RedriveCandidate {
         position: POSITION,
         since: None,
         is_edited: false,
+        changed_calls: None,
         key: 1,
     }
 }
@@ -453,6 +454,7 @@ impl World {
             position: POSITION,
             since: None,
             is_edited: false,
+            changed_calls: None,
             key,
         };
         let outcomes = self.delivery.redrive(&[candidate], |_| true);

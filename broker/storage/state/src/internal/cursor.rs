@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use logmill_model::{
-    Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record, TimeDomain,
-    Timestamp, TopicId, is_default, serialize_as_array,
+    ChangedCalls, Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record,
+    TimeDomain, Timestamp, TopicId, is_default, serialize_as_array,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -217,6 +217,24 @@ pub struct ParkedRecord {
     pub arrival: Option<Box<Arrival>>,
     /// Set from when it is moved to the back of its queue until its next lease.
     pub requeued: Option<Box<Requeued>>,
+    /// Set from its first HTTP call on. The record is then read from its [call history](super::CallHistory), and is the first
+    /// of its key.
+    pub calls: Option<ParkedCalls>,
+    /// The operator's choice in the redrive that has parked it, until its first run.
+    pub changed_calls: Option<ChangedCalls>,
+}
+
+/// The state of a parked record that has made HTTP calls. A *ticket* numbers the calls that a record has sent, from 1. It
+/// tells the result of one call from the result of an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ParkedCalls {
+    /// It awaits the result of the call with this ticket, and is not due.
+    Awaiting(u32),
+    /// That result has arrived, so the record is due. Results are only in memory until a run has used them, so this state is
+    /// stored as `Awaiting`.
+    Answered(u32),
+    /// Its attempt has failed, and it awaits the next one.
+    Retrying,
 }
 
 /// The position of a record that was moved to the back of its queue.
@@ -258,6 +276,28 @@ impl ParkedRecord {
             ended_leases: None,
             arrival: None,
             requeued: None,
+            calls: None,
+            changed_calls: None,
+        }
+    }
+
+    /// Whether it is read from its source, rather than from its dead letter or its call history.
+    pub fn is_in_source(&self) -> bool {
+        self.place.is_none() && self.calls.is_none()
+    }
+
+    /// Whether its attempt has made a call, and has not run with the result yet.
+    pub fn is_calling(&self) -> bool {
+        matches!(self.calls, Some(ParkedCalls::Awaiting(_) | ParkedCalls::Answered(_)))
+    }
+
+    /// The record as a commit stores it.
+    pub fn to_stored(&self) -> Self {
+        match self.calls {
+            Some(ParkedCalls::Answered(ticket)) => {
+                Self { calls: Some(ParkedCalls::Awaiting(ticket)), ..self.clone() }
+            }
+            _ => self.clone(),
         }
     }
 

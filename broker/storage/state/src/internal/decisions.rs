@@ -63,7 +63,38 @@ pub struct DecisionsRecord {
     /// The dead letter that each redriven attempt of a module has read, in the order of the decisions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<RecordedDeadLetter>,
+    /// The attempts that have used a call history, in the order of the decisions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub calls: Vec<RecordedCalls>,
 }
+
+/// What one run of a handler has done with HTTP calls. Takes at most 440 bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedCalls {
+    /// The run: the index of its range, and its index there.
+    range: usize,
+    index: u32,
+    calls: AttemptCalls,
+}
+
+serialize_as_array!(RecordedCalls [range, index, calls]);
+
+/// What one run of a handler has done with HTTP calls. The calls themselves are in its [history](super::CallHistory).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AttemptCalls {
+    /// Whether the run continues an attempt, with the result of a call.
+    pub is_resumed: bool,
+    /// The status of that call's response, or of its last try if it has failed.
+    pub status: Option<u16>,
+    /// Whether that call has failed.
+    pub has_failed: bool,
+    /// The name and the host of the call that the run ended with.
+    pub awaited: Option<(String, String)>,
+    /// Whether the record had a pinned call after the run.
+    pub has_pinned: bool,
+}
+
+serialize_as_array!(AttemptCalls [is_resumed, status, has_failed, awaited, has_pinned]);
 
 /// The position of the dead letter that an attempt has read. Takes at most 40 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,6 +217,15 @@ pub struct RecordedAttempt<'a> {
     pub clocks: Option<Clocks>,
     /// The results of the module's claims.
     pub claims: &'a [RecordedClaim],
+    /// Set if the record had a call history.
+    pub calls: Option<&'a AttemptCalls>,
+}
+
+impl RecordedAttempt<'_> {
+    /// Whether it continues an attempt that has waited for the result of a call.
+    pub fn is_resumed(&self) -> bool {
+        self.calls.is_some_and(|calls| calls.is_resumed)
+    }
 }
 
 /// An output that was not stored, because its topic had a record with its idempotency key.
@@ -269,6 +309,7 @@ impl DecisionsRecord {
             delayed: Vec::new(),
             claims: Vec::new(),
             dead_letters: Vec::new(),
+            calls: Vec::new(),
         }
     }
 
@@ -337,6 +378,7 @@ impl DecisionsRecord {
     pub fn details(&self) -> usize {
         self.claims.len()
             + self.dead_letters.len()
+            + self.calls.len() * 4
             + self.delayed.len() / 2
             + self.output_hashes.len() / 8
     }
@@ -355,6 +397,12 @@ impl DecisionsRecord {
         let RecordPosition { partition, offset } = position;
         let (topic, partition) = (partition.topic, partition.index);
         self.dead_letters.push(RecordedDeadLetter { range, index, topic, partition, offset });
+    }
+
+    /// Adds what a run has done with HTTP calls to the outcome that was pushed last.
+    pub fn push_calls(&mut self, calls: AttemptCalls) {
+        let Some((range, index)) = self.last_attempt() else { return };
+        self.calls.push(RecordedCalls { range, index, calls });
     }
 
     /// The index of the last range, and that of its last attempt.
@@ -388,6 +436,7 @@ impl DecisionsRecord {
         let mut hashes = self.hashes.iter().copied();
         let mut later_claims = self.claims.as_slice();
         let mut dead_letters = self.dead_letters.iter().peekable();
+        let mut later_calls = self.calls.iter().peekable();
         let mut steps =
             self.stream.as_ref().map_or(&[][..], |stream| &stream.steps).iter().peekable();
         let mut current = None;
@@ -409,6 +458,7 @@ impl DecisionsRecord {
             let (claims, rest) = later_claims.split_at(own.count());
             later_claims = rest;
             let dead_letter = dead_letters.next_if(|letter| (letter.range, letter.index) == at);
+            let calls = later_calls.next_if(|calls| (calls.range, calls.index) == at);
             let has_hash = range.decision == Decision::Done && !range.outputs.is_empty();
             RecordedAttempt {
                 position,
@@ -426,6 +476,7 @@ impl DecisionsRecord {
                 }),
                 clocks: step.map(|(stream, step)| stream.clocks(step)),
                 claims,
+                calls: calls.map(|recorded| &recorded.calls),
             }
         })
     }
@@ -447,7 +498,8 @@ impl DecisionsRecord {
                 }
             }
             if position == record {
-                found.push(AttemptOutcome { attempt, decision, outputs, hash, is_redriven });
+                let calls = recorded.calls.cloned();
+                found.push(AttemptOutcome { attempt, decision, outputs, hash, is_redriven, calls });
             }
         }
         found
@@ -543,6 +595,8 @@ pub struct AttemptOutcome {
     pub hash: Option<u32>,
     /// Whether it was handled as a redriven dead letter.
     pub is_redriven: bool,
+    /// Set if the record had a call history.
+    pub calls: Option<AttemptCalls>,
 }
 
 #[cfg(test)]
@@ -659,7 +713,9 @@ mod tests {
         {
             assert_eq!(Decision::try_from(<(u8, u8)>::from(decision)), Ok(decision));
         }
-        assert!(Decision::try_from((5, 0)).is_err() && Decision::try_from((2, u8::MAX)).is_err());
+        assert!(
+            Decision::try_from((u8::MAX, 0)).is_err() && Decision::try_from((2, u8::MAX)).is_err()
+        );
     }
 
     #[test]

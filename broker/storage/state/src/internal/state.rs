@@ -6,11 +6,13 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | a key of the `state` interface, in UTF-8 | its value |
+//! | a key of the `lane-state` interface, in UTF-8 | its value |
 //! | 0xF8, escaped record key, name in UTF-8 | a [`StoredEntry`] |
 //! | 0xF9, record key | the timers of the key whose HTTP requests were sent before a repair |
 //! | 0xFA, topic ID u64, record key | the latest value of the key in a table |
-//! | 0xFB, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
+//! | 0xFB, 0, topic ID u64, partition u32, offset u64 | the [`CallHistory`](super::CallHistory) of the record or timer at that position |
+//! | 0xFB, 1, the same position, kind u8, chunk u16, name of a call | a chunk of a [`CallPart`](super::CallPart) |
+//! | 0xFC, clock u8, due time u64, and the key of an entry | empty: the index by due time, which is derived and never logged |
 
 use bytes::{Buf, BufMut, Bytes};
 use logmill_model::{
@@ -25,7 +27,8 @@ const STATE: Kind = Kind(21, "state record");
 const ENTRY: u8 = 0xF8;
 const REARMED: u8 = 0xF9;
 const TABLE: u8 = 0xFA;
-const INDEX: u8 = 0xFB;
+pub(super) const CALLS: u8 = 0xFB;
+const INDEX: u8 = 0xFC;
 /// The bytes of an index key before the key of its entry.
 const INDEX_HEAD_BYTES: usize = 10;
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xFF];
@@ -90,7 +93,7 @@ impl StateRecord {
         let key = key.filter(|key| key.len() >= PARTITION_BYTES);
         let mut key = key.ok_or_else(|| STATE.bad("missing partition in key"))?;
         let source = get_partition(&mut key);
-        let is_binary = matches!(key.first(), Some(&(ENTRY..=TABLE)));
+        let is_binary = matches!(key.first(), Some(&(ENTRY..=CALLS)));
         if !is_binary && std::str::from_utf8(key).is_err() {
             return Err(STATE.bad("key is not UTF-8"));
         }
@@ -102,7 +105,7 @@ impl StateRecord {
 /// The meaning of a key in a lane's state. The functions that build keys do not need a value of this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StateKey<'a> {
-    /// A key of the `state` interface.
+    /// A key of the `lane-state` interface.
     Plain(&'a str),
     /// An entry of a record key.
     Entry { key: Vec<u8>, name: &'a str },
@@ -117,8 +120,11 @@ impl<'a> StateKey<'a> {
     pub const PLAIN_END: &'static [u8] = &[ENTRY];
     /// The keys that a module sets, which are plain keys and entries, are those below this one.
     pub const MODULE_END: &'static [u8] = &[REARMED];
-    /// The keys that a repair replaces, which are all but rows and the index, are those below this one.
+    /// The keys that a repair replaces, which are all but rows, call histories and the index, are those below this one.
     pub const REPAIRED_END: &'static [u8] = &[TABLE];
+
+    /// The keys of call histories are those from the first of these up to the second, exclusive.
+    pub const CALLS: (&'static [u8], &'static [u8]) = (&[CALLS], &[INDEX]);
 
     /// The key that lists the timers of a record key which a repair has armed again. With an empty `key`, it is the
     /// common prefix of all such lists.
@@ -214,6 +220,11 @@ impl<'a> StateKey<'a> {
     /// Whether a key is that of a table's row.
     pub fn is_row(key: &[u8]) -> bool {
         key.first() == Some(&TABLE)
+    }
+
+    /// Whether a key belongs to a call history.
+    pub fn is_call(key: &[u8]) -> bool {
+        key.first() == Some(&CALLS)
     }
 
     /// The lowest key above all keys that begin with `prefix`; `None` if there is none.

@@ -98,8 +98,10 @@ impl LaneCursor {
         let deployment = deployment.clone();
         let attempts = failed.map_or(0, |failed| failed.attempts);
         let leased_until = leased.map(|leased| leased.lease.until);
-        let retry_at = failed.filter(|_| leased.is_none()).map(|failed| failed.retry_at);
-        Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false })
+        let calling = open_record.is_some_and(|open_record| open_record.is_calling());
+        let retry_at =
+            failed.filter(|_| leased.is_none() && !calling).map(|failed| failed.retry_at);
+        Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false, calling })
     }
 
     /// Whether the lane has reached a record, so that it is settled, leased or parked.

@@ -1,39 +1,53 @@
-//! Two steps of an order in one module: it requests the payment, then handles the response.
+//! Charges an order, and reports it as paid or canceled.
 
+use logmill_module::http::{CallError, FetchError};
 use logmill_module::prelude::*;
 use serde::Deserialize;
+use serde_json::json;
 
 struct Payment {
-    /// The URL of the payment service. Only the first step needs it.
-    url: Option<String>,
+    /// The URL of the payment service.
+    url: String,
 }
 
 #[derive(Deserialize)]
 struct Order {
     order: String,
+    cents: u64,
+    card: String,
 }
 
 impl Consumer for Payment {
     fn init(config: &Config) -> Result<Self> {
-        Ok(Self { url: config.get("url").map(str::to_owned) })
+        Ok(Self { url: config.require("url")?.to_owned() })
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
-        let value = message.text()?;
-        let Order { order } = serde_json::from_str(value)?;
-        if let Some(url) = &self.url {
-            // Sent once this verdict is committed, and retried until the service responds.
-            http::post(url)
-                .header("content-type", "application/json")
-                .body(value)
-                .reply_to("payments")
-                .send();
-            return Ok(Verdict::done([]));
+        let Order { order, cents, card } = message.json()?;
+
+        // The claim comes before the call, so that a duplicate of the order makes no call.
+        if let Claim::Seen(_) = idempotency::claim_key(&order) {
+            return Ok(Verdict::drop("duplicate order"));
         }
-        // A rejected payment is a dead letter of the first step, with the order as its value.
-        let status = if message.topic == "payments" { "paid" } else { "canceled" };
-        let event = serde_json::json!({"order": order, "status": status});
-        Ok(Verdict::done([Output::new().key(order).value(serde_json::to_vec(&event)?)]))
+
+        // The broker sends the request, and runs this handler again once it has the response. If the
+        // service stays down, the error fails the attempt, and the next one resumes the same charge.
+        let charge = json!({"order": order, "cents": cents, "card": card});
+        let status = match http::post(&self.url).json(&charge)?.fetch("charge") {
+            Ok(response) => response.status,
+            // Declined after an interrupted try. The service repeats its response, so that was declined too.
+            Err(FetchError::Failed(CallError { status: Some(402), .. })) => 402,
+            Err(error) => return Err(error.into()),
+        };
+        let status = match status {
+            200..300 => "paid",
+            402 => "canceled",
+            other => {
+                return Ok(Verdict::dead_letter(format!("the service responded with {other}")));
+            }
+        };
+        let event = json!({"order": order, "status": status});
+        Ok(Verdict::done([Output::new().key(order).json(&event)?]))
     }
 }
 
@@ -41,16 +55,37 @@ logmill_module::consumer!(Payment);
 
 #[cfg(test)]
 mod tests {
-    use logmill_module::testing::TestHost;
+    use logmill_module::http::Response;
+    use logmill_module::testing::TestDriver;
 
     use super::*;
 
+    const ORDER: &str = r#"{"order":"o-1","cents":1200,"card":"4242"}"#;
+
+    fn driver(status: u16) -> TestDriver<Payment> {
+        let payment = Payment { url: "http://pay.example/charge".to_owned() };
+        let mut driver = TestDriver::for_consumer(payment, ["orders"]);
+        driver.respond("charge", Ok(Response::new(status, "{}")));
+        driver
+    }
+
+    fn event(status: &str) -> Output {
+        Output::new().key("o-1").json(&json!({"order": "o-1", "status": status})).unwrap()
+    }
+
     #[test]
-    fn an_order_is_paid_by_one_request() {
-        let host = TestHost::new();
-        let mut payment = Payment { url: Some("http://pay.example/charge".to_owned()) };
-        let verdict = payment.handle(Message::new(r#"{"order":"o-1","card":"4242"}"#));
-        assert_eq!(verdict.unwrap(), Verdict::done([]));
-        assert_eq!(host.requests().len(), 1);
+    fn a_duplicate_order_is_charged_once() {
+        let mut driver = driver(200);
+        driver.send("orders", Message::new(ORDER));
+        driver.send("orders", Message::new(ORDER));
+        assert_eq!(driver.take_outputs(), [event("paid")]);
+        assert_eq!(driver.host().fetches().len(), 1);
+    }
+
+    #[test]
+    fn a_declined_card_cancels_the_order() {
+        let mut driver = driver(402);
+        driver.send("orders", Message::new(ORDER));
+        assert_eq!(driver.take_outputs(), [event("canceled")]);
     }
 }

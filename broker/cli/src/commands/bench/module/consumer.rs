@@ -76,6 +76,7 @@ pub(super) fn handle(task: Task, message: &Message) -> Option<Verdict> {
         create_time_ms: record.create_ts.0,
         append_time_ms: message.append_ts.map(|time| time.0),
         attempt: message.attempt,
+        is_last_attempt: false,
         first_failed_time_ms: None,
     };
     let logmill_module::Verdict::Done(outputs) = consumer.handle(message).ok()? else {
@@ -85,7 +86,7 @@ pub(super) fn handle(task: Task, message: &Message) -> Option<Verdict> {
         topic: output.topic,
         key: output.key.map(Into::into),
         value: output.value.map(Into::into),
-        headers: Vec::new(),
+        ..Output::default()
     };
     Some(Verdict::Done(outputs.into_iter().map(output).collect()))
 }

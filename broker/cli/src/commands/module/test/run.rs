@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use logmill_build::project::Module;
-use logmill_engine::{ModuleTest, TestResponse, TestedRecord, TestedTimer};
+use logmill_engine::{ModuleTest, TestResponses, TestedRecord, TestedTimer};
 use logmill_model::{Failure, Record, Timestamp, TopicName};
 use logmill_wire::StateValue;
 
@@ -33,8 +33,6 @@ pub(super) struct Tested {
 /// The effects of a line on one module.
 #[derive(Default, PartialEq)]
 pub(super) struct LineResult {
-    /// The outcome of the request that the line responded to.
-    pub(super) response: Option<TestedRecord>,
     /// The attempts and outputs of all records that it handled.
     pub(super) records: TestedRecord,
     pub(super) timers: Vec<TestedTimer>,
@@ -45,6 +43,7 @@ pub(super) struct LineResult {
 struct Run<'a> {
     modules: &'a mut [Tested],
     is_fresh: bool,
+    responses: TestResponses,
     now: Timestamp,
     /// The records that have yet to be passed to their readers, each with its hop count.
     queue: VecDeque<(TopicName, Record, u8)>,
@@ -68,11 +67,24 @@ pub(super) fn run(
         );
         modules.iter_mut().for_each(|module| module.test.merge_sources());
     }
+    let responses = TestResponses::default();
+    for module in modules.iter_mut() {
+        module.test.set_responses(responses.clone());
+    }
+
     let queue = VecDeque::new();
-    let mut run = Run { modules, is_fresh, now: ModuleTest::START, queue, line: 0, timers: 0 };
+    let now = ModuleTest::START;
+    let mut run = Run { modules, is_fresh, responses, now, queue, line: 0, timers: 0 };
     for (line, step) in steps.lines.iter().take_while(|(line, _)| continues(*line)) {
         (run.line, run.timers) = (*line, 0);
         run.step(step).with_context(|| format!("{}, line {line}", steps.file.display()))?;
+    }
+    // The run with fresh instances may end early.
+    if !is_fresh && let Some((line, name)) = run.responses.first_unused() {
+        bail!(
+            "{}, line {line}: no later call is named {name:?}; `respond` takes the name of an `http.fetch`, and precedes the record that makes the call",
+            steps.file.display()
+        );
     }
     Ok(run.line)
 }
@@ -92,7 +104,7 @@ impl Run<'_> {
                 time.map_or(Ok(()), |target| self.advance_time(target))?;
                 watermark.map_or(Ok(()), |target| self.advance_watermark(target))?;
             }
-            Step::Respond(response) => self.respond(response)?,
+            Step::Respond(response) => self.responses.add(self.line, response.clone()),
             Step::ReadState(keys) => self.read_state(keys)?,
         }
         self.settle()
@@ -152,22 +164,6 @@ impl Run<'_> {
     fn upstream_watermarks(&self) -> Vec<Option<Timestamp>> {
         let tests: Vec<_> = self.modules.iter().map(|module| &module.test).collect();
         tests.iter().map(|test| test.upstream_watermark(&tests)).collect()
-    }
-
-    fn respond(&mut self, response: &TestResponse) -> Result<()> {
-        for module in self.modules.iter_mut() {
-            if let Some(result) = module.test.respond(response)? {
-                self.queue.extend(passed_on(&result));
-                module.results.entry(self.line).or_default().response = Some(result);
-                return Ok(());
-            }
-        }
-        match self.modules.iter().find_map(|module| module.test.oldest_request()) {
-            Some(pending) => {
-                bail!("no pending HTTP request matches this response; one is for `{pending}`")
-            }
-            None => bail!("no HTTP request awaits a response"),
-        }
     }
 
     fn read_state(&mut self, keys: &Keys) -> Result<()> {
@@ -234,9 +230,9 @@ impl Run<'_> {
     }
 }
 
-/// The outputs that are within the hop limit.
+/// The outputs that their readers get. A consumer makes a dead letter of one that is just beyond the hop limit.
 fn passed_on(result: &TestedRecord) -> impl Iterator<Item = (TopicName, Record, u8)> {
-    result.outputs.iter().filter(|(.., hops)| *hops <= ModuleTest::HOPS_MAX).cloned()
+    result.outputs.iter().filter(|(.., hops)| *hops <= ModuleTest::HOPS_MAX + 1).cloned()
 }
 
 impl Tested {

@@ -7,7 +7,9 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use logmill_build::project::Project;
 use logmill_engine::TestResponse;
-use logmill_model::{Header, Record, Timestamp, TopicName, decode_text, parse_duration};
+use logmill_model::{
+    CallFailure, CallResponse, Header, Record, Timestamp, TopicName, decode_text, parse_duration,
+};
 use logmill_wire::BytesJson;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -84,8 +86,12 @@ struct RespondLine {
     respond: String,
     key: Option<Content>,
     status: Option<u16>,
-    content_type: Option<String>,
+    #[serde(default)]
+    headers: Vec<(String, Content)>,
     body: Option<Content>,
+    /// Describes a failure without a response.
+    error: Option<String>,
+    may_have_arrived: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -155,16 +161,7 @@ impl Step {
             return Ok(Self::Record { topic, record, create_ts });
         }
         if fields.contains_key("respond") {
-            let RespondLine { respond, key, status, content_type, body } = from_json(line)?;
-            let status = status.unwrap_or(200);
-            ensure!((200..600).contains(&status), "status must be 200 to 599, got {status}");
-            return Ok(Self::Respond(TestResponse {
-                request: respond,
-                key: key.map(|key| key.0),
-                status,
-                content_type,
-                body: body.map(|body| body.0).unwrap_or_default(),
-            }));
+            return Ok(Self::Respond(from_json::<RespondLine>(line)?.try_into()?));
         }
         if fields.contains_key("read_state") {
             let ReadStateLine { read_state: KeySelection { key, prefix } } = from_json(line)?;
@@ -179,6 +176,28 @@ impl Step {
             Advance { time: None, watermark: None } => bail!("a clock cannot advance to null"),
             advance => Ok(Self::Advance(advance)),
         }
+    }
+}
+
+impl TryFrom<RespondLine> for TestResponse {
+    type Error = anyhow::Error;
+
+    fn try_from(line: RespondLine) -> Result<Self> {
+        let RespondLine { respond, key, status, headers, body, error, may_have_arrived } = line;
+        let result = if let Some(reason) = error {
+            let has_response = status.is_some() || !headers.is_empty() || body.is_some();
+            ensure!(!has_response, "a call with an `error` has no `status`, `headers` or `body`");
+            let may_have_arrived = may_have_arrived.unwrap_or(true);
+            Err(CallFailure { reason, status: None, may_have_arrived })
+        } else {
+            ensure!(may_have_arrived.is_none(), "`may_have_arrived` needs an `error`");
+            let status = status.unwrap_or(200);
+            ensure!((200..600).contains(&status), "status must be 200 to 599, got {status}");
+            let headers = headers.into_iter().map(|(name, value)| (name.to_lowercase(), value.0));
+            let body = body.map(|body| body.0).unwrap_or_default();
+            Ok(CallResponse { status, headers: headers.collect(), body })
+        };
+        Ok(Self { name: respond, key: key.map(|key| key.0), result })
     }
 }
 
@@ -266,6 +285,8 @@ mod tests {
             (r#"{"advance_time":"soon"}"#, "got \"soon\""),
             (r#"{"advance_time":null}"#, "cannot advance to null"),
             (r#"{"respond":"*","status":42}"#, "got 42"),
+            (r#"{"respond":"*","status":500,"error":"x"}"#, "has no `status`"),
+            (r#"{"respond":"*","may_have_arrived":false}"#, "needs an `error`"),
             (r#"{"read_state":"k"}"#, "an object with `key`"),
             (r#"{"read_state":{"name":"k"}}"#, "unknown field `name`"),
             (r#"{"read_state":{"key":"k","prefix":""}}"#, "mutually exclusive"),

@@ -21,6 +21,10 @@ pub struct RepairSummary {
     pub first_failure: Option<String>,
     /// The current causes of the records and timers that still fail; at most [`CAUSES_MAX`](Self::CAUSES_MAX).
     pub still_failing: Vec<StillFailing>,
+    /// The first of the [changed calls](RepairRemainder::changed_calls), each with its record and its difference; at most
+    /// [`EXAMPLES_MAX`](Self::EXAMPLES_MAX).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changed_calls: Vec<String>,
     /// The kinds of state whose earlier names the lanes have updated, but the active version never touches. A kind is the first
     /// word of a key or of an entry's name, and is empty if that does not begin with a letter.
     pub unread_state: BTreeSet<String>,
@@ -76,7 +80,7 @@ pub struct RepairCounts {
 /// What is left after a repair. See [`RepairSummary::incomplete_reasons`] for the counts that need attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RepairRemainder {
-    /// Failed records and timers that stay dead letters, because they would now make an HTTP request.
+    /// Failed records and timers that stay dead letters, because they would now make an HTTP request or a new call.
     pub withheld_for_requests: u64,
     /// Failed records and timers that stay dead letters, because a reader would miss their outputs.
     pub withheld_for_readers: u64,
@@ -90,6 +94,10 @@ pub struct RepairRemainder {
     pub conflicting_requests: u64,
     /// Open dead letters with the reason `retracted`, including those that this repair adds.
     pub arrived_requests: u64,
+    /// Records and timers that have sent an unsafe call which the active version makes differently. The repair gives the
+    /// module the recorded response, and sends nothing.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub changed_calls: u64,
     /// Wrong delayed outputs that are not due yet, and that the repair has not found. After a split, the original shard has them.
     pub uncanceled_outputs: u64,
     /// Keys of compacted output topics whose last value is wrong, and whose right value precedes the range.
@@ -151,7 +159,7 @@ impl ReaderKind {
 }
 
 named_enum! {
-    /// A risk of a repair, or of redriving a dead letter that a repair has left. Each must be accepted by name.
+    /// A risk of a repair, or of redriving a dead letter. Each must be accepted by name.
     RepairImpact as "impact" {
         /// Records and timers that were done become dead letters.
         NewFailures = "new-failures",
@@ -161,19 +169,28 @@ named_enum! {
         NewLastValues = "new-last-values",
         /// Failed records are repaired although readers miss their outputs, which become only corrections.
         MissedOutputs = "missed-outputs",
-        /// A redrive sends a request although a wrong one with the same record key may have succeeded.
+        /// A redrive sends a request although a wrong one with the same record key may have succeeded. Or a repair uses the
+        /// response to an unsafe call that the active version makes differently.
         ConflictingRequests = "conflicting-requests",
         /// A redrive processes a record although it, or another with its idempotency key, has had effects.
         ProbableDuplicates = "probable-duplicates",
+        /// A redrive forgets the HTTP calls that a record has sent, so their effects may be repeated.
+        RepeatedCalls = "repeated-calls",
     }
 }
 
 impl RepairImpact {
-    /// The impacts that a repair can have. The others are those of a redrive.
-    pub const OF_REPAIR: [Self; 4] =
-        [Self::NewFailures, Self::UnreadState, Self::NewLastValues, Self::MissedOutputs];
+    /// The impacts that a repair can have.
+    pub const OF_REPAIR: [Self; 5] = [
+        Self::NewFailures,
+        Self::UnreadState,
+        Self::NewLastValues,
+        Self::MissedOutputs,
+        Self::ConflictingRequests,
+    ];
     /// The impacts that a redrive can have.
-    pub const OF_REDRIVE: [Self; 2] = [Self::ConflictingRequests, Self::ProbableDuplicates];
+    pub const OF_REDRIVE: [Self; 3] =
+        [Self::ConflictingRequests, Self::ProbableDuplicates, Self::RepeatedCalls];
 }
 
 /// The decisions with which a repair is confirmed.
@@ -213,6 +230,7 @@ impl RepairRemainder {
         self.awaiting_retry += more.awaiting_retry;
         self.withheld_requests += more.withheld_requests;
         self.conflicting_requests += more.conflicting_requests;
+        self.changed_calls += more.changed_calls;
         self.uncanceled_outputs += more.uncanceled_outputs;
         self.arrived_requests += more.arrived_requests;
         self.unresolved_keys += more.unresolved_keys;
@@ -237,6 +255,8 @@ impl RepairSummary {
         for failing in other.still_failing {
             self.add_still_failing(failing);
         }
+        self.changed_calls.extend(other.changed_calls);
+        self.changed_calls.truncate(Self::EXAMPLES_MAX);
         let unread = std::mem::take(&mut self.unread_state).into_iter().chain(other.unread_state);
         self.unread_state = unread.take(Self::CAUSES_MAX).collect();
         self.readers.extend(other.readers);
@@ -252,6 +272,14 @@ impl RepairSummary {
             room -= records.offsets.len();
             !records.offsets.is_empty()
         });
+    }
+
+    /// Counts a changed call, and keeps its description if it is among the first.
+    pub fn add_changed_call(&mut self, description: String) {
+        self.remaining.changed_calls += 1;
+        if self.changed_calls.len() < Self::EXAMPLES_MAX {
+            self.changed_calls.push(description);
+        }
     }
 
     /// Adds records that still fail to those with the same cause.

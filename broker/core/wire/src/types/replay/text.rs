@@ -92,6 +92,9 @@ impl ReplayDescription {
         for (impact, text) in repair.impacts() {
             lines.push(format!("impact {impact}: {text}"));
         }
+        for changed in &repair.changed_calls {
+            lines.push(format!("changed call: {changed}"));
+        }
         for reason in repair.incomplete_reasons(self.name.as_str()) {
             lines.push(format!("incomplete: {reason}"));
         }
@@ -150,6 +153,14 @@ impl RepairSummary {
                 "the active version never reads state that the range starts with ({kinds}); if it has renamed that state, its results lack everything before the range, so let it read the old names, or start at the deployment's beginning"
             );
             impacts.push((RepairImpact::UnreadState, text));
+        }
+
+        if let Some(first) = self.changed_calls.first() {
+            let count = self.remaining.changed_calls;
+            let text = format!(
+                "the active version makes unsafe calls differently than they were sent ({count}), and would get their recorded responses, such as for {first}"
+            );
+            impacts.push((RepairImpact::ConflictingRequests, text));
         }
 
         // A failure stands for the outputs of its own attempt, but its timers fire only later in the replay.
@@ -237,6 +248,11 @@ impl RepairSummary {
                 format!(
                     "reconcile them with their receiver, then run `logmill dlq purge {name} --reason retracted`"
                 ),
+            ),
+            (
+                remaining.changed_calls,
+                "unsafe calls that were sent with other content than the repaired state assumes",
+                "reconcile them with their receiver".to_owned(),
             ),
             (
                 remaining.uncanceled_outputs,

@@ -28,6 +28,8 @@ pub(in crate::replay) struct FailureHistory {
     /// If the last redrive has not failed, the commit of that redrive's first attempt. It has succeeded, or has found the
     /// record to be a duplicate.
     pub(in crate::replay) final_redrive: Option<Csn>,
+    /// The commit in which the record last made an HTTP call, if it has made any.
+    pub(in crate::replay) last_call: Option<Csn>,
     /// `None` if retention has removed its dead letters.
     pub(in crate::replay) dead_letter: Option<LatestDeadLetter>,
 }
@@ -50,6 +52,8 @@ pub(super) struct Settlement<'a> {
     /// The outcome that the lane recorded.
     pub(super) decision: Decision,
     pub(super) is_redriven: bool,
+    /// The commit in which it last made an HTTP call, if it has made any.
+    pub(super) last_call: Option<Csn>,
     /// Set if a repair has changed that outcome.
     pub(super) amendment: Option<&'a Amendment>,
 }
@@ -130,10 +134,12 @@ pub(super) fn add_settlement(all: &mut Vec<FailureHistory>, settlement: &Settlem
         return;
     }
 
-    let Settlement { first_attempt, last_attempt, decision, is_redriven, amendment } = *settlement;
+    let Settlement { first_attempt, last_attempt, decision, is_redriven, last_call, amendment } =
+        *settlement;
     let mut history =
         continued.unwrap_or_else(|| FailureHistory { first_attempt, ..FailureHistory::default() });
     history.settled_in.push(last_attempt);
+    history.last_call = last_call.or(history.last_call);
     history.is_dead_letter = settlement.ends_as_dead_letter();
     history.final_redrive = (is_redriven && !is_dead_letter(decision)).then_some(first_attempt);
     history.is_repaired_unedited =
@@ -167,6 +173,7 @@ mod tests {
             last_attempt: csn,
             decision,
             is_redriven: false,
+            last_call: None,
             amendment: None,
         }
     }

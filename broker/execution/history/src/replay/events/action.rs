@@ -4,7 +4,7 @@ use logmill_model::{Csn, FailureReason};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, SkipReason};
 
-use crate::replay::history::is_retried;
+use crate::replay::history::runs_again;
 
 /// What the replayed version does with an attempt.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,13 +36,15 @@ pub(super) struct AttemptFacts {
     pub(super) edited_redrive: Option<Csn>,
     /// Whether the attempt has failed, and a retry has succeeded.
     pub(super) is_retried_successfully: bool,
+    /// If the record has become a dead letter, the commit in which it last made an HTTP call.
+    pub(super) last_call: Option<Csn>,
 }
 
 impl Action {
     /// Chooses the action. It is never [`Action::Fail`], which depends on the record's key.
     pub(super) fn choose(facts: AttemptFacts) -> Self {
-        let is_retried = is_retried(facts.decision);
-        if is_retried && facts.parked_since.is_some_and(|since| since <= facts.csn) {
+        let runs_again = runs_again(facts.decision);
+        if runs_again && facts.parked_since.is_some_and(|since| since <= facts.csn) {
             // The lane will try again. If the replay succeeded too, the record would take effect twice.
             return Self::Skip(SkipReason::Unsettled);
         }
@@ -59,6 +61,11 @@ impl Action {
         // The record has had its effect, and readers have seen it. Succeeding earlier would only move that effect.
         let precedes_edited_redrive = facts.edited_redrive.is_some_and(|start| facts.csn < start);
         if precedes_edited_redrive || facts.is_retried_successfully {
+            return Self::Defer;
+        }
+        // Only the attempts after the last call have all the record's responses, and show which calls are pinned.
+        let precedes_call = facts.last_call.is_some_and(|last| facts.csn <= last);
+        if facts.decision == Decision::Waiting || precedes_call {
             return Self::Defer;
         }
         Self::Call
@@ -78,6 +85,7 @@ mod tests {
         skip_reason: None,
         edited_redrive: None,
         is_retried_successfully: false,
+        last_call: None,
     };
     const RETRIED: AttemptFacts =
         AttemptFacts { decision: Decision::Retried(FailureReason::Trap), ..DONE };
@@ -114,6 +122,9 @@ mod tests {
                 Skip(SkipReason::Expired),
             ),
             ("removed", AttemptFacts { is_retained: false, ..DONE }, Skip(SkipReason::Removed)),
+            ("waiting for a call", AttemptFacts { decision: Decision::Waiting, ..DONE }, Defer),
+            ("before the last call", AttemptFacts { last_call: Some(Csn(11)), ..DEAD }, Defer),
+            ("after the last call", AttemptFacts { last_call: Some(Csn(9)), ..DEAD }, Call),
             ("before an edit", AttemptFacts { edited_redrive: Some(Csn(11)), ..DEAD }, Defer),
             (
                 "the redrive of an edit",

@@ -2,7 +2,7 @@
 //! example, and in a repair becomes an amendment.
 
 use bytes::Bytes;
-use logmill_model::{CorrectionCause, Offset, PartitionId, RecordSource, TopicName};
+use logmill_model::{CorrectionCause, FailureReason, Offset, PartitionId, RecordSource, TopicName};
 use logmill_state::internal::ReplaysRecord;
 use logmill_wire::{DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer};
 
@@ -134,6 +134,59 @@ impl LaneReplay<'_> {
         self.report_if_different(subject, before, replayed)
     }
 
+    /// In a repair, notes an outcome whose HTTP calls differ from those that the lane has sent.
+    pub(super) fn check_calls(
+        &mut self,
+        subject: &Subject<'_>,
+        current: Option<Current<'_>>,
+        replayed: Option<&ReplayedOutcome>,
+    ) {
+        let Some(current) = current.filter(|_| self.job.is_repair()) else { return };
+        let had_pinned_call = subject.original().is_some_and(|original| original.has_pinned_call);
+        let took_effect = current.effective.outcome.decision.is_some_and(takes_effect);
+        let final_failure = replayed
+            .filter(|replayed| replayed.dead_letter.is_some())
+            .and_then(|replayed| replayed.failures.last());
+
+        // A state that forgot a real call could repeat it.
+        let conflict = match final_failure {
+            Some((failure, _)) if failure.reason == FailureReason::UnrecordedCall => {
+                Some(failure.detail.clone())
+            }
+            Some((failure, _)) if had_pinned_call && took_effect => {
+                Some(format!("has sent an unsafe call, but fails now ({failure})"))
+            }
+            None if had_pinned_call && replayed.is_none() => {
+                Some("has sent an unsafe call, but no longer fires then".to_owned())
+            }
+            _ => None,
+        };
+        let changed = replayed.and_then(|replayed| replayed.changed_call.as_ref());
+        if conflict.is_none() && changed.is_none() {
+            return;
+        }
+
+        let cause = self.cause(subject);
+        let findings = self.findings.as_mut().expect("the replay of a repair has findings");
+        if let Some(conflict) = conflict {
+            findings.call_conflicts.add(format!("{cause} {conflict}"), current.key.commit_time());
+        } else if let Some(changed) = changed {
+            findings.summary.add_changed_call(format!("{cause}: {changed}"));
+        }
+    }
+
+    /// Names a subject in corrections and messages.
+    fn cause(&self, subject: &Subject<'_>) -> CorrectionCause {
+        let (topic, partition) = self.source_of(subject);
+        CorrectionCause {
+            topic: topic.to_string(),
+            partition: partition.index,
+            offset: subject.offset(),
+            key: subject.key().map(Bytes::copy_from_slice),
+            timer: subject.to_timer().map(|timer| (timer.name, timer.at)),
+        }
+    }
+
     fn report_if_different(
         &mut self,
         subject: &Subject<'_>,
@@ -252,14 +305,8 @@ impl LaneReplay<'_> {
         replayed: Option<&ReplayedOutcome>,
     ) -> Result<()> {
         let Current { key, effective } = current;
-        let (topic, partition) = self.source_of(subject);
-        let cause = CorrectionCause {
-            topic: topic.to_string(),
-            partition: partition.index,
-            offset: subject.offset(),
-            key: subject.key().map(Bytes::copy_from_slice),
-            timer: subject.to_timer().map(|timer| (timer.name, timer.at)),
-        };
+        let (_, partition) = self.source_of(subject);
+        let cause = self.cause(subject);
         let new_outputs = replayed.map_or(&[][..], |replayed| &replayed.outputs);
         let OutputsDiff { kept, retracted, added } = OutputsDiff::new(old_outputs, new_outputs);
 

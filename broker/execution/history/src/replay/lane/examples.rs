@@ -39,10 +39,10 @@ fn readable_output(output: &RecordedOutput) -> Option<ReplayOutput> {
     Some(with_time(topic, output.record.as_ref()?))
 }
 
-/// Converts an output, and appends its create time as the header with which a module would set it.
+/// Converts an output, and appends its create time as a header, so that a difference in it is shown.
 fn with_time(topic: TopicName, record: &Record) -> ReplayOutput {
     let mut output = ReplayOutput::new(topic, record);
-    output.headers.push(Header::new(Header::CREATE_TIME, record.create_ts.0.to_string()));
+    output.headers.push(Header::new("create-time", record.create_ts.0.to_string()));
     output
 }
 

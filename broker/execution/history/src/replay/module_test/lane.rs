@@ -19,7 +19,6 @@ use logmill_state::internal::{StateKey, VersionRecord};
 use logmill_state::store::LaneState;
 use logmill_wire::StateValue;
 
-use super::requests::Requests;
 use super::{TestedRecord, TestedTimer};
 use crate::Error;
 use crate::replay::Result;
@@ -32,7 +31,6 @@ use crate::state_value::{decode_value, lane_label};
 
 pub(super) struct TestLane {
     pub(super) runner: Runner,
-    pub(super) requests: Requests,
     /// Set for a stream module.
     pub(super) clocks: Option<LaneClocks>,
     /// By input. Unless it is a stream module, a consumer has a state for each partition.
@@ -77,8 +75,7 @@ impl TestLane {
         if let Some(clocks) = &mut clocks {
             clocks.advance(version.created_ts);
         }
-        let requests = Requests::default();
-        Self { runner, requests, clocks, states, state: 0, next_timer: Offset::ZERO }
+        Self { runner, clocks, states, state: 0, next_timer: Offset::ZERO }
     }
 
     /// Sets or deletes a row, if the topic is a table.
@@ -155,7 +152,6 @@ impl TestLane {
                 error => error,
             })?;
         self.runner.state().flush()?;
-        self.requests.add(&self.runner.consumer, call, &handled.outputs);
         Ok(handled.into())
     }
 }

@@ -249,7 +249,7 @@ impl<'a> LaneRepair<'a> {
     /// repaired state too, or it would fire twice.
     fn remove_unattempted_timers(&mut self, cursor: &LaneCursor) -> Result<()> {
         for (offset, parked) in cursor.parked_records.range(..) {
-            if parked.failed.is_some() || parked.place.is_some() {
+            if parked.failed.is_some() || !parked.is_in_source() {
                 continue;
             }
             let position = RecordPosition { partition: self.replay.id.source, offset };

@@ -8,22 +8,26 @@
 //! of a recorded timer fires in its place. Any other is *new*, and fires once the recorded clocks have passed it: before
 //! the next attempt of its key, or at the end of a commit. An attempt of another key proves nothing, since a parked record
 //! holds the timers of its key.
+//!
+//! **HTTP calls.** A call gets its [recorded result](crate::replay::calls). One that has none fails its attempt for good.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Clocks, FailureReason, LaneId, LogLevel, Offset, Record, RecordView as _, Timer,
-    Timestamp, VerdictRef,
+    BatchBuilder, Clocks, FailureReason, HttpCall, LaneId, LogLevel, Offset, Record,
+    RecordView as _, Timer, Timestamp, VerdictRef,
 };
+use logmill_runtime::calls::history::OpenHistory;
 use logmill_runtime::lanes::blocker::Blocker;
 use logmill_runtime::lanes::call::{Call, CallOutcome, Consumer};
 use logmill_runtime::modules::outputs::Writes;
 use logmill_state::database::Database;
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{
-    FailedAttempts, ParkedRecord, RecordPosition, RecordWrite, ReplayRecord, ReplaysRecord,
+    CallHistory, CallPart, CallState, FailedAttempts, ParkedRecord, RecordPosition, RecordWrite,
+    ReplayRecord, ReplaysRecord, StoredCall,
 };
 use logmill_state::store::{LaneState, scratch_state};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
@@ -40,8 +44,9 @@ use crate::replay::compare::{
 };
 use crate::replay::downstream::{Standing, standing_for};
 use crate::replay::events::{Action, Attempt, Event, Step};
-use crate::replay::history::{is_dead_letter, is_retried};
+use crate::replay::history::{is_dead_letter, runs_again};
 use crate::replay::job::Job;
+use crate::replay::module_test::TestResponses;
 use crate::replay::spill::{SpillMap, key_of};
 
 /// The part of a runner that a batch call borrows.
@@ -50,6 +55,8 @@ pub(super) struct CallDriver {
     pub(super) state: PrivateState,
     /// `None` in a module test.
     replay: Option<ReplayContext>,
+    /// Answer the HTTP calls in a module test.
+    pub(super) responses: TestResponses,
     steps: Arc<Vec<Step>>,
     /// The index of the first step that is not complete.
     next_step: usize,
@@ -97,6 +104,9 @@ pub(in crate::replay) struct EarlierAttempts {
     own_timer: Option<Record>,
     /// Whether the attempts are at a recorded timer that the version does not have.
     is_timer_absent: bool,
+    /// See [`ReplayedOutcome::sent_calls`].
+    #[serde(skip)]
+    sent_calls: Vec<(u32, HttpCall)>,
 }
 
 struct CurrentCall {
@@ -179,6 +189,7 @@ impl CallDriver {
             consumer,
             state,
             replay,
+            responses: TestResponses::default(),
             steps: Arc::default(),
             next_step: 0,
             current: None,
@@ -225,6 +236,7 @@ impl CallDriver {
     /// Makes this call the next one. The lane has no recorded attempt for it.
     pub(super) fn start_without_step(&mut self, call: Call, purpose: Purpose) {
         self.state.store.claims.expect(None);
+        self.state.store.calls.accepts_changed = false;
         self.current = Some(CurrentCall { call, purpose, earlier: EarlierAttempts::default() });
     }
 
@@ -333,7 +345,7 @@ impl CallDriver {
             return Ok(DueTimer::None);
         };
         let is_timer = attempt.timer.is_some();
-        let is_timer_retry = is_timer && attempt.number > 1;
+        let is_timer_retry = is_timer && attempt.is_continuation();
         if attempt.is_held || is_timer_retry {
             return Ok(DueTimer::None);
         }
@@ -370,6 +382,7 @@ impl CallDriver {
             return self.end_step_attempt(attempt, earlier);
         };
         self.state.store.claims.expect(attempt.recorded.as_ref());
+        self.state.store.calls.accepts_changed = attempt.accepts_changed_calls;
         self.current = Some(CurrentCall { call, purpose: Purpose::Step, earlier });
         Ok(())
     }
@@ -392,7 +405,7 @@ impl CallDriver {
         }
 
         // A redrive starts the attempts over, unless the version has already succeeded.
-        if attempt.number <= 1 {
+        if !attempt.is_continuation() {
             earlier.first_attempt_ts = Some(attempt.now);
             earlier.outcome.take_if(|outcome| is_dead_letter(outcome.decision));
         }
@@ -431,6 +444,7 @@ impl CallDriver {
             };
             call.retry(now, failed);
         }
+        call.history.clone_from(&attempt.calls);
         if let Some(stream) = &mut call.stream {
             stream.is_firing = attempt.fired_timer().is_some();
         }
@@ -466,9 +480,81 @@ impl CallDriver {
             Err(Blocker::StateFull { .. }) if *purpose == Purpose::Trial => {
                 CallOutcome::Dropped(String::new())
             }
+            Ok(CallOutcome::Waiting(_)) => match purpose {
+                Purpose::Single => return self.answer_from_test(),
+                // The module has read its state, which is all that a trial can show.
+                Purpose::Trial => CallOutcome::Dropped(String::new()),
+                Purpose::Step | Purpose::NewTimer => {
+                    CallOutcome::Failed(self.unrecorded_call(), None)
+                }
+            },
             outcome => outcome.map_err(Error::blocked)?,
         };
         self.finish_attempt(outcome)
+    }
+
+    /// The failure of a replayed attempt whose HTTP call is pending.
+    fn unrecorded_call(&self) -> Failure {
+        let awaited = self.state.store.calls.awaited().expect("a call is pending");
+        let StoredCall { name, line, .. } = &awaited.stored;
+        let detail = format!("makes the call {name:?} ({line}), which has no recorded result");
+        Failure { reason: FailureReason::UnrecordedCall, detail, instance_lost: false }
+    }
+
+    /// Stores the pending HTTP call as a lane would, and prepares the next run with the result that the test supplies.
+    fn answer_from_test(&mut self) -> Result<()> {
+        let history = self.store_test_history(Decision::Waiting)?;
+        let StoredCall { name, line, is_safe, state, .. } =
+            history.awaited().expect("a call is pending").clone();
+        let current = self.current.as_mut().expect("an attempt has begun");
+        let position = self.consumer.position(current.call.at);
+        let request = CallPart::Request(&name)
+            .read(position, |key| self.state.store.state.get(key))
+            .map_err(Error::blocked)?;
+
+        let Some(mut result) = self.responses.take(&name, current.call.record.key()) else {
+            return Err(Error::InvalidParameter(format!(
+                r#"the call {name:?} ({line}) has no response; supply one on an earlier line of the test file, such as {{"respond": {name:?}, "status": 200, "body": "…"}}"#
+            )));
+        };
+        if let Err(failure) = &mut result {
+            failure.may_have_arrived |= state == CallState::Awaited { is_resent: true };
+        }
+
+        current
+            .earlier
+            .sent_calls
+            .push((current.call.attempt(), HttpCall { name, request, is_safe }));
+        current.call.history = Some(Arc::new(OpenHistory::resume(history, result)));
+        if let Some(stream) = &mut current.call.stream {
+            stream.is_firing = false;
+        }
+        Ok(())
+    }
+
+    /// Ends a run of a module test that has HTTP calls, and returns its stored history.
+    fn store_test_history(&mut self, decision: Decision) -> Result<CallHistory> {
+        self.state.settle(decision)?;
+        let end = self.consumer.run_end(self.call(), decision, None, Vec::new());
+        let (history, _) = self.state.store.store_history(end).map_err(Error::blocked)?;
+        Ok(history)
+    }
+
+    /// Keeps the call history of a module test's attempt for the retry, or deletes it after the last attempt.
+    fn end_test_attempt_with_calls(&mut self, decision: Decision) -> Result<()> {
+        let history = self.store_test_history(decision)?;
+        let call = &mut self.current.as_mut().expect("an attempt has begun").call;
+        if runs_again(decision) {
+            call.history = Some(Arc::new(OpenHistory::next_attempt(history, None)));
+        } else {
+            let position = self.consumer.position(call.at);
+            self.state
+                .store
+                .state
+                .delete_call_history(position, &history)
+                .map_err(Error::blocked)?;
+        }
+        Ok(())
     }
 
     /// Keeps the changes and claims that the outcome of the current attempt allows. The call stays current if it must be
@@ -485,8 +571,8 @@ impl CallDriver {
         };
 
         let lookup = self.claim_lookup(&result, compared);
-        let may_stand = lookup == ClaimLookup::Acquire
-            && attempt.is_some_and(|attempt| attempt.failure_may_stand);
+        let failure_may_stand = attempt.is_some_and(|attempt| attempt.failure_may_stand);
+        let may_stand = failure_may_stand && lookup == ClaimLookup::Acquire;
         // The keys are acquired only once it is certain that the attempt takes effect.
         if self.state.store.claims.is_contested(if may_stand {
             ClaimLookup::AllKeys
@@ -505,11 +591,16 @@ impl CallDriver {
                 None => {}
             }
         }
-        if purpose != Purpose::Trial {
+        if failure_may_stand && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
+            outcome = self.standing_outcome(Standing::MakesRequest);
+        }
+        if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
+            self.end_test_attempt_with_calls(outcome.decision)?;
+        } else if purpose != Purpose::Trial {
             self.state.settle(outcome.decision)?;
         }
 
-        let has_recorded_retry = original.is_some_and(|original| is_retried(original.decision));
+        let has_recorded_retry = original.is_some_and(|original| runs_again(original.decision));
         let mut current = self.current.take().expect("an attempt has begun");
         if !outcome.is_final() && !has_recorded_retry && purpose != Purpose::Trial {
             current.earlier.outcome = Some(outcome);
@@ -519,6 +610,7 @@ impl CallDriver {
             self.end_step_attempt(attempt, current.earlier)?;
             self.next_step += 1;
         } else {
+            outcome.sent_calls = current.earlier.sent_calls;
             self.push_outcome(current.call.timer().cloned().map(Box::new), outcome);
         }
         Ok(())
@@ -571,6 +663,13 @@ impl CallDriver {
         if takes_effect && self.current().purpose != Purpose::Trial {
             return ClaimLookup::Acquire;
         }
+        // As in a lane, a record whose call may have had an effect keeps its keys.
+        let calls = self.state.store.calls.open();
+        if self.current().purpose == Purpose::Single
+            && calls.is_some_and(|calls| calls.history().has_pinned())
+        {
+            return ClaimLookup::Acquire;
+        }
         // A repair closes the dead letter of a duplicate even if the module still fails on it. A later replay must
         // come to the same result.
         let is_repair =
@@ -597,6 +696,7 @@ impl CallDriver {
         self.attempts += 1;
         outcome.sequence = Some(self.attempts);
         outcome.is_late = self.is_late();
+        outcome.changed_call = self.state.store.calls.changed().map(str::to_owned);
 
         match result {
             CallOutcome::Done(writes) => self.add_outputs(&mut outcome, writes, compared),
@@ -607,6 +707,7 @@ impl CallDriver {
             CallOutcome::Duplicate => outcome.decision = Decision::Duplicate,
             CallOutcome::TooManyHops => outcome.decision = Decision::TooManyHops,
             CallOutcome::Expired => outcome.decision = Decision::Expired,
+            CallOutcome::Waiting(_) => outcome.decision = Decision::Waiting,
             CallOutcome::Failed(failure, after_ms) => {
                 self.add_failure(&mut outcome, failure, after_ms)
             }

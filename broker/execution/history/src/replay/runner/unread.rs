@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_model::{Clocks, Due, Entry, Timer, Timestamp};
+use logmill_model::{Clocks, Due, Entry, HttpCall, Timer, Timestamp};
 use logmill_state::internal::StateKey;
 use logmill_state::store::{DiskReads, LaneState};
-use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
+use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExceeded};
 
 use super::PrivateState;
 use crate::replay::Result;
@@ -121,7 +121,7 @@ impl StateBackend for PrivateState {
         self.store.check_claims()
     }
 
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
+    fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded> {
         self.store.claim(key)
     }
 
@@ -155,6 +155,10 @@ impl StateBackend for PrivateState {
 
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError> {
         self.store.table_row(topic, key)
+    }
+
+    fn fetch(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
+        self.store.fetch(call)
     }
 
     fn event_time(&self) -> Timestamp {

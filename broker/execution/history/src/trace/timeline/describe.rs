@@ -155,9 +155,10 @@ impl Search<'_> {
                         TracedVerdict::DeadLetter => {
                             !letters.contains(&(place.csn, deployment.clone()))
                         }
-                        TracedVerdict::Done | TracedVerdict::Drop | TracedVerdict::Duplicate => {
-                            false
-                        }
+                        TracedVerdict::Done
+                        | TracedVerdict::Drop
+                        | TracedVerdict::Duplicate
+                        | TracedVerdict::Waiting => false,
                     };
                     *omitted = (needs_text && found.is_none()).then(|| omission(scope, deployment));
                 }

@@ -12,7 +12,7 @@ use super::read::{Cursor, Stop};
 use super::scope::{Consumer, Source};
 use super::{Place, Search, Stage};
 
-/// The characters that set a key apart in the name of a value of the `state` interface.
+/// The characters that set a key apart in the name of a value of the `lane-state` interface.
 const SEPARATORS: &[u8] = b"/:.|=# ";
 
 impl Search<'_> {
@@ -85,17 +85,13 @@ impl Search<'_> {
             } else if self.cause_of(&record).await?.is_none() {
                 continue;
             }
-            let kind = self.dead_letter(position, &record).unwrap_or_else(|| {
-                let status = record.header("http-status");
-                TimelineKind::Record {
+            let kind =
+                self.dead_letter(position, &record).unwrap_or_else(|| TimelineKind::Record {
                     record: self.scope.locate(position),
                     value: record.value.as_deref().map(TimelineValue::new),
                     writer: None,
-                    http_status: status
-                        .and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()),
                     waiting: Vec::new(),
-                }
-            });
+                });
             self.add(place(stored, Stage::Record { hops: stored.envelope.hops }, position), kind);
         }
         Ok(())

@@ -18,6 +18,9 @@ impl Run {
         result: AttemptResult,
     ) -> Option<Blocker> {
         let is_disk_full = !self.disk_level.admits(CommitClass::Produce);
+        if is_disk_full && self.store.calls.open().is_some() {
+            return Some(Blocker::DiskFull);
+        }
         match outcome {
             CallOutcome::Done(writes) if is_disk_full => {
                 (writes.count() > 0 || self.store.state.is_changed()).then_some(Blocker::DiskFull)

@@ -14,12 +14,13 @@ use logmill_state::delivery::{
     Admission, AttemptResult, InputOffset, LaneDelivery as _, Settlement, align_keys,
 };
 use logmill_state::fingerprints;
+use logmill_state::internal::ParkedRecord;
 
 use super::records::OpenBatch;
 use super::{Run, record_info};
 use crate::lanes::blocker::Blocker;
 use crate::lanes::call::Call;
-use crate::lanes::read::{Batches, DueRecord, NewBatch, NewBatches};
+use crate::lanes::read::{Batches, DueRecord, InBatch, NewBatch, NewBatches};
 use crate::lanes::store::DueEntry;
 use crate::lanes::stream::TIMERS;
 use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
@@ -120,7 +121,7 @@ impl Run {
     #[inline(never)]
     fn step_due(&mut self) -> Result<Option<Call>, Blocker> {
         let now = self.order.now;
-        let Some(DueRecord { at, batch, stored_offset }) = self.order.due.front().copied() else {
+        let Some(DueRecord { at, in_batch }) = self.order.due.front().copied() else {
             self.order.is_past_due = true;
             self.order.is_over = self.order.new.is_none();
             self.order.open_due = None;
@@ -148,26 +149,40 @@ impl Run {
             return self.take_entry(entry, clocks);
         }
         self.order.due.pop_front();
+        let call = match in_batch {
+            Some(in_batch) => self.call_from_batch(at, in_batch, &parked)?,
+            None => Some(self.call_from_history(at)?),
+        };
+        let Some(mut call) = call else {
+            self.remove_missing(at);
+            return Ok(None);
+        };
+        call.history = self.open_history(at, &parked)?;
+        if let Some(failed) = parked.failed {
+            call.retry(now, *failed);
+        }
+        self.order.redriven += usize::from(parked.place.is_some());
+        self.note(at, false);
+        Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
+    }
+
+    /// Builds the call of a parked record from its source or its dead letter. Returns `None` if compaction has removed it.
+    fn call_from_batch(
+        &mut self,
+        at: InputOffset,
+        InBatch { batch, offset }: InBatch,
+        parked: &ParkedRecord,
+    ) -> Result<Option<Call>, Blocker> {
         let open = match self.order.open_due.take_if(|(index, _)| *index == batch) {
             Some((_, open)) => open,
             None => self.budget.open(&self.order.due_batches[batch])?,
         };
         let (_, open) = self.order.open_due.insert((batch, open));
-        let found = open.take_from(stored_offset).filter(|(offset, _)| *offset == stored_offset);
-        let Some((_, record)) = found else {
-            self.remove_missing(at);
+        let Some((_, record)) = open.take_from(offset).filter(|(found, _)| *found == offset) else {
             return Ok(None);
         };
-        let mut call = Call::new(at, &open.envelope, record, now);
-        if let Some(failed) = parked.failed {
-            call.retry(now, *failed);
-        }
-        if parked.place.is_some() {
-            call = call.into_redriven();
-            self.order.redriven += 1;
-        }
-        self.note(at, false);
-        Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
+        let call = Call::new(at, &open.envelope, record, self.order.now);
+        Ok(Some(if parked.place.is_some() { call.into_redriven() } else { call }))
     }
 
     /// Advances the clocks before a redriven record or timer, since those of an idle lane are as old as its
@@ -197,6 +212,10 @@ impl Run {
     /// Takes one step among the new records and the due entries. Sets `next` if it leads to a call.
     #[inline]
     fn step_new(&mut self, next: &mut Option<Call>) -> Result<(), Blocker> {
+        if self.is_at_call_limit() {
+            self.order.is_over = true;
+            return Ok(());
+        }
         if self.order.open.is_none() && !self.order.is_past_new {
             self.open_next()?;
         }

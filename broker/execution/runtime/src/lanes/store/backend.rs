@@ -1,4 +1,4 @@
-//! Implements a module's access to its state, entries, tables and claims.
+//! Implements a module's access to its state, entries, tables, claims and HTTP calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use logmill_model::limits::ENTRY_KEY_BYTES_MAX;
 use logmill_model::{
-    Clocks, Due, Entry, Failure, FailureReason, Timer, Timestamp, TopicId, TopicName,
+    Clocks, Due, Entry, Failure, FailureReason, HttpCall, Timer, Timestamp, TopicId, TopicName,
 };
 use logmill_state::fingerprints;
 use logmill_state::internal::{StateKey, StoredEntry};
-use logmill_wasm::{Claim, StateBackend, StateError, StateLimitExceeded};
+use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExceeded};
 
 use super::state::ReadError;
 use super::table::SlotId;
@@ -70,13 +70,19 @@ impl StreamScope {
 }
 
 impl<C> Buffered<C> {
+    /// Aborts the call if the state could not be read.
+    #[inline]
+    pub(super) fn available<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
+        result.map_err(|error| {
+            self.read_error = Some(error);
+            StateError::Unavailable
+        })
+    }
+
     /// Checks the result of an access to the state, and the limits of the call.
     fn checked<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
-        match result {
-            Err(error) => {
-                self.read_error = Some(error);
-                Err(StateError::Unavailable)
-            }
+        match self.available(result) {
+            Err(error) => Err(error),
             Ok(_) if self.state.table.call_bytes > CALL_FULL.bytes_max => Err(CALL_FULL.into()),
             Ok(_) if self.state.reads.count > STATE_CALL_DISK_READS_MAX => Err(fail(
                 FailureReason::StateLimit,
@@ -165,6 +171,7 @@ fn timer_depth(call: &StreamScope, name: &str, due: Due) -> Result<u32, StateErr
 
 impl<C: CallClaims> StateBackend for Buffered<C> {
     fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError> {
+        self.calls.has_read_lane_state = true;
         self.read(key.as_bytes())
     }
 
@@ -184,10 +191,10 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
         }
     }
 
-    fn claim(&mut self, key: &str) -> Result<Claim, StateLimitExceeded> {
+    fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded> {
         self.claims.claim(match self.scope {
-            Some(Ok(record_key)) => fingerprints::scoped(record_key, key.as_bytes()).into(),
-            Some(Err(_)) | None => Bytes::copy_from_slice(key.as_bytes()),
+            Some(Ok(record_key)) => fingerprints::scoped(record_key, key).into(),
+            Some(Err(_)) | None => Bytes::copy_from_slice(key),
         })
     }
 
@@ -245,7 +252,15 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
             );
             return Err(fail(FailureReason::NotGranted, detail));
         };
-        self.read(&StateKey::row(*table, key))
+        let row = StateKey::row(*table, key);
+        if self.note_row(&row)? {
+            return Ok(self.stored_row(&row));
+        }
+        self.read(&row)
+    }
+
+    fn fetch(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
+        self.make_call(call)
     }
 
     fn event_time(&self) -> Timestamp {

@@ -1,5 +1,6 @@
 //! A run's pending claims, layered over those of its deployment.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub(crate) struct ClaimBuffer {
     /// The current record.
     record: RecordPosition,
     now: Timestamp,
+    /// See [`CallClaims::pass_own_claims`].
+    passes_own_claims: bool,
     wait: Option<ClaimWait>,
     /// The results of the module's claims in the current call: the key's hash, and an earlier claimant.
     results: Vec<(u64, Option<RecordPosition>)>,
@@ -61,6 +64,7 @@ impl ClaimBuffer {
             held,
             record,
             now: Timestamp::ZERO,
+            passes_own_claims: false,
             wait: None,
             results: Vec::new(),
             claims,
@@ -77,6 +81,25 @@ impl ClaimBuffer {
         self.results.clear();
     }
 
+    /// Releases the keys of the call, but keeps the results of its claims for its decision.
+    pub(super) fn release_keys(&mut self) {
+        self.held.release_call();
+    }
+
+    /// Holds the call's keys until the run is durable without committing them, and adds them to `reserved`.
+    pub(super) fn reserve_call(&mut self, reserved: &mut Vec<Fingerprint>) {
+        let known: HashSet<Fingerprint> = reserved.iter().copied().collect();
+        reserved.extend(self.held.reserve_call().into_iter().filter(|key| !known.contains(key)));
+    }
+
+    /// Moves the call's keys and those that are reserved for its record to the run. Returns their size in bytes.
+    pub(super) fn commit_reserved(&mut self, reserved: &[Fingerprint]) -> usize {
+        for key in reserved {
+            self.held.try_claim_fingerprint(*key, self.record, self.now);
+        }
+        self.held.keep()
+    }
+
     /// Adds the results of the call's claims to its decision, which is the last one.
     pub(super) fn record_results(&self, decisions: &mut DecisionsRecord) {
         for (key, claimant) in &self.results {
@@ -87,6 +110,9 @@ impl ClaimBuffer {
     fn try_claim(&mut self, key: &[u8]) -> (Fingerprint, ClaimLookup) {
         let (fingerprint, lookup) = self.held.try_claim(key, self.record, self.now);
         match lookup {
+            ClaimLookup::Seen(owner) if self.passes_own_claims && owner == self.record => {
+                return (fingerprint, ClaimLookup::Own);
+            }
             ClaimLookup::Held => self.wait = Some(ClaimWait::Key(fingerprint)),
             ClaimLookup::Full => self.wait = Some(ClaimWait::Room),
             _ => {}
@@ -113,6 +139,11 @@ impl CallClaims for ClaimBuffer {
         let now = now.max(self.db.views.time());
         self.release();
         (self.record, self.now, self.wait) = (record, now, None);
+        self.passes_own_claims = false;
+    }
+
+    fn pass_own_claims(&mut self) {
+        self.passes_own_claims = true;
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {

@@ -26,7 +26,7 @@ pub enum ReadError {
     #[error("the lane's state cannot be decoded: {0}")]
     Layout(#[from] logmill_model::Error),
     #[error(
-        "the module calls claim-key, but its sources are spread over shards, which cannot see each other's claims; deploy it with --idempotency-scope key if duplicates have the same record key, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
+        "the module claims idempotency keys, but its sources are spread over shards, which cannot see each other's claims; deploy it with --idempotency-scope key if duplicates have the same record key, or use sources that are in one shard, from `logmill topic create NAME --no-spread`"
     )]
     SpreadClaims,
 }
@@ -247,6 +247,11 @@ impl StateBuffer {
         self.lane.absorb(&changes, bytes)?;
         self.table.set_pending(0);
         Ok(changes)
+    }
+
+    /// The size of the state in bytes, as of the settled records.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.state_bytes
     }
 
     /// Whether the state has no key, as of the settled records.

@@ -205,7 +205,7 @@ async fn a_lane_that_waits_for_a_worker_holds_no_key_longer_than_its_commit_take
     let lane = bench.lane_of(claiming(move |state, message| {
         let offset = message.offset.unwrap().0;
         if let Some(gate) = gate.lock().take() {
-            state.claim("key").unwrap();
+            state.claim(b"key").unwrap();
             entered.blocking_send(()).unwrap();
             gate.recv().unwrap();
         }
@@ -257,7 +257,7 @@ async fn a_lane_finishes_its_commits_before_it_halts_for_the_breaker() {
             let reason = "later".into();
             return Ok(Called::Verdict(Verdict::Retry(RetryRequest { after_ms, reason })));
         }
-        state.claim(&offset.to_string()).unwrap();
+        state.claim(offset.to_string().as_bytes()).unwrap();
         done(offset)
     }));
     let lane = tokio::spawn(lane.run());

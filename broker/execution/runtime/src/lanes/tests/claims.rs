@@ -54,7 +54,7 @@ fn text(message: &Message) -> &str {
 }
 
 fn claim(state: &mut dyn StateBackend, key: &str) -> Claim {
-    state.claim(key).unwrap()
+    state.claim(key.as_bytes()).unwrap()
 }
 
 fn emit(text: &str) -> Called {

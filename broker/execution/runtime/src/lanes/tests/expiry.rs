@@ -53,8 +53,9 @@ async fn a_delayed_output_waits_and_is_committed_with_the_outcome_of_its_input()
         // The call began before this reading of the clock, so the present would be in its future.
         let past = logmill_state::clock::now().minus_ms(600_000);
         let at = past.plus_ms([3_600_000, 0, year + 660_000][offset as usize]);
-        let headers = vec![Header::new("deliver-at", at.to_string()), Header::new("a", "1")];
-        Ok(Verdict::Done(vec![Output { headers, ..output(offset, 0) }]))
+        let headers = vec![Header::new("a", "1")];
+        let options = logmill_model::OutputOptions { deliver_at: Some(at), ..Default::default() };
+        Ok(Verdict::Done(vec![Output { headers, options: options.boxed(), ..output(offset, 0) }]))
     });
     bench.run(&module, 3).await;
     let waiting = bench.db.views.schedules().pending(OUT.topic).collect::<Vec<_>>();

@@ -88,7 +88,10 @@ fn counts(inputs: &[Input]) -> Counts {
                 Decision::Dropped => counts.dropped += 1,
                 Decision::Retried(_) => counts.retried += 1,
                 Decision::DeadLettered(_) => counts.dead_lettered += 1,
-                Decision::Duplicate | Decision::TooManyHops | Decision::Expired => {}
+                Decision::Duplicate
+                | Decision::TooManyHops
+                | Decision::Expired
+                | Decision::Waiting => {}
             }
             match decided.reason() {
                 Some(FailureReason::Error) => counts.errors += 1,

@@ -96,6 +96,7 @@ fn candidate((dead_letter, at): (&Record, u64)) -> RedriveCandidate {
         position,
         since: Some(Timestamp::ZERO),
         is_edited: false,
+        changed_calls: None,
         key: key_hash(dead_letter.key.as_deref(), source),
     }
 }
@@ -486,15 +487,15 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     let reject = module(|_, _| Ok(Verdict::DeadLetter("bad".into())));
     bench.run(&reject, 2).await;
     assert_eq!(reject.seen.lock().len(), 1, "the other record exceeds the hop limit");
-    assert_eq!(bench.counts(), Counts { dead_lettered: 1, dropped: 1, ..Counts::default() });
-    assert_eq!(hops(DEAD), [HOPS_MAX + 1]);
-    // It is rejected once more, and then done.
+    assert_eq!(bench.counts(), Counts { dead_lettered: 2, ..Counts::default() });
+    assert_eq!(hops(DEAD), [HOPS_MAX + 1, HOPS_MAX + 2]);
+    // Both are rejected, and then done. The count of the record that has exceeded the limit starts over.
     assert!(all_accepted(&bench.redrive(&bench.dead_letters()).await.unwrap()));
     bench.drain(&reject, 2).await;
-    assert_eq!(hops(DEAD), [HOPS_MAX + 1; 2]);
+    assert_eq!(hops(DEAD)[2..], [HOPS_MAX + 1, 1]);
     assert!(all_accepted(&bench.redrive(&bench.open_dead_letters()).await.unwrap()));
     bench.drain(&module(healthy), 2).await;
-    assert_eq!((outputs(&bench), hops(OUT)), (vec![0], vec![HOPS_MAX + 1]));
+    assert_eq!((outputs(&bench), hops(OUT)), (vec![0, 1], vec![HOPS_MAX + 1, 1]));
     bench.close().await;
 }
 

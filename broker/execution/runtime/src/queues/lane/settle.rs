@@ -118,22 +118,11 @@ impl QueueLane {
     /// Settles the attempts of the broker's own sender.
     pub(super) async fn settle_sent(&mut self, sent: Vec<SettledRecord>) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(sent.len());
-        for SettledRecord { lease, offset, result, detail, reply, may_have_arrived } in sent {
+        for SettledRecord { lease, offset, result, detail, may_have_arrived } in sent {
             let result = self.enforce_backoff(lease, offset, result);
-            if let Some(Err(why)) = reply.as_ref().map(|reply| self.check_topic(&reply.topic)) {
-                let why = why.context("cannot write responses");
-                self.driver.status.report(Some(why.clone()));
-                outcomes.push(SettleOutcome::Failed(why));
-                continue;
-            }
             let source =
                 if may_have_arrived { ResultOf::UncertainRequest } else { ResultOf::Lessee };
-            let outcome = self.settle_as(lease, offset, result, detail, source).await;
-            if let (SettleOutcome::Done, Some(reply)) = (&outcome, &reply) {
-                self.write(reply, offset);
-                self.commit_if_full().await;
-            }
-            outcomes.push(outcome);
+            outcomes.push(self.settle_as(lease, offset, result, detail, source).await);
         }
         outcomes
     }
@@ -295,7 +284,9 @@ impl QueueLane {
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
         let mut dead_letter = None;
         let decision = match result {
-            AttemptResult::Released | AttemptResult::Postponed { .. } => {
+            AttemptResult::Released
+            | AttemptResult::Postponed { .. }
+            | AttemptResult::Waiting { .. } => {
                 return SettleOutcome::Done;
             }
             AttemptResult::Done { .. } => Decision::Done,

@@ -1,13 +1,14 @@
 //! The encoding of attempts and verdicts, which the WIT interfaces `batch-handler` and `batch-source` specify.
 
+use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, HeaderRef, OutputRef, RecordParts, RecordView, RetryRequest, TimeDomain, Timer,
-    Timestamp, Verdict, VerdictRef,
+    BatchBuilder, HeaderRole, OutputOptions, OutputRef, RecordParts, RecordView, RetryRequest,
+    TimeDomain, Timer, Timestamp, Verdict, VerdictRef,
 };
 
 use super::Attempt;
 use crate::failure::reason;
-use crate::from_guest::Outputs;
+use crate::from_guest::{self, Outputs};
 use crate::{Failure, failure};
 
 /// The length of absent bytes.
@@ -15,13 +16,20 @@ const NONE: u32 = u32::MAX;
 /// An absent time or delay.
 const NO_TIME: u64 = u64::MAX;
 /// The fuel that wasmtime charges for each header that `handle` returns.
-const HEADER_FUEL: usize = size_of::<(String, Vec<u8>)>();
+const HEADER_FUEL: usize = size_of::<(String, Option<Vec<u8>>)>();
 
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
 const DEAD_LETTER: u8 = 2;
 const DROP: u8 = 3;
 const ERROR: u8 = 4;
+
+// The flags of an output, each of which announces an optional field.
+const HAS_CREATE_TIME: u8 = 1;
+const HAS_DELIVER_AT: u8 = 2;
+const HAS_TTL: u8 = 4;
+const HAS_IDEMPOTENCY_KEY: u8 = 8;
+const ALL_FLAGS: u8 = HAS_CREATE_TIME | HAS_DELIVER_AT | HAS_TTL | HAS_IDEMPOTENCY_KEY;
 
 /// Encodes an attempt for the guest.
 #[inline]
@@ -41,7 +49,10 @@ pub(super) fn attempt(attempt: &Attempt<'_>) -> Vec<u8> {
     // The parts of a record are far smaller than 4 GiB.
     let [value, key, name] = parts.map(|part| part.map_or(NONE, |part| part.len() as u32));
     let optional = |time: Option<Timestamp>| time.map_or(NO_TIME, |time| time.0);
-    let short = [kind, value, key, name, attempt.number, attempt.partition].map(u32::to_le_bytes);
+    // Two u16 in little-endian order.
+    let kind_and_is_last = kind | (u32::from(attempt.is_last) << 16);
+    let short = [kind_and_is_last, value, key, name, attempt.number, attempt.partition]
+        .map(u32::to_le_bytes);
     let long = [
         attempt.offset.0,
         time.0,
@@ -63,9 +74,13 @@ pub(super) fn attempt(attempt: &Attempt<'_>) -> Vec<u8> {
         encoded.extend_from_slice(part.unwrap_or_default());
     }
     for header in record.header_refs().take_while(|_| timer.is_none()) {
-        for part in [header.name.as_bytes(), header.value] {
-            encoded.extend_from_slice(&(part.len() as u32).to_le_bytes());
-            encoded.extend_from_slice(part);
+        let is_null = header.role == HeaderRole::Null;
+        let value_length = if is_null { NONE } else { header.value.len() as u32 };
+        encoded.extend_from_slice(&(header.name.len() as u32).to_le_bytes());
+        encoded.extend_from_slice(header.name.as_bytes());
+        encoded.extend_from_slice(&value_length.to_le_bytes());
+        if !is_null {
+            encoded.extend_from_slice(header.value);
         }
     }
     encoded.extend_from_slice(short.as_flattened());
@@ -121,15 +136,35 @@ impl<'a> Reader<'a> {
         let mut headers = Vec::new();
         for _ in 0..u32::from_le_bytes(self.array()?) {
             self.fuel = self.fuel.checked_sub(HEADER_FUEL).ok_or_else(failure::out_of_fuel)?;
-            let (Some(name), Some(value)) = (self.optional_bytes()?, self.optional_bytes()?) else {
-                return Err(malformed("a header lacks its name or value"));
-            };
-            headers.push(HeaderRef::new(text(name)?, value));
+            let name = self.optional_bytes()?.ok_or_else(|| malformed("a header has no name"))?;
+            headers.push(from_guest::header(text(name)?, self.optional_bytes()?));
         }
-        Ok(OutputRef {
-            topic,
-            record: RecordParts { key, value, headers, create_ts: Timestamp::ZERO },
-        })
+        let record = RecordParts { key, value, headers, create_ts: Timestamp::ZERO };
+
+        let [flags] = self.array()?;
+        let options = if flags == 0 { None } else { self.options(flags)?.boxed() };
+        Ok(OutputRef { topic, record, options })
+    }
+
+    /// Reads the optional fields that the flags of an output announce.
+    fn options(&mut self, flags: u8) -> Result<OutputOptions, Failure> {
+        if flags & !ALL_FLAGS != 0 {
+            return Err(malformed(&format!("an output has the unknown flags {flags}")));
+        }
+        let mut options = OutputOptions::default();
+        if flags & HAS_CREATE_TIME != 0 {
+            options.create_ts = Some(Timestamp(u64::from_le_bytes(self.array()?)));
+        }
+        if flags & HAS_DELIVER_AT != 0 {
+            options.deliver_at = Some(Timestamp(u64::from_le_bytes(self.array()?)));
+        }
+        if flags & HAS_TTL != 0 {
+            options.ttl_ms = Some(u64::from_le_bytes(self.array()?));
+        }
+        if flags & HAS_IDEMPOTENCY_KEY != 0 {
+            options.idempotency_key = self.optional_bytes()?.map(Bytes::copy_from_slice);
+        }
+        Ok(options)
     }
 
     #[inline]

@@ -11,7 +11,7 @@ impl random::Host for Host {
     }
 
     fn get_random_u64(&mut self) -> Result<u64> {
-        Ok(self.random().next())
+        Ok(self.generator().next())
     }
 }
 
@@ -21,12 +21,12 @@ impl insecure::Host for Host {
     }
 
     fn get_insecure_random_u64(&mut self) -> Result<u64> {
-        Ok(self.random().next())
+        Ok(self.generator().next())
     }
 }
 
 impl insecure_seed::Host for Host {
     fn insecure_seed(&mut self) -> Result<(u64, u64)> {
-        Ok((self.random().next(), self.random().next()))
+        Ok((self.generator().next(), self.generator().next()))
     }
 }

@@ -46,8 +46,15 @@ fn every_failure_is_retried_until_the_attempts_run_out_unless_it_is_permanent() 
                 | FailureReason::Conflicting
                 | FailureReason::Retracted
         );
-        let is_permanent =
-            is_expired || matches!(reason, FailureReason::Rejected | FailureReason::Crash);
+        let is_permanent = is_expired
+            || matches!(
+                reason,
+                FailureReason::Rejected
+                    | FailureReason::Crash
+                    | FailureReason::Hops
+                    | FailureReason::CallChanged
+                    | FailureReason::UnrecordedCall
+            );
         for (before, max_attempts, is_last) in
             [(0, 3, false), (1, 3, false), (2, 3, true), (0, 1, true), (4, 3, true)]
         {

@@ -14,19 +14,21 @@ use crate::internal::{LeasePart, LeasedRecord, Lessee, ParkedRecord, RecordPosit
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordMap<V: Clone> {
     in_source: ChunkMap<Offset, V>,
-    /// Those that are read from a dead-letter topic.
-    redriven: ChunkMap<Offset, V>,
+    /// The records that are read from a dead-letter topic or from their call history.
+    copied: ChunkMap<Offset, V>,
+    /// The number of records that are [calling](ParkedRecord::is_calling).
+    calling: usize,
 }
 
 impl<V: Clone> Default for RecordMap<V> {
     fn default() -> Self {
-        Self { in_source: ChunkMap::default(), redriven: ChunkMap::default() }
+        Self { in_source: ChunkMap::default(), copied: ChunkMap::default(), calling: 0 }
     }
 }
 
 impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
     pub fn len(&self) -> usize {
-        self.in_source.len() + self.redriven.len()
+        self.in_source.len() + self.copied.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -34,7 +36,7 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
     }
 
     pub fn get(&self, offset: Offset) -> Option<&V> {
-        self.in_source.get(&offset).or_else(|| self.redriven.get(&offset))
+        self.in_source.get(&offset).or_else(|| self.copied.get(&offset))
     }
 
     /// The records within a range, in order.
@@ -43,36 +45,53 @@ impl<V: Clone + AsRef<ParkedRecord>> RecordMap<V> {
         range: impl RangeBounds<Offset> + Clone,
     ) -> impl Iterator<Item = (Offset, &V)> {
         let in_source = self.in_source.range(range.clone());
-        let all = in_source.merge_by(self.redriven.range(range), |(a, _), (b, _)| a < b);
+        let all = in_source.merge_by(self.copied.range(range), |(a, _), (b, _)| a < b);
         all.map(|(offset, record)| (*offset, record))
     }
 
     /// The highest offset.
     pub fn last(&self) -> Option<Offset> {
-        self.in_source.last_key().max(self.redriven.last_key()).copied()
+        self.in_source.last_key().max(self.copied.last_key()).copied()
     }
 
-    /// The offsets within a range whose records were not redriven.
+    /// The offsets within a range whose records are read from the source.
     pub fn in_source(&self, range: impl RangeBounds<Offset>) -> impl Iterator<Item = Offset> {
         self.in_source.keys(range)
     }
 
     /// The dead letters of the redriven records.
     pub fn dead_letters(&self) -> impl Iterator<Item = RecordPosition> + '_ {
-        self.redriven.range(..).filter_map(|(_, record)| record.as_ref().dead_letter())
+        self.copied.range(..).filter_map(|(_, record)| record.as_ref().dead_letter())
+    }
+
+    /// The number of records that are [calling](ParkedRecord::is_calling).
+    pub fn calling(&self) -> usize {
+        self.calling
+    }
+
+    /// The records that have made HTTP calls.
+    pub fn with_calls(&self) -> impl Iterator<Item = (Offset, &V)> {
+        let copied = self.copied.range(..).map(|(offset, record)| (*offset, record));
+        copied.filter(|(_, record)| record.as_ref().calls.is_some())
     }
 
     /// Returns the previous record.
     pub(crate) fn insert(&mut self, offset: Offset, record: V) -> Option<V> {
-        let (own, other) = match record.as_ref().place {
-            None => (&mut self.in_source, &mut self.redriven),
-            Some(_) => (&mut self.redriven, &mut self.in_source),
+        self.calling += usize::from(record.as_ref().is_calling());
+        let (own, other) = if record.as_ref().is_in_source() {
+            (&mut self.in_source, &mut self.copied)
+        } else {
+            (&mut self.copied, &mut self.in_source)
         };
-        own.insert(offset, record).or_else(|| other.remove(&offset))
+        let previous = own.insert(offset, record).or_else(|| other.remove(&offset))?;
+        self.calling -= usize::from(previous.as_ref().is_calling());
+        Some(previous)
     }
 
     pub(crate) fn remove(&mut self, offset: Offset) -> Option<V> {
-        self.in_source.remove(&offset).or_else(|| self.redriven.remove(&offset))
+        let record = self.in_source.remove(&offset).or_else(|| self.copied.remove(&offset))?;
+        self.calling -= usize::from(record.as_ref().is_calling());
+        Some(record)
     }
 }
 

@@ -1,0 +1,131 @@
+//! The recorded HTTP calls of a lane, from which a replay answers `http.fetch`. A replay never sends a call.
+//!
+//! A lane logs each call history as part of its state. This module follows those changes commit by commit. At an attempt that
+//! has ended, the record's history has the results of all calls that the attempt has used, including the last one: a lane
+//! deletes a finished history only in a later commit. The runs that ended with a pending call are not repeated.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_model::{Csn, Offset, PartitionId, Timestamp};
+use logmill_runtime::calls::history::{OpenHistory, parts};
+use logmill_state::internal::{CallHistory, CallPart, RecordPosition, StateKey};
+use logmill_state::store::{DiskReads, LaneState, scratch_state};
+
+use super::Result;
+use super::history::{HistoryReader, RecordedCommit};
+use super::job::Job;
+use super::spill::entries;
+use crate::Error;
+
+/// The call histories of one lane, as of one of its commits.
+pub(super) struct RecordedHistories {
+    lane: PartitionId,
+    /// Has only the keys of call histories.
+    state: Arc<LaneState>,
+    changes: HistoryReader,
+    /// The first commit whose changes `state` lacks.
+    next: Csn,
+}
+
+impl RecordedHistories {
+    /// Loads the histories that the lane had before a commit.
+    pub(super) fn before(job: &Job, commit: &RecordedCommit) -> Result<Self> {
+        let lane = commit.decisions.source;
+        let (whole, offset) = job.state_before(job.lane(lane), commit.csn, commit.append_ts)?;
+        let state = scratch_state(&job.db);
+        let (start, end) = StateKey::CALLS;
+        for entry in entries(&whole, Bytes::from_static(start), Bytes::from_static(end)) {
+            let (key, value) = entry?;
+            state.restore([(key, Some(value))])?;
+        }
+        let changes = HistoryReader::new(job, Offset::ZERO, offset);
+        Ok(Self { lane, state, changes, next: commit.csn })
+    }
+
+    /// Applies the changes up to and including a commit.
+    ///
+    /// # Errors
+    /// [`Error::HistoryGone`] if compaction may have removed some.
+    pub(super) fn advance(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
+        let is_complete =
+            self.changes.changes(self.lane, self.next..=commit.csn, |_, changes| {
+                let of_calls = changes.into_iter().filter(|(key, _)| StateKey::is_call(key));
+                Ok(self.state.restore(of_calls)?)
+            })?;
+        if !is_complete {
+            let since = job.db.state_since_of(job.record.deployment);
+            return Err(Error::history_gone(
+                "the responses to its calls are no longer known",
+                since,
+            ));
+        }
+        self.next = commit.csn.next();
+        Ok(())
+    }
+
+    /// Copies the history of a record. Returns `None` if it has none.
+    pub(super) fn get(&self, record: RecordPosition) -> Result<Option<OpenHistory>> {
+        let get = |key: &[u8]| self.state.get(key, &mut DiskReads::default());
+        let Some(stored) = get(&CallHistory::key(record))? else { return Ok(None) };
+        let history = CallHistory::decode(&stored)?;
+
+        let mut chunks = BTreeMap::new();
+        for part in parts(&history).into_iter().filter(|part| *part != CallPart::Input) {
+            chunks.extend(part.read_chunks(record, |key| Ok::<_, Error>(get(key)?))?);
+        }
+        Ok(Some(OpenHistory::recorded(history, chunks)))
+    }
+
+    /// Frees the batches that it has read.
+    pub(super) fn shrink(&mut self) {
+        self.changes.shrink();
+    }
+}
+
+/// The records and timers that a repair cannot cover, because their calls cannot be made or undone in the past.
+#[derive(Debug, Default)]
+pub(super) struct CallConflicts {
+    count: u64,
+    /// The first few, each with its conflict.
+    examples: Vec<String>,
+    /// When the lane handled the last one.
+    last_ts: Timestamp,
+}
+
+impl CallConflicts {
+    const EXAMPLES_MAX: usize = 3;
+
+    pub(super) fn add(&mut self, description: String, handled_ts: Timestamp) {
+        self.count += 1;
+        self.last_ts = self.last_ts.max(handled_ts);
+        if self.examples.len() < Self::EXAMPLES_MAX {
+            self.examples.push(description);
+        }
+    }
+
+    /// Rejects a repair if any of its lanes has a conflict.
+    ///
+    /// # Errors
+    /// [`Error::StartTooEarly`], with the first start that avoids all conflicts.
+    pub(super) fn check<'a>(lanes: impl Iterator<Item = &'a Self>) -> Result<()> {
+        let mut all = Self::default();
+        for lane in lanes {
+            all.count += lane.count;
+            all.last_ts = all.last_ts.max(lane.last_ts);
+            all.examples.extend(lane.examples.iter().cloned());
+        }
+        if all.count == 0 {
+            return Ok(());
+        }
+
+        all.examples.truncate(Self::EXAMPLES_MAX);
+        let why = format!(
+            "a repair can neither make a call nor undo one, but the calls of some records or timers differ ({}): {}",
+            all.count,
+            all.examples.join("; ")
+        );
+        Err(Error::StartTooEarly { why, earliest: all.last_ts.plus_ms(1) })
+    }
+}

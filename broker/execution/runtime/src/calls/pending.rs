@@ -1,0 +1,627 @@
+//! The calls of a deployment that are durable in their histories, but whose results no run has used yet.
+//!
+//! Lanes add and remove calls, and the sender takes them for each try. This is only a cache of the histories, and is
+//! reloaded from them whenever the lanes start. It outlives a restart of the lanes, so that a deploy
+//! neither interrupts a request nor loses a response.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use logmill_model::{CallFailure, CallResult, HttpCall, Offset, PartitionId, Timestamp};
+use logmill_state::internal::{CallHistory, CallState, RecordPosition};
+use logmill_state::store::LaneState;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::history::key_material;
+use super::sweep::ObsoleteHistory;
+use crate::limits::{CALL_PROBE_CANDIDATES_MAX, CALL_RESULTS_BYTES_MAX};
+
+/// The pending calls of one deployment in one shard. A record has at most one.
+#[derive(derive_more::Debug, Default)]
+#[debug("PendingCalls")]
+pub struct PendingCalls {
+    inner: Mutex<Inner>,
+    /// Notified when a call may have become ready to send.
+    queued: watch::Sender<()>,
+    /// The number of tries in flight. It includes those that an earlier version has begun.
+    in_flight: watch::Sender<usize>,
+}
+
+#[derive(Default)]
+struct Inner {
+    calls: BTreeMap<RecordPosition, PendingCall>,
+    /// By host, the calls that wait for their next try.
+    queues: HashMap<String, BTreeSet<QueuePlace>>,
+    /// By the first input of each lane.
+    inboxes: HashMap<PartitionId, Arc<LaneInbox>>,
+    /// The size of the results that wait for their lanes, in bytes.
+    result_bytes: usize,
+    last_id: u64,
+}
+
+/// When a call's next try is due, its ID, and its record.
+type QueuePlace = (Timestamp, u64, RecordPosition);
+
+struct PendingCall {
+    /// Unique within the deployment, and ascending.
+    id: u64,
+    call: Arc<OutgoingCall>,
+    tries: Tries,
+    progress: Progress,
+}
+
+enum Progress {
+    Queued { due: Timestamp },
+    Sending,
+    Answered(CallResult),
+}
+
+/// A call to send. Its request stays in the lane's state until a try needs it.
+pub(crate) struct OutgoingCall {
+    /// The first input of the record's lane.
+    pub(crate) lane: PartitionId,
+    pub(crate) state: Arc<LaneState>,
+    pub(crate) record: RecordPosition,
+    pub(crate) ticket: u32,
+    pub(crate) name: String,
+    /// The receiver, as `HOST:PORT`.
+    pub(crate) host: String,
+    pub(crate) is_safe: bool,
+    /// See [`key_material`].
+    pub(crate) key_material: String,
+    pub(crate) request_bytes: u32,
+    pub(crate) response_bytes_max: usize,
+    /// Whether an earlier attempt has sent it.
+    pub(crate) is_resent: bool,
+    /// When the record began to wait.
+    pub(crate) since: Timestamp,
+}
+
+/// The failed tries of a call since the broker started.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Tries {
+    pub(crate) count: u32,
+    /// When the last one failed, and why. The reason does not quote the response, so that any operator may see it.
+    pub(crate) last: Option<(Timestamp, String)>,
+    /// Whether one of them may have arrived, or a try from before a restart, or from an earlier attempt.
+    pub(crate) may_have_arrived: bool,
+}
+
+/// A call that the sender has taken for a try. It must be [requeued](PendingCalls::requeue) or [answered](PendingCalls::answer).
+#[derive(Clone)]
+pub(crate) struct TakenCall {
+    id: u64,
+    pub(crate) call: Arc<OutgoingCall>,
+    pub(crate) tries: Tries,
+}
+
+/// Counts a try towards the concurrency of its deployment until it is dropped.
+pub(crate) struct TryInFlight(watch::Sender<usize>);
+
+impl Drop for TryInFlight {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+/// Which of a host's due calls is tried next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Choice {
+    /// The call that has been due the longest.
+    LongestDue,
+    /// The call that was tried least recently, which is the least likely to be the cause of the host's failures.
+    Probe,
+}
+
+/// What the sender of a host can do now.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NextTry {
+    /// It can take a call, which was last tried at this time.
+    Due { tried_ts: Option<Timestamp> },
+    /// The next call is due at this time.
+    At(Timestamp),
+    /// It must wait for a [change](PendingCalls::subscribe).
+    None,
+}
+
+/// The results and the obsolete histories that wait for one lane.
+#[derive(Default)]
+pub(crate) struct LaneInbox {
+    /// The ticket of each call that has its result.
+    answered: Mutex<BTreeMap<RecordPosition, u32>>,
+    obsolete: Mutex<Vec<ObsoleteHistory>>,
+    has_news: AtomicBool,
+    news: Notify,
+}
+
+/// The calls of a deployment that have no result yet, for operators.
+#[derive(Debug, Clone, Default)]
+pub struct CallsStatus {
+    pub waiting: u64,
+    /// How many of them have had a failed try.
+    pub retrying: u64,
+    pub oldest: Option<OldestCall>,
+}
+
+/// The call that has waited the longest.
+#[derive(Debug, Clone)]
+pub struct OldestCall {
+    pub record: RecordPosition,
+    pub name: String,
+    /// The receiver, as `HOST:PORT`.
+    pub host: String,
+    pub since: Timestamp,
+    pub failed_tries: u32,
+    /// Why the last try failed.
+    pub last_error: Option<String>,
+}
+
+impl OutgoingCall {
+    /// The call that a history awaits; `None` if it awaits none.
+    pub(crate) fn new(
+        lane: PartitionId,
+        state: &Arc<LaneState>,
+        record: RecordPosition,
+        history: &CallHistory,
+        since: Timestamp,
+    ) -> Option<Self> {
+        let awaited = history.awaited()?;
+        Some(Self {
+            lane,
+            state: Arc::clone(state),
+            record,
+            ticket: history.sent,
+            name: awaited.name.clone(),
+            host: awaited.host.clone(),
+            is_safe: awaited.is_safe,
+            key_material: key_material(history, awaited),
+            request_bytes: awaited.request_bytes,
+            response_bytes_max: HttpCall::RESPONSE_BYTES_MAX
+                .saturating_sub(history.response_bytes()),
+            is_resent: awaited.state == CallState::Awaited { is_resent: true },
+            since,
+        })
+    }
+}
+
+impl Tries {
+    /// When the last one failed.
+    pub(crate) fn tried_ts(&self) -> Option<Timestamp> {
+        self.last.as_ref().map(|(time, _)| *time)
+    }
+}
+
+impl LaneInbox {
+    /// Whether anything has arrived since the last call of this function.
+    #[inline]
+    pub(crate) fn take_news(&self) -> bool {
+        self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::AcqRel)
+    }
+
+    /// Wakes the lane, which then looks at all answered calls.
+    pub(crate) fn announce(&self) {
+        self.has_news.store(true, Ordering::Release);
+        self.news.notify_one();
+    }
+
+    /// Waits until something may have arrived. It is cancel safe.
+    pub(crate) async fn wait(&self) {
+        self.news.notified().await;
+    }
+
+    /// The records whose calls have results, each with the ticket of its call.
+    pub(crate) fn answered(&self) -> Vec<(RecordPosition, u32)> {
+        self.answered.lock().iter().map(|(record, ticket)| (*record, *ticket)).collect()
+    }
+
+    /// Replaces the histories that the lane is asked to delete.
+    pub(super) fn set_obsolete(&self, histories: Vec<ObsoleteHistory>) {
+        *self.obsolete.lock() = histories;
+        self.announce();
+    }
+
+    pub(crate) fn take_obsolete(&self) -> Vec<ObsoleteHistory> {
+        std::mem::take(&mut self.obsolete.lock())
+    }
+}
+
+/// The operations of lanes.
+impl PendingCalls {
+    /// The inbox of the lane with this first input.
+    pub(crate) fn inbox(&self, lane: PartitionId) -> Arc<LaneInbox> {
+        Arc::clone(self.inner.lock().inboxes.entry(lane).or_default())
+    }
+
+    /// Forgets a record's call after a run of the record has become durable, and adds the call that this run has made, if any.
+    pub(crate) fn replace(&self, record: RecordPosition, next: Option<OutgoingCall>) {
+        let mut inner = self.inner.lock();
+        let was_full = inner.is_full();
+        inner.remove(record);
+        let has_work = was_full || next.is_some();
+        if let Some(call) = next {
+            let may_have_arrived = call.is_resent;
+            inner.insert(call, may_have_arrived);
+        }
+        if has_work {
+            self.queued.send_replace(());
+        }
+    }
+
+    /// The result of a record's call with this ticket, if it has arrived.
+    pub(crate) fn result(&self, record: RecordPosition, ticket: u32) -> Option<CallResult> {
+        let inner = self.inner.lock();
+        let pending = inner.calls.get(&record).filter(|pending| pending.call.ticket == ticket)?;
+        match &pending.progress {
+            Progress::Answered(result) => Some(result.clone()),
+            Progress::Queued { .. } | Progress::Sending => None,
+        }
+    }
+
+    /// Makes the pending calls those that the durable histories await. A call that was not pending before may have been sent
+    /// before the broker started. A call to a host that `is_granted` rejects fails.
+    pub(crate) fn reload(&self, awaited: Vec<OutgoingCall>, is_granted: impl Fn(&str) -> bool) {
+        let mut inner = self.inner.lock();
+        let mut abandoned: BTreeSet<RecordPosition> = inner.calls.keys().copied().collect();
+        for call in awaited {
+            abandoned.remove(&call.record);
+            let is_known = inner.calls.get(&call.record).is_some_and(|known| {
+                known.call.ticket == call.ticket && known.call.key_material == call.key_material
+            });
+            if !is_known {
+                inner.remove(call.record);
+                inner.insert(call, true);
+            }
+        }
+        for record in abandoned {
+            inner.remove(record);
+        }
+
+        let mut ungranted = Vec::new();
+        for (record, pending) in &inner.calls {
+            let is_answered = matches!(pending.progress, Progress::Answered(_));
+            if !is_answered && !is_granted(&pending.call.host) {
+                let is_sending = matches!(pending.progress, Progress::Sending);
+                let failure = CallFailure {
+                    reason: format!("the deployment no longer grants {}", pending.call.host),
+                    status: None,
+                    may_have_arrived: pending.tries.may_have_arrived || is_sending,
+                };
+                ungranted.push((*record, failure));
+            }
+        }
+        for (record, failure) in ungranted {
+            inner.set_progress(record, Progress::Answered(Err(failure)));
+        }
+        self.queued.send_replace(());
+    }
+}
+
+/// The operations of the sender.
+impl PendingCalls {
+    /// Notifies of the changes after which a [`NextTry`] may be different.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.queued.subscribe()
+    }
+
+    /// When a call to one of these hosts can be tried.
+    pub(crate) fn next_try(&self, hosts: &[String], choice: Choice, now: Timestamp) -> NextTry {
+        let inner = self.inner.lock();
+        match inner.choose(hosts, choice, now) {
+            Some((due, ..)) if due > now => NextTry::At(due),
+            Some((.., record)) => NextTry::Due { tried_ts: inner.calls[&record].tries.tried_ts() },
+            None => NextTry::None,
+        }
+    }
+
+    /// Takes a due call to one of these hosts.
+    pub(crate) fn take(
+        &self,
+        hosts: &[String],
+        choice: Choice,
+        now: Timestamp,
+    ) -> Option<TakenCall> {
+        let mut inner = self.inner.lock();
+        let (_, id, record) = inner.choose(hosts, choice, now).filter(|(due, ..)| *due <= now)?;
+        inner.set_progress(record, Progress::Sending);
+        let PendingCall { call, tries, .. } = &inner.calls[&record];
+        Some(TakenCall { id, call: Arc::clone(call), tries: tries.clone() })
+    }
+
+    /// Returns a call with its updated tries, to be tried again at the time `due`.
+    pub(crate) fn requeue(&self, taken: TakenCall, due: Timestamp) {
+        let mut inner = self.inner.lock();
+        if let Some(pending) = inner.sending(&taken) {
+            pending.tries = taken.tries;
+            inner.set_progress(taken.call.record, Progress::Queued { due });
+            self.queued.send_replace(());
+        }
+    }
+
+    /// Passes the result of a call to its lane, unless its record no longer waits for it.
+    pub(crate) fn answer(&self, taken: &TakenCall, result: CallResult) {
+        let mut inner = self.inner.lock();
+        if inner.sending(taken).is_some() {
+            inner.set_progress(taken.call.record, Progress::Answered(result));
+        }
+    }
+
+    /// Waits until fewer than `max` tries are in flight, and counts another one until the result is dropped.
+    pub(crate) async fn begin_try(&self, max: usize) -> TryInFlight {
+        let mut changes = self.in_flight.subscribe();
+        let add_if_fewer = |count: &mut usize| {
+            let has_room = *count < max;
+            *count += usize::from(has_room);
+            has_room
+        };
+        while !self.in_flight.send_if_modified(add_if_fewer) {
+            // Cannot fail: `self` owns the sender.
+            let _ = changes.changed().await;
+        }
+        TryInFlight(self.in_flight.clone())
+    }
+}
+
+impl PendingCalls {
+    /// Describes the calls that have no result yet.
+    pub fn status(&self) -> CallsStatus {
+        let inner = self.inner.lock();
+        let mut status = CallsStatus::default();
+        let mut oldest: Option<&PendingCall> = None;
+        for pending in inner.calls.values() {
+            if matches!(pending.progress, Progress::Answered(_)) {
+                continue;
+            }
+            status.waiting += 1;
+            status.retrying += u64::from(pending.tries.count > 0);
+            if oldest.is_none_or(|oldest| pending.id < oldest.id) {
+                oldest = Some(pending);
+            }
+        }
+        status.oldest = oldest.map(|PendingCall { call, tries, .. }| OldestCall {
+            record: call.record,
+            name: call.name.clone(),
+            host: call.host.clone(),
+            since: call.since,
+            failed_tries: tries.count,
+            last_error: tries.last.as_ref().map(|(_, why)| why.clone()),
+        });
+        status
+    }
+}
+
+impl Inner {
+    /// Whether the lanes must use some results before most calls may be tried.
+    fn is_full(&self) -> bool {
+        self.result_bytes >= CALL_RESULTS_BYTES_MAX
+    }
+
+    fn insert(&mut self, call: OutgoingCall, may_have_arrived: bool) {
+        self.last_id += 1;
+        let record = call.record;
+        let pending = PendingCall {
+            id: self.last_id,
+            tries: Tries { may_have_arrived, ..Tries::default() },
+            // A new call is due from when its record began to wait, so that a steady stream of them cannot starve the retries.
+            progress: Progress::Queued { due: call.since },
+            call: Arc::new(call),
+        };
+        self.calls.insert(record, pending);
+        self.link(record);
+    }
+
+    fn remove(&mut self, record: RecordPosition) {
+        self.unlink(record);
+        self.calls.remove(&record);
+    }
+
+    /// The call that was taken, unless it was removed or has failed since.
+    fn sending(&mut self, taken: &TakenCall) -> Option<&mut PendingCall> {
+        let pending = self.calls.get_mut(&taken.call.record)?;
+        (pending.id == taken.id && matches!(pending.progress, Progress::Sending)).then_some(pending)
+    }
+
+    /// Changes the progress of a record's call, and updates the queues and the inboxes.
+    fn set_progress(&mut self, record: RecordPosition, progress: Progress) {
+        self.unlink(record);
+        if let Some(pending) = self.calls.get_mut(&record) {
+            pending.progress = progress;
+        }
+        self.link(record);
+    }
+
+    /// Removes a record's call from the queue or inbox that its progress has put it in.
+    fn unlink(&mut self, record: RecordPosition) {
+        let Some(pending) = self.calls.get(&record) else { return };
+        let OutgoingCall { host, lane, .. } = &*pending.call;
+        match &pending.progress {
+            Progress::Queued { due } => {
+                if let Some(queue) = self.queues.get_mut(host) {
+                    queue.remove(&(*due, pending.id, record));
+                }
+            }
+            Progress::Sending => {}
+            Progress::Answered(result) => {
+                self.result_bytes -= result_bytes(result);
+                self.inboxes.entry(*lane).or_default().answered.lock().remove(&record);
+            }
+        }
+    }
+
+    /// Adds a record's call to its host's queue or its lane's inbox, according to its progress.
+    fn link(&mut self, record: RecordPosition) {
+        let Some(pending) = self.calls.get(&record) else { return };
+        let OutgoingCall { host, lane, ticket, .. } = &*pending.call;
+        match &pending.progress {
+            Progress::Queued { due } => {
+                self.queues.entry(host.clone()).or_default().insert((*due, pending.id, record));
+            }
+            Progress::Sending => {}
+            Progress::Answered(result) => {
+                self.result_bytes += result_bytes(result);
+                let inbox = self.inboxes.entry(*lane).or_default();
+                inbox.answered.lock().insert(record, *ticket);
+                inbox.announce();
+            }
+        }
+    }
+
+    /// The call to try next. It is not due if no call to these hosts is.
+    fn choose(&self, hosts: &[String], choice: Choice, now: Timestamp) -> Option<QueuePlace> {
+        if self.is_full() {
+            return self.choose_while_full(hosts);
+        }
+        let queues = || hosts.iter().filter_map(|host| self.queues.get(host));
+        let first = *queues().filter_map(BTreeSet::first).min()?;
+        if choice == Choice::LongestDue {
+            return Some(first);
+        }
+
+        let due = queues().flat_map(|queue| queue.iter().take_while(|(due, ..)| *due <= now));
+        let probe = due
+            .take(CALL_PROBE_CANDIDATES_MAX)
+            .min_by_key(|(.., record)| self.calls[record].tries.tried_ts());
+        Some(probe.copied().unwrap_or(first))
+    }
+
+    /// The call to try next while too many results are unused: one that is the first of its partition.
+    ///
+    /// These calls are exempt because the unused results may belong to records that wait behind them, or to a halted lane.
+    fn choose_while_full(&self, hosts: &[String]) -> Option<QueuePlace> {
+        let mut places = Vec::new();
+        let mut next = self.calls.first_key_value();
+        while let Some((record, pending)) = next {
+            if let Progress::Queued { due } = pending.progress
+                && hosts.contains(&pending.call.host)
+            {
+                places.push((due, pending.id, *record));
+            }
+            let partition_end = RecordPosition { offset: Offset(u64::MAX), ..*record };
+            next = self.calls.range(partition_end..).next();
+        }
+        places.into_iter().min()
+    }
+}
+
+fn result_bytes(result: &CallResult) -> usize {
+    let Ok(response) = result else { return 0 };
+    let headers = response.headers.iter().map(|(name, value)| name.len() + value.len());
+    response.body.len() + headers.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use logmill_model::{CallResponse, TopicId};
+
+    use super::*;
+
+    const LANE: PartitionId = PartitionId::new(TopicId(40), 0);
+    const NOW: Timestamp = Timestamp(1000);
+
+    fn record(offset: u64) -> RecordPosition {
+        RecordPosition { partition: LANE, offset: Offset(offset) }
+    }
+
+    fn outgoing(offset: u64, ticket: u32) -> OutgoingCall {
+        OutgoingCall { record: record(offset), ticket, ..OutgoingCall::example() }
+    }
+
+    impl OutgoingCall {
+        pub(crate) fn example() -> Self {
+            Self {
+                lane: LANE,
+                state: LaneState::in_memory(),
+                record: record(0),
+                ticket: 1,
+                name: "charge".to_owned(),
+                host: "a:443".to_owned(),
+                is_safe: false,
+                key_material: String::new(),
+                request_bytes: 0,
+                response_bytes_max: 0,
+                is_resent: false,
+                since: NOW,
+            }
+        }
+    }
+
+    fn take(calls: &PendingCalls) -> Option<TakenCall> {
+        calls.take(&["a:443".to_owned()], Choice::LongestDue, NOW)
+    }
+
+    fn response(bytes: usize) -> CallResult {
+        Ok(CallResponse { status: 200, headers: Vec::new(), body: vec![0; bytes].into() })
+    }
+
+    #[test]
+    fn a_reload_keeps_the_tries_of_known_calls_and_assumes_that_unknown_ones_have_arrived() {
+        let calls = PendingCalls::default();
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        let in_flight = take(&calls).unwrap();
+        assert!(!in_flight.tries.may_have_arrived);
+
+        calls.reload(vec![outgoing(0, 1), outgoing(1, 1)], |_| true);
+        let inherited = take(&calls).unwrap();
+        assert_eq!((inherited.call.record, inherited.tries.may_have_arrived), (record(1), true));
+        assert!(take(&calls).is_none(), "the first call is not sent twice");
+
+        calls.answer(&in_flight, response(0));
+        assert_eq!(calls.inbox(LANE).answered(), [(record(0), 1)]);
+    }
+
+    #[test]
+    fn the_late_result_of_an_abandoned_call_answers_no_other() {
+        let calls = PendingCalls::default();
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        let abandoned = take(&calls).unwrap();
+        calls.reload(Vec::new(), |_| true);
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        let _current = take(&calls).unwrap();
+
+        calls.answer(&abandoned, response(0));
+        assert_eq!(calls.result(record(0), 1), None);
+    }
+
+    #[test]
+    fn a_call_to_a_host_that_is_no_longer_granted_fails() {
+        let calls = PendingCalls::default();
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        calls.reload(vec![outgoing(0, 1)], |_| false);
+        let failure = calls.result(record(0), 1).unwrap().unwrap_err();
+        assert!(!failure.may_have_arrived, "{failure:?}");
+    }
+
+    #[test]
+    fn unused_results_limit_further_tries() {
+        let calls = PendingCalls::default();
+        calls.replace(record(0), Some(outgoing(0, 1)));
+        calls.replace(record(1), Some(outgoing(1, 1)));
+        calls.answer(&take(&calls).unwrap(), response(CALL_RESULTS_BYTES_MAX));
+        assert!(take(&calls).is_none());
+
+        calls.replace(record(0), None);
+        assert!(take(&calls).is_some());
+    }
+
+    #[test]
+    fn unused_results_do_not_hold_back_a_record_that_they_may_wait_for() {
+        let calls = PendingCalls::default();
+        calls.replace(record(1), Some(outgoing(1, 1)));
+        calls.answer(&take(&calls).unwrap(), response(CALL_RESULTS_BYTES_MAX));
+        calls.replace(record(0), Some(outgoing(0, 2)));
+        assert_eq!(take(&calls).unwrap().call.record, record(0));
+    }
+
+    #[test]
+    fn the_tries_of_an_earlier_version_count_towards_the_concurrency() {
+        use futures_util::FutureExt as _;
+
+        let calls = PendingCalls::default();
+        let earlier = calls.begin_try(64).now_or_never().unwrap();
+        let mut next = Box::pin(calls.begin_try(1));
+        assert!(next.as_mut().now_or_never().is_none());
+        drop(earlier);
+        assert!(next.now_or_never().is_some());
+    }
+}

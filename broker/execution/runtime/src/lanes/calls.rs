@@ -1,0 +1,181 @@
+//! Connects a lane to the [pending calls](PendingCalls) of its deployment.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use logmill_catalog::egress::access::HttpAccess;
+use logmill_model::{LaneId, PartitionId};
+use logmill_state::database::Database;
+use logmill_state::delivery::LaneDelivery as _;
+use logmill_state::internal::{CallHistory, RecordPosition};
+use logmill_state::store::DiskReads;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::Lane;
+use super::deployment_store::DeploymentStore;
+use super::run::CallUpdate;
+use crate::StateError;
+use crate::calls::pending::{LaneInbox, OutgoingCall, PendingCalls};
+use crate::calls::sweep::ObsoleteHistory;
+use crate::limits::{
+    CALLING_RECORDS_MAX, CALLING_RECORDS_RESUME, OBSOLETE_HISTORIES_DELAY,
+    OBSOLETE_HISTORIES_PER_RUN,
+};
+
+/// Loads the pending calls and the reserved claims of all lanes of a deployment, once each time that they start. No lane may
+/// run before that, since any lane's record may have reserved the key of another's.
+#[derive(Default)]
+pub(crate) struct CallsLoader {
+    /// The inputs of each lane. The first one identifies its state.
+    lanes: Vec<Vec<PartitionId>>,
+    loading: Mutex<()>,
+    is_loaded: watch::Sender<bool>,
+}
+
+impl CallsLoader {
+    pub(crate) fn new(lanes: Vec<Vec<PartitionId>>) -> Self {
+        Self { lanes, ..Self::default() }
+    }
+
+    /// Waits until a lane has loaded the calls.
+    pub(crate) async fn wait(&self) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.is_loaded.subscribe().wait_for(|is_loaded| *is_loaded).await;
+    }
+
+    /// Loads the calls from the recovered state, unless another lane has.
+    pub(super) async fn load(
+        &self,
+        db: &Database,
+        store: &DeploymentStore,
+        access: &HttpAccess,
+    ) -> Result<(), StateError> {
+        let _loading = self.loading.lock().await;
+        if *self.is_loaded.borrow() {
+            return Ok(());
+        }
+
+        let now = db.clock.now();
+        let mut awaited = Vec::new();
+        let mut reserved = Vec::new();
+        for inputs in &self.lanes {
+            let lane = inputs[0];
+            let state = store.lane(lane);
+            for record in inputs.iter().flat_map(|input| records_with_calls(db, store, *input)) {
+                // The lane reports a missing history when its record is due.
+                let Some(stored) =
+                    state.get(&CallHistory::key(record), &mut DiskReads::default())?
+                else {
+                    continue;
+                };
+                let history = CallHistory::decode(&stored)?;
+                reserved.extend(history.reserved_claims.iter().map(|key| (*key, record)));
+                let since = history.awaited().map_or(now, |call| call.now.min(now));
+                awaited.extend(OutgoingCall::new(lane, &state, record, &history, since));
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+
+        store.claims(db).replace_reserved(reserved);
+        store.calls.reload(awaited, |host| access.hosts.contains(host));
+        self.is_loaded.send_replace(true);
+        Ok(())
+    }
+}
+
+/// The parked records of a partition that have made calls.
+fn records_with_calls(
+    db: &Database,
+    store: &DeploymentStore,
+    partition: PartitionId,
+) -> Vec<RecordPosition> {
+    let lane = LaneId { deployment: store.deployment(), source: partition };
+    let Some(cursor) = db.views.cursor(lane) else { return Vec::new() };
+    let records = cursor.parked_records.with_calls();
+    records.map(|(offset, _)| RecordPosition { partition, offset }).collect()
+}
+
+/// What a lane keeps about calls between its runs.
+pub(super) struct LaneCalls {
+    pub(super) inbox: Arc<LaneInbox>,
+    /// The histories to delete.
+    obsolete: VecDeque<ObsoleteHistory>,
+    /// When a run deletes them even if it has nothing else to do.
+    delete_at: Option<Instant>,
+    /// Whether so many records wait for calls that the lane reads no new ones.
+    pub(super) is_saturated: bool,
+}
+
+impl LaneCalls {
+    pub(super) fn new(calls: &PendingCalls, lane: PartitionId) -> Self {
+        let inbox = calls.inbox(lane);
+        Self { inbox, obsolete: VecDeque::new(), delete_at: None, is_saturated: false }
+    }
+
+    fn add_obsolete(&mut self, histories: impl IntoIterator<Item = ObsoleteHistory>) {
+        self.obsolete.extend(histories);
+        if !self.obsolete.is_empty() && self.delete_at.is_none() {
+            self.delete_at = Some(Instant::now() + OBSOLETE_HISTORIES_DELAY);
+        }
+    }
+
+    /// Takes the histories that the next run deletes.
+    pub(super) fn take_obsolete(&mut self) -> Vec<ObsoleteHistory> {
+        let count = self.obsolete.len().min(OBSOLETE_HISTORIES_PER_RUN);
+        let taken = self.obsolete.drain(..count).collect();
+        if self.obsolete.is_empty() {
+            self.delete_at = None;
+        }
+        taken
+    }
+
+    /// The time until obsolete histories need a run of their own.
+    pub(super) fn next_deletion(&self) -> Option<Duration> {
+        self.delete_at.map(|at| at.saturating_duration_since(Instant::now()))
+    }
+}
+
+/// Whether a lane in which `calling` records wait for calls must finish some before it handles new ones.
+///
+/// Call histories count as state. So that waiting records do not fill it, a lane makes one call at a time once three quarters
+/// of its state's limit are used.
+pub(super) fn is_at_call_limit(calling: usize, state_bytes: u64, state_bytes_max: u64) -> bool {
+    let is_state_scarce = state_bytes > state_bytes_max / 4 * 3;
+    calling >= CALLING_RECORDS_MAX || (calling > 0 && is_state_scarce)
+}
+
+impl Lane {
+    /// Makes the records due whose calls have got their results.
+    pub(super) fn collect_results(&mut self) {
+        let calling = self.drivers.calling_records();
+        // Between the two limits nothing changes, so that each read of the source serves many records.
+        if is_at_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes) {
+            self.calls.is_saturated = true;
+        } else if calling <= CALLING_RECORDS_RESUME {
+            self.calls.is_saturated = false;
+        }
+
+        if !self.calls.inbox.take_news() {
+            return;
+        }
+        for (record, ticket) in self.calls.inbox.answered() {
+            let mut drivers = self.drivers.iter_mut();
+            if let Some(driver) = drivers.find(|driver| driver.id.source == record.partition) {
+                driver.delivery.answer_call(record.offset, ticket);
+            }
+        }
+        let obsolete = self.calls.inbox.take_obsolete();
+        self.calls.add_obsolete(obsolete);
+    }
+
+    /// Applies the updates of a commit that has become durable, before the keys that it holds are released.
+    pub(super) fn apply_call_updates(&mut self, updates: Vec<CallUpdate>) {
+        for CallUpdate { record, next, reserved, released, obsolete } in updates {
+            self.store.claims.update_reserved(record, &reserved, &released);
+            self.context.deployment_store.calls.replace(record, next);
+            self.calls.add_obsolete(obsolete);
+        }
+    }
+}

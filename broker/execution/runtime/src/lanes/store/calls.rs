@@ -1,0 +1,514 @@
+//! Implements `http.fetch` on a lane's state, and stores a record's call history after each run.
+//!
+//! [`crate::calls`] explains the mechanism, and [`OpenHistory`] makes its decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use logmill_catalog::egress::access::HttpAccess;
+use logmill_catalog::egress::url::host_of;
+use logmill_model::limits::{DETAIL_BYTES_MAX, VALUE_BYTES_MAX};
+use logmill_model::{CallResult, Failure, FailureReason, HttpCall, HttpOutput, Timestamp};
+use logmill_state::fingerprints::Fingerprint;
+use logmill_state::internal::{
+    CallHistory, CallPart, CallStage, CallState, RecordPosition, StoredCall, StoredInput,
+    StoredRows,
+};
+use logmill_wasm::{CallProgress, StateError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Buffered;
+use super::state::{ReadError, StateBuffer};
+use crate::calls::history::{self, CallRejected, Lookup, OpenHistory, describe_change, digest};
+use crate::limits::CALL_LINE_BYTES_MAX;
+
+/// The settings of a deployment that its calls depend on.
+#[derive(Debug, Default)]
+pub struct CallRules {
+    pub(crate) access: Arc<HttpAccess>,
+    /// Whether the lane handles other keys while a record waits.
+    pub(crate) is_ordered_by_key: bool,
+}
+
+/// The calls of the current run of a handler. It is reused, so a run without calls allocates nothing.
+#[derive(Default)]
+pub struct CallScope {
+    rules: Arc<CallRules>,
+    /// The current record, and the current time.
+    record: Option<(RecordPosition, Timestamp)>,
+    /// Set if the record has a history, or the run has made a call.
+    run: Option<Box<HandlerRun>>,
+    pub(super) has_read_lane_state: bool,
+    /// The state keys of the table rows that the run has read since its last call.
+    rows_read: BTreeSet<Vec<u8>>,
+    /// Whether a pinned call gets its recorded response even if its request has changed, as in a repair.
+    pub accepts_changed: bool,
+}
+
+#[derive(Default)]
+struct HandlerRun {
+    open: OpenHistory,
+    /// The rows that were read before the [upcoming](OpenHistory::upcoming) call, once they are loaded.
+    stored_rows: Option<RowsByKey>,
+    /// The call that has returned `pending`.
+    awaited: Option<AwaitedCall>,
+    /// Describes the first pinned call that was [accepted](CallScope::accepts_changed) although it has changed.
+    changed: Option<String>,
+}
+
+type RowsByKey = BTreeMap<Bytes, Option<Bytes>>;
+
+/// A call that must be sent.
+pub struct AwaitedCall {
+    pub stored: StoredCall,
+    /// `None` if the stored request is sent again, because the operator has chosen to keep it.
+    pub request: Option<HttpOutput>,
+    /// The table rows to store with it. Those of a resent call are already stored.
+    rows: StoredRows,
+}
+
+/// How a run has ended, as far as its call history is concerned.
+pub struct RunEnd {
+    /// The stage that the record has reached.
+    pub stage: CallStage,
+    /// A copy of the record, if the history needs one.
+    pub input: Option<StoredInput>,
+    /// See [`CallHistory::origin`]. A history that has one keeps it.
+    pub origin: String,
+    /// See [`CallHistory::reserved_claims`].
+    pub reserved_claims: Vec<Fingerprint>,
+}
+
+impl CallScope {
+    /// Starts a run.
+    #[inline]
+    pub(crate) fn begin(
+        &mut self,
+        rules: &Arc<CallRules>,
+        record: RecordPosition,
+        now: Timestamp,
+        history: Option<&OpenHistory>,
+    ) {
+        if !Arc::ptr_eq(&self.rules, rules) {
+            self.rules = Arc::clone(rules);
+        }
+        self.record = Some((record, now));
+        self.has_read_lane_state = false;
+        if !self.rows_read.is_empty() {
+            self.rows_read.clear();
+        }
+        self.run = history
+            .map(|open| Box::new(HandlerRun { open: open.clone(), ..HandlerRun::default() }));
+    }
+
+    /// The record's history, if it has one or the run has made a call.
+    #[inline]
+    pub fn open(&self) -> Option<&OpenHistory> {
+        self.run.as_ref().map(|run| &run.open)
+    }
+
+    /// The call that has returned `pending`, if one has.
+    #[inline]
+    pub fn awaited(&self) -> Option<&AwaitedCall> {
+        self.run.as_ref()?.awaited.as_ref()
+    }
+
+    /// The request of the call that has returned `pending`, unless a stored one is sent instead.
+    pub(crate) fn new_request(&mut self) -> Option<&mut HttpOutput> {
+        self.run.as_mut()?.awaited.as_mut()?.request.as_mut()
+    }
+
+    /// Describes a pinned call that has got its recorded response although it has changed.
+    pub fn changed(&self) -> Option<&str> {
+        self.run.as_ref()?.changed.as_deref()
+    }
+
+    /// The failure of a run that would finish its record without having repeated a pinned call.
+    #[inline]
+    pub(crate) fn find_omitted(&self) -> Option<Failure> {
+        let omitted = self.run.as_ref()?.open.omitted()?;
+        Some(call_changed(omitted, "the handler no longer makes it", KEEP_ADVICE))
+    }
+
+    fn record(&self) -> (RecordPosition, Timestamp) {
+        self.record.expect("a run has begun")
+    }
+}
+
+fn failure(reason: FailureReason, mut detail: String) -> Failure {
+    detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
+    Failure { reason, detail, instance_lost: false }
+}
+
+fn invalid_call(detail: String) -> StateError {
+    failure(FailureReason::InvalidCall, detail).into()
+}
+
+/// The choices after a pinned call has changed or was left out.
+const KEEP_ADVICE: &str = "restore the call and redrive, or redrive with `--calls keep` to use its recorded response; `--calls forget` may repeat its effect";
+/// The choices after another unsafe call has taken the place of a pinned one. Keeping the recorded calls would not help.
+const RESTORE_ADVICE: &str = "restore the name and the order of the calls and redrive; `--calls forget` may repeat its effect";
+
+fn call_changed(sent: &StoredCall, how: &str, advice: &str) -> Failure {
+    failure(FailureReason::CallChanged, format!("{}\n{advice}", describe_sent(sent, how)))
+}
+
+fn describe_sent(sent: &StoredCall, how: &str) -> String {
+    format!("the call {:?} ({}) was sent, but {how}", sent.name, sent.line)
+}
+
+impl<C> Buffered<C> {
+    /// See [`logmill_wasm::StateBackend::fetch`].
+    pub(super) fn make_call(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
+        if self.calls.awaited().is_some() {
+            return Ok(CallProgress::Pending);
+        }
+        if self.calls.rules.is_ordered_by_key && self.calls.has_read_lane_state {
+            return Err(invalid_call(format!(
+                "makes the call {:?} after reading lane-wide state, which other keys could change during the wait; read it after the last call, keep it in the state of the key, or deploy with --order partition",
+                call.name
+            )));
+        }
+
+        let accepts_changed = self.calls.accepts_changed;
+        let mut run = self.calls.run.take().unwrap_or_default();
+        let progress = match run.open.look_up(&call, accepts_changed) {
+            Ok(Lookup::Stored(index)) => self.reuse(&mut run, index, &call),
+            Ok(Lookup::Resend(index)) => self.resend(&mut run, index, call),
+            Ok(Lookup::New) => self.new_call(&mut run, call),
+            Err(rejected) => Err(self.explain(&run, &call, &rejected)),
+        };
+        // A first call that is rejected leaves no history.
+        if run.awaited.is_some() || run.open.is_stored() {
+            self.calls.run = Some(run);
+        }
+        progress
+    }
+
+    /// Returns the stored result of the call with this index.
+    fn reuse(
+        &mut self,
+        run: &mut HandlerRun,
+        index: usize,
+        call: &HttpCall,
+    ) -> Result<CallProgress, StateError> {
+        let history = run.open.history();
+        let stored = &history.calls[index];
+        let may_have_changed = self.calls.accepts_changed && !history.keeps_changed;
+        if may_have_changed && run.changed.is_none() && stored.digest != digest(&call.request) {
+            let how = self.describe_changed(&run.open, index, call)?;
+            run.changed = Some(describe_sent(stored, &how));
+        }
+
+        let result: CallResult = match (&stored.state, run.open.arrived()) {
+            (_, Some((name, result))) if name == stored.name => result.clone(),
+            (CallState::Failed(failure), _) => Err(failure.clone()),
+            _ => Ok(self.read_part(&run.open, CallPart::Response(&stored.name))?),
+        };
+        run.stored_rows = None;
+        self.calls.rows_read.clear();
+        let (_, now) = self.calls.record();
+        Ok(CallProgress::Answered { result, now: run.open.visible_time(now) })
+    }
+
+    /// Makes the pinned call with this index the awaited one. It is sent with its old idempotency key, but with the current
+    /// headers, since a token in the old ones may have expired.
+    fn resend(
+        &self,
+        run: &mut HandlerRun,
+        index: usize,
+        call: HttpCall,
+    ) -> Result<CallProgress, StateError> {
+        let state = CallState::Awaited { is_resent: true };
+        let stored = StoredCall { state, ..run.open.history().calls[index].clone() };
+        let mut request = None;
+        if stored.digest == digest(&call.request) {
+            self.validate(&call)?;
+            request = Some(call.request);
+        }
+        run.awaited = Some(AwaitedCall { stored, request, rows: Vec::new() });
+        Ok(CallProgress::Pending)
+    }
+
+    /// Checks a call's request against the grants and the size limits. Returns its receiver, as `HOST:PORT`.
+    fn validate(&self, call: &HttpCall) -> Result<String, StateError> {
+        let HttpCall { name, request, .. } = call;
+        let url =
+            self.calls.rules.access.check(request).map_err(|(reason, detail)| match reason {
+                FailureReason::NotGranted => failure(reason, detail).into(),
+                _ => invalid_call(format!("call {name:?}: {detail}")),
+            })?;
+        for (part, bytes, max) in [
+            ("body", request.body.len(), VALUE_BYTES_MAX),
+            ("URL and headers", request.head_bytes(), HttpCall::HEAD_BYTES_MAX),
+        ] {
+            if bytes > max {
+                return Err(invalid_call(format!(
+                    "the {part} of the call {name:?} must have at most {max} bytes, got {bytes}"
+                )));
+            }
+        }
+        Ok(host_of(&url))
+    }
+
+    /// Makes a new call the awaited one.
+    fn new_call(
+        &mut self,
+        run: &mut HandlerRun,
+        call: HttpCall,
+    ) -> Result<CallProgress, StateError> {
+        let host = self.validate(&call)?;
+        let HttpCall { name, request, is_safe } = call;
+        let rows = self.rows_before_call(run, &name)?;
+
+        let mut line = request.line_without_query();
+        line.truncate(line.floor_char_boundary(CALL_LINE_BYTES_MAX));
+        let (_, now) = self.calls.record();
+        let stored = StoredCall {
+            name,
+            line,
+            host,
+            is_safe,
+            digest: digest(&request),
+            request_bytes: u32::try_from(request.body.len()).unwrap_or(u32::MAX),
+            generation: 0,
+            now: run.open.visible_time(now),
+            has_rows: !rows.is_empty(),
+            state: CallState::Awaited { is_resent: false },
+        };
+        run.awaited = Some(AwaitedCall { stored, request: Some(request), rows });
+        Ok(CallProgress::Pending)
+    }
+
+    /// The table rows that the run has seen since its last call.
+    fn rows_before_call(&mut self, run: &HandlerRun, name: &str) -> Result<StoredRows, StateError> {
+        let mut rows = StoredRows::new();
+        let mut bytes = 0;
+        for key in std::mem::take(&mut self.calls.rows_read) {
+            let value = match run.stored_rows.as_ref().and_then(|rows| rows.get(&key[..])) {
+                Some(stored) => stored.clone(),
+                None => {
+                    let current = self.state.get(&key);
+                    self.available(current)?
+                }
+            };
+            bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+            if bytes > HttpCall::ROWS_BYTES_MAX {
+                return Err(invalid_call(format!(
+                    "looks up more than {} bytes of table rows before the call {name:?}",
+                    HttpCall::ROWS_BYTES_MAX
+                )));
+            }
+            rows.push((key.into(), value));
+        }
+        Ok(rows)
+    }
+
+    fn explain(
+        &mut self,
+        run: &HandlerRun,
+        call: &HttpCall,
+        rejected: &CallRejected,
+    ) -> StateError {
+        let calls = &run.open.history().calls;
+        match *rejected {
+            CallRejected::Changed(index) => match self.describe_changed(&run.open, index, call) {
+                Ok(how) => call_changed(&calls[index], &how, KEEP_ADVICE).into(),
+                Err(error) => error,
+            },
+            CallRejected::Omitted(index) => {
+                let how =
+                    format!("the handler now makes the unsafe call {:?} without it", call.name);
+                call_changed(&calls[index], &how, RESTORE_ADVICE).into()
+            }
+            _ => invalid_call(rejected.to_string()),
+        }
+    }
+
+    /// Describes how a call differs from the pinned one with this index.
+    fn describe_changed(
+        &mut self,
+        open: &OpenHistory,
+        index: usize,
+        now: &HttpCall,
+    ) -> Result<String, StateError> {
+        let sent = &open.history().calls[index];
+        let request: HttpOutput = self.read_part(open, CallPart::Request(&sent.name))?;
+        Ok(format!("has changed: {}", describe_change(&request, &now.request)))
+    }
+
+    /// Notes that the run looks up a table row. Returns whether it must see the [stored](Self::stored_row) value.
+    #[inline]
+    pub(super) fn note_row(&mut self, key: &[u8]) -> Result<bool, StateError> {
+        let may_call = !self.calls.rules.access.hosts.is_empty();
+        if may_call && !self.calls.rows_read.contains(key) {
+            self.calls.rows_read.insert(key.to_vec());
+        }
+
+        let Some(mut run) = self.calls.run.take() else { return Ok(false) };
+        let is_stored = self.load_rows(&mut run).map(|rows| rows.contains_key(key));
+        self.calls.run = Some(run);
+        is_stored
+    }
+
+    /// The rows that were read before the run's upcoming call.
+    fn load_rows<'r>(&mut self, run: &'r mut HandlerRun) -> Result<&'r RowsByKey, StateError> {
+        if run.stored_rows.is_none()
+            && let Some(upcoming) = run.open.upcoming().filter(|call| call.has_rows)
+        {
+            let rows: StoredRows = self.read_part(&run.open, CallPart::Rows(&upcoming.name))?;
+            run.stored_rows = Some(rows.into_iter().collect());
+        }
+        Ok(run.stored_rows.get_or_insert_default())
+    }
+
+    /// The value that a table row had when an earlier run looked it up.
+    pub(super) fn stored_row(&self, key: &[u8]) -> Option<&[u8]> {
+        self.calls.run.as_ref()?.stored_rows.as_ref()?.get(key)?.as_deref()
+    }
+
+    fn read_part<T: DeserializeOwned>(
+        &mut self,
+        open: &OpenHistory,
+        part: CallPart<'_>,
+    ) -> Result<T, StateError> {
+        let (record, _) = self.calls.record();
+        let value = part.read(record, |key| match open.recorded_parts() {
+            Some(recorded) => Ok(recorded.get(key).cloned()),
+            None => self.state.get(key),
+        });
+        self.available(value)
+    }
+
+    /// Writes the history that the current run leaves. Call it once the run's own changes are kept or discarded.
+    ///
+    /// Returns that history, and the size of the changes in bytes.
+    ///
+    /// # Errors
+    /// If the state cannot be read. Some of the changes may then have been kept.
+    pub fn store_history(&mut self, end: RunEnd) -> Result<(CallHistory, usize), ReadError> {
+        let (record, _) = self.calls.record();
+        let HandlerRun { open, awaited, .. } =
+            self.calls.run.as_deref().expect("the run has calls");
+        let mut after = match awaited {
+            Some(awaited) => open.after_call(awaited.stored.clone()),
+            None => open.after_attempt(end.stage),
+        };
+        after.reserved_claims = end.reserved_claims;
+        if after.origin.is_empty() {
+            after.origin = end.origin;
+        }
+
+        // The stored history may also be that of an earlier pass over the same offset.
+        let mut writer = HistoryWriter { state: &mut self.state, record, bytes: 0 };
+        let kept_parts = history::parts(&after);
+        if let Some(before) = writer.state.call_history(record)? {
+            for part in history::parts(&before) {
+                if !kept_parts.contains(&part) {
+                    writer.delete(part, 0)?;
+                }
+            }
+        }
+
+        if let Some(input) = &end.input {
+            writer.write(CallPart::Input, input)?;
+        }
+        if let Some((name, Ok(response))) = open.arrived()
+            && kept_parts.contains(&CallPart::Response(name))
+        {
+            writer.write(CallPart::Response(name), response)?;
+        }
+        if let Some(AwaitedCall { stored, request: Some(request), rows }) = awaited {
+            writer.write(CallPart::Request(&stored.name), request)?;
+            if !rows.is_empty() {
+                writer.write(CallPart::Rows(&stored.name), rows)?;
+            }
+        }
+        writer.change(&CallHistory::key(record), Some(&after.encode()))?;
+        let bytes = writer.bytes;
+        Ok((after, bytes))
+    }
+}
+
+impl StateBuffer {
+    /// The stored call history of a record, if it has one.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn call_history(
+        &mut self,
+        record: RecordPosition,
+    ) -> Result<Option<CallHistory>, ReadError> {
+        let stored = self.get(&CallHistory::key(record))?;
+        Ok(stored.map(|stored| CallHistory::decode(&stored)).transpose()?)
+    }
+
+    /// Deletes a record's call history between two runs. Returns the size of the changes in bytes.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn delete_call_history(
+        &mut self,
+        record: RecordPosition,
+        history: &CallHistory,
+    ) -> Result<usize, ReadError> {
+        let mut writer = HistoryWriter { state: self, record, bytes: 0 };
+        for part in history::parts(history) {
+            writer.delete(part, 0)?;
+        }
+        writer.change(&CallHistory::key(record), None)?;
+        Ok(writer.bytes)
+    }
+}
+
+/// Changes the keys of one record's call history.
+struct HistoryWriter<'a> {
+    state: &'a mut StateBuffer,
+    record: RecordPosition,
+    /// The size of the changes so far.
+    bytes: usize,
+}
+
+impl HistoryWriter<'_> {
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
+        self.bytes += self.state.change_now(key, value)?;
+        Ok(())
+    }
+
+    /// Whether the stored chunk with this key is full, so that another follows it.
+    fn is_continued(&mut self, key: &[u8]) -> Result<bool, ReadError> {
+        let slot = self.state.slot(key)?;
+        Ok(self.state.table.value(slot).is_some_and(|chunk| chunk.len() == CallPart::CHUNK_BYTES))
+    }
+
+    /// Replaces a part.
+    fn write(&mut self, part: CallPart<'_>, value: &impl Serialize) -> Result<(), ReadError> {
+        let mut next = 0;
+        let mut has_further_chunks = false;
+        for chunk in CallPart::encode(value) {
+            let key = part.key(self.record, next);
+            has_further_chunks = self.is_continued(&key)?;
+            self.change(&key, Some(&chunk))?;
+            next += 1;
+        }
+        if has_further_chunks {
+            self.delete(part, next)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks of a part, from the one with the number `first` on.
+    fn delete(&mut self, part: CallPart<'_>, first: u16) -> Result<(), ReadError> {
+        for chunk in first..=u16::MAX {
+            let key = part.key(self.record, chunk);
+            let is_continued = self.is_continued(&key)?;
+            self.change(&key, None)?;
+            if !is_continued {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,366 @@
+//! Sends the HTTP [calls](crate::calls) of a deployment until each has a result.
+//!
+//! Calls share the rate, the concurrency and the gates of the deployment's other requests. Their tries cost no commit: the
+//! state of the retries is in memory, and starts over after a restart of the broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::HeaderValue;
+use logmill_model::{
+    Backoff, CallFailure, CallResponse, CallResult, HttpCall, HttpOutput, Timestamp,
+};
+use logmill_state::clock::Clock;
+use logmill_state::delivery::AttemptResult;
+use logmill_state::internal::CallPart;
+use logmill_state::seed::mix;
+use logmill_state::store::DiskReads;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::timeout;
+
+use super::breaker::Health;
+use super::flow::{Flow, Permit};
+use super::gate::{Entered, Gate};
+use super::masking::mask;
+use super::module_requests::ModuleRequests;
+use super::outcome::{Outcome, had_no_effect};
+use super::request_key::RequestKeys;
+use super::{HttpClient, HttpError, HttpResponse, IDEMPOTENCY_KEY, Outbox, WAIT_MAX, upload_time};
+use crate::StateError;
+use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
+use crate::lanes::status::SharedStatus;
+use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX};
+
+const CONFLICT: u16 = 409;
+
+/// Sends the calls of one deployment version.
+///
+/// A try that has begun runs to its end even if the deployment stops, so this holds nothing that would delay a shutdown.
+pub(crate) struct CallSender {
+    pub(super) outbox: Arc<Outbox>,
+    pub(super) client: Arc<dyn HttpClient>,
+    pub(super) clock: Clock,
+    pub(super) keys: RequestKeys,
+    pub(super) requests: Arc<ModuleRequests>,
+    pub(super) flow: Arc<Flow>,
+    pub(super) calls: Arc<PendingCalls>,
+    pub(super) retries: CallRetries,
+    /// See [`HttpRequest::large_bodies`](super::HttpRequest::large_bodies).
+    pub(super) large_bodies: Arc<tokio::sync::Semaphore>,
+    /// Shows why calls are held back.
+    pub(super) status: SharedStatus,
+}
+
+/// How often and when a call is tried again.
+pub(crate) struct CallRetries {
+    pub(crate) max_tries: u32,
+    pub(crate) backoff: Backoff,
+}
+
+/// The permits that a try holds until it ends.
+struct TryPermits {
+    flow: Permit,
+    _slot: OwnedSemaphorePermit,
+    _host: Entered,
+    _in_flight: TryInFlight,
+}
+
+/// What follows from a try.
+#[derive(Debug, PartialEq, Eq)]
+enum TryResult {
+    Final(CallResult),
+    /// The call is tried again. If that is not possible, it ends with this failure.
+    Retry(CallFailure),
+}
+
+impl CallSender {
+    /// Sends calls until it is canceled.
+    pub(crate) async fn run(self: Arc<Self>) {
+        join_all(self.requests.gates().map(|gate| self.serve(gate))).await;
+    }
+
+    /// Starts a try whenever a call to this host is due and has its permits.
+    async fn serve(self: &Arc<Self>, gate: &Arc<Gate>) {
+        let hosts = self.requests.hosts_behind(gate);
+        let mut changes = self.calls.subscribe();
+        loop {
+            let choice = self.wait_until_due(gate, &hosts, &mut changes).await;
+            let Some(permits) = self.acquire(gate).await else { continue };
+            let now = self.clock.now();
+            let Some(taken) = self.calls.take(&hosts, choice, now) else { continue };
+            let admitted = gate.breaker().admit(now, taken.tries.tried_ts());
+            if let Err(after_ms) = admitted {
+                self.calls.requeue(taken, now.plus_ms(after_ms));
+                continue;
+            }
+            let sending = Arc::clone(self).send(Arc::clone(gate), taken, permits);
+            logmill_log::spawn_logged("HTTP call", sending);
+        }
+    }
+
+    /// Waits until a call is due and the host's breaker would admit it. Returns how to choose that call.
+    async fn wait_until_due(
+        &self,
+        gate: &Gate,
+        hosts: &[String],
+        changes: &mut watch::Receiver<()>,
+    ) -> Choice {
+        let mut is_reported = false;
+        loop {
+            changes.mark_unchanged();
+            let now = self.clock.now();
+            let (waits, is_closed) = {
+                let breaker = gate.breaker();
+                (breaker.waits(now), breaker.is_closed())
+            };
+            let choice = if is_closed { Choice::LongestDue } else { Choice::Probe };
+            let next = self.calls.next_try(hosts, choice, now);
+            let wait_ms = match next {
+                NextTry::Due { tried_ts: None } => Some(waits.untried_ms),
+                NextTry::Due { tried_ts: Some(_) } => Some(waits.retry_ms),
+                NextTry::At(due) => Some(now.ms_until(due)),
+                NextTry::None => None,
+            };
+
+            let is_held = !is_closed && wait_ms.is_some_and(|ms| ms > 0);
+            if is_held || is_reported {
+                self.status.set_waiting(is_held.then(|| gate.describe_breaker().into()));
+                is_reported = is_held;
+            }
+            match wait_ms {
+                Some(0) => return choice,
+                Some(ms) => {
+                    // The sender of the channel lives as long as `self`.
+                    let _ =
+                        timeout(Duration::from_millis(ms).min(WAIT_MAX), changes.changed()).await;
+                }
+                None => {
+                    self.status.set_throttled(None);
+                    let _ = changes.changed().await;
+                }
+            }
+        }
+    }
+
+    /// Waits for the permits of one try. Returns `None` if the host has begun to limit the rate meanwhile.
+    async fn acquire(&self, gate: &Gate) -> Option<TryPermits> {
+        let _slot = Arc::clone(&gate.slots).acquire_owned().await.ok()?;
+        // The permits of `flow` do not cover the tries that an earlier version has left in flight.
+        let _in_flight = self.calls.begin_try(self.flow.concurrency_max).await;
+        let mut flow = self.flow.acquire(1, Some(gate), &self.status).await.split_one();
+        let _host = gate.enter().await;
+        flow.add_host_token(gate).ok()?;
+        Some(TryPermits { flow, _slot, _host, _in_flight })
+    }
+
+    /// Makes one try, and passes its result on.
+    async fn send(self: Arc<Self>, gate: Arc<Gate>, taken: TakenCall, mut permits: TryPermits) {
+        let mut attempt = UnfinishedTry { sender: &self, taken: Some(taken.clone()) };
+        let TakenCall { call, tries, .. } = &taken;
+        let kib = (call.request_bytes / 1024).min(SENDER_KIB_MAX);
+        let _memory = self.outbox.memory.acquire_many(kib).await;
+
+        let stored = match read_request(call) {
+            Ok(stored) => stored,
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the request of a call yet");
+                return;
+            }
+        };
+        let mut request = match self.requests.build(&stored) {
+            Ok((request, _)) => request,
+            Err((_, reason)) => {
+                let may_have_arrived = tries.may_have_arrived;
+                return attempt.answer(Err(CallFailure { reason, status: None, may_have_arrived }));
+            }
+        };
+        let key = self.keys.derive(call.key_material.as_bytes());
+        request.headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_str(&key).expect("it is hex"));
+        request.time_max += upload_time(request.body.len());
+        // One more byte tells a body that is too large from one that is incomplete.
+        request.response_bytes_max = call.response_bytes_max + 1;
+        request.large_bodies = Some(Arc::clone(&self.large_bodies));
+
+        attempt.begin();
+        permits.flow.spend_tokens();
+        let sent_in = gate.begin();
+        let mut result = self.client.send(request).await;
+        if let Ok(response) = &mut result {
+            self.requests.secrets().for_each(|secret| mask(response, secret));
+        }
+        let now = self.clock.now();
+        let mut outcome = Outcome::from_response(&result, now);
+        // A handler may follow a redirect itself.
+        if matches!(result, Ok(HttpResponse { status: 300..=399, .. })) {
+            outcome.health = Health::Up;
+        }
+        gate.report(sent_in, &outcome, now);
+
+        match classify(call, tries.may_have_arrived, result, outcome.detail) {
+            TryResult::Final(result) => attempt.answer(result),
+            TryResult::Retry(failure) if tries.count + 1 >= self.retries.max_tries => {
+                attempt.answer(Err(failure));
+            }
+            TryResult::Retry(failure) => attempt.retry(failure, outcome.result, now),
+        }
+    }
+}
+
+/// Returns its call to the queue when it is dropped without a result, as after a panic.
+struct UnfinishedTry<'a> {
+    sender: &'a CallSender,
+    taken: Option<TakenCall>,
+}
+
+impl UnfinishedTry<'_> {
+    /// Notes that the request may arrive from now on.
+    fn begin(&mut self) {
+        if let Some(taken) = &mut self.taken {
+            taken.tries.may_have_arrived = true;
+        }
+    }
+
+    fn answer(mut self, result: CallResult) {
+        if let Some(taken) = self.taken.take() {
+            self.sender.calls.answer(&taken, result);
+        }
+    }
+
+    /// Queues the call for after its backoff, or after the delay that the receiver has requested if that is longer.
+    fn retry(mut self, failure: CallFailure, result: AttemptResult, now: Timestamp) {
+        let Some(mut taken) = self.taken.take() else { return };
+        let tries = &mut taken.tries;
+        tries.count += 1;
+        tries.may_have_arrived = failure.may_have_arrived;
+        let reason = match failure.status {
+            Some(status) => format!("the receiver responded with {status}"),
+            None => failure.reason,
+        };
+        tries.last = Some((now, reason));
+
+        let jitter = mix(now.0, taken.call.record.offset.0, tries.count);
+        let mut wait_ms = self.sender.retries.backoff.wait_ms(tries.count, jitter);
+        if let AttemptResult::Failed { after_ms: Some(requested_ms), .. } = result {
+            wait_ms = wait_ms.max(requested_ms);
+        }
+        self.sender.calls.requeue(taken, now.plus_ms(wait_ms));
+    }
+}
+
+impl Drop for UnfinishedTry<'_> {
+    fn drop(&mut self) {
+        if let Some(taken) = self.taken.take() {
+            let due = self.sender.clock.now().plus_ms(logmill_model::as_ms(LANE_RETRY_WAIT));
+            self.sender.calls.requeue(taken, due);
+        }
+    }
+}
+
+fn read_request(call: &OutgoingCall) -> Result<HttpOutput, StateError> {
+    CallPart::Request(&call.name)
+        .read(call.record, |key| Ok(call.state.get(key, &mut DiskReads::default())?))
+}
+
+/// Decides what follows from a try. `was_uncertain` is whether an earlier try may have arrived, and `detail` describes this one.
+fn classify(
+    call: &OutgoingCall,
+    was_uncertain: bool,
+    result: Result<HttpResponse, HttpError>,
+    detail: String,
+) -> TryResult {
+    let may_have_arrived = was_uncertain || !had_no_effect(&result);
+    let Ok(response) = result else {
+        return TryResult::Retry(CallFailure { reason: detail, status: None, may_have_arrived });
+    };
+    let status = response.status;
+    let failure = |reason| CallFailure { reason, status: Some(status), may_have_arrived };
+    if CallResponse::is_retried(status) {
+        return TryResult::Retry(failure(detail));
+    }
+
+    // This rejection says nothing about the earlier try, so the handler must not conclude that the call has had no effect.
+    if CallResponse::is_rejection(status) && was_uncertain && !call.is_safe {
+        // The receiver is probably still working on that try.
+        if status == CONFLICT {
+            return TryResult::Retry(failure(detail));
+        }
+        return TryResult::Final(Err(failure(format!(
+            "{detail}; an earlier try may have arrived"
+        ))));
+    }
+    if response.body.len() > call.response_bytes_max {
+        return TryResult::Final(Err(failure(format!(
+            "the response is too large: the responses of one record may have at most {} bytes together",
+            HttpCall::RESPONSE_BYTES_MAX
+        ))));
+    }
+    if response.is_truncated {
+        let reason = format!("the receiver responded with {status}, but the body was incomplete");
+        return TryResult::Retry(failure(reason));
+    }
+
+    let headers = response.headers.iter();
+    let headers = headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec().into()));
+    TryResult::Final(Ok(CallResponse { status, headers: headers.collect(), body: response.body }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A summary of a [`TryResult`], with whether a failure may have arrived.
+    #[derive(Debug, PartialEq)]
+    enum Next {
+        Response,
+        Failure(bool),
+        Retry(bool),
+    }
+
+    fn next(is_safe: bool, was_uncertain: bool, result: Result<HttpResponse, HttpError>) -> Next {
+        let call = OutgoingCall { is_safe, response_bytes_max: 2, ..OutgoingCall::example() };
+        match classify(&call, was_uncertain, result, String::new()) {
+            TryResult::Final(Ok(_)) => Next::Response,
+            TryResult::Final(Err(failure)) => Next::Failure(failure.may_have_arrived),
+            TryResult::Retry(failure) => Next::Retry(failure.may_have_arrived),
+        }
+    }
+
+    fn status(status: u16) -> Result<HttpResponse, HttpError> {
+        Ok(HttpResponse { status, ..HttpResponse::default() })
+    }
+
+    #[test]
+    fn a_first_try_returns_final_statuses_and_retries_the_others() {
+        for (result, expected) in [
+            (status(201), Next::Response),
+            (status(302), Next::Response),
+            (status(402), Next::Response),
+            (status(409), Next::Response),
+            (status(429), Next::Retry(false)),
+            (status(503), Next::Retry(true)),
+            (Err(HttpError::TimedOut), Next::Retry(true)),
+            (Err(HttpError::Unreachable(String::new())), Next::Retry(false)),
+        ] {
+            assert_eq!(next(false, false, result.clone()), expected, "{result:?}");
+        }
+    }
+
+    #[test]
+    fn after_an_uncertain_try_no_rejection_of_an_unsafe_call_is_a_response() {
+        assert_eq!(next(false, true, status(201)), Next::Response);
+        assert_eq!(next(false, true, status(409)), Next::Retry(true));
+        assert_eq!(next(false, true, status(402)), Next::Failure(true));
+        assert_eq!(next(false, true, status(429)), Next::Retry(true));
+        assert_eq!(next(true, true, status(404)), Next::Response);
+    }
+
+    #[test]
+    fn a_handler_never_gets_a_part_of_a_body() {
+        let cut = |body: &'static str| {
+            Ok(HttpResponse { body: body.into(), is_truncated: true, ..status(200).unwrap() })
+        };
+        assert_eq!(next(false, false, cut("ab")), Next::Retry(true));
+        assert_eq!(next(false, false, cut("abc")), Next::Failure(true));
+    }
+}

@@ -1,0 +1,99 @@
+//! A stream module that charges each payment once, and keeps the balance of each account.
+//!
+//! A record has an account as its key, and `ID CENTS` as its value, optionally followed by `throws`. The module claims the
+//! ID, and posts `ID AMOUNT` to `/charges`. The receiver responds with the amount that it has booked, or with 402. The
+//! output is `ID AMOUNT`, or `ID declined`.
+//!
+//! | config | effect |
+//! |---|---|
+//! | `url` | the URL of the receiver, without a path |
+//! | `fee` | is added to each amount |
+//! | `rates` | each amount is multiplied by the row `rate` of the table `rates` |
+//! | `quotes` | a safe call to `/quote` precedes the charge |
+//! | `token` | is sent in the header `x-token` of the charge |
+//! | `faulty` | a record with `throws` fails after its charge |
+//!
+//! The record `pages` instead follows the `link` headers from `/pages/1`, and outputs all bodies.
+
+use logmill_module::http::FetchError;
+use logmill_module::prelude::*;
+use logmill_module::stream::{StreamModule, Table, ValueState};
+
+const BALANCE: ValueState<u64> = ValueState::new("balance");
+const DECLINED: u16 = 402;
+
+struct Payer {
+    url: String,
+    config: Config,
+}
+
+impl StreamModule for Payer {
+    fn init(config: &Config) -> Result<Self> {
+        Ok(Self { url: config.require("url")?.to_owned(), config: config.clone() })
+    }
+
+    fn handle(&mut self, message: Message) -> Result<Verdict> {
+        let text = match Vec::from_iter(message.text()?.split(' '))[..] {
+            ["pages"] => self.read_pages()?,
+            [id, cents, ref rest @ ..] => {
+                if let Claim::Seen(_) = idempotency::claim_key(id) {
+                    return Ok(Verdict::drop("duplicate"));
+                }
+                let booked = self.charge(id, cents.parse()?)?;
+                if self.has("faulty") && rest == ["throws"] {
+                    return Err(Error::new("scripted"));
+                }
+                BALANCE.update(|balance| *balance += booked.unwrap_or(0))?;
+                booked.map_or_else(|| format!("{id} declined"), |amount| format!("{id} {amount}"))
+            }
+            _ => return Err(Error::new("expected an ID and cents")),
+        };
+        Ok(Verdict::done([Output { key: message.key, ..Output::new().value(text) }]))
+    }
+}
+
+impl Payer {
+    fn has(&self, name: &str) -> bool {
+        self.config.get(name).is_some()
+    }
+
+    /// Returns the booked amount, or None if the payment was declined.
+    fn charge(&self, id: &str, cents: u64) -> Result<Option<u64>> {
+        let mut amount = cents + self.config.parse::<u64>("fee")?.unwrap_or(0);
+        if self.has("rates") {
+            amount *= Table::<u64>::new("rates").get("rate")?.unwrap_or(1);
+        }
+        if self.has("quotes") {
+            http::get(format!("{}/quote", self.url)).fetch("quote")?;
+        }
+
+        let mut request =
+            http::post(format!("{}/charges", self.url)).body(format!("{id} {amount}"));
+        if let Some(token) = self.config.get("token") {
+            request = request.header("x-token", token);
+        }
+        match request.fetch("charge") {
+            Ok(response) if response.status == DECLINED => Ok(None),
+            Ok(response) => Ok(Some(response.text()?.parse()?)),
+            // The receiver repeats its first response for an idempotency key, so no earlier try was booked.
+            Err(FetchError::Failed(error)) if error.status == Some(DECLINED) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn read_pages(&self) -> Result<String> {
+        let mut bodies = Vec::new();
+        let mut next = Some("/pages/1".to_owned());
+        while let Some(path) = next {
+            let name = format!("page-{}", bodies.len() + 1);
+            let response = http::get(format!("{}{path}", self.url)).fetch(&name)?;
+            bodies.push(response.text()?.to_owned());
+            let link = response.header("link").unwrap_or_default();
+            let target = link.strip_prefix('<').and_then(|rest| rest.split_once('>'));
+            next = target.map(|(path, _)| path.to_owned());
+        }
+        Ok(bodies.join(" "))
+    }
+}
+
+logmill_module::stream!(Payer);
