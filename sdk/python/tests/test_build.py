@@ -154,7 +154,8 @@ def test_only_what_the_entry_may_use_is_staged(tmp_path: Path) -> None:
     own = {path for path in inputs if path.is_relative_to(tmp_path / "app") and path.is_file()}
     assert own == {tmp_path / "app" / name for name in [*used, "pyproject.toml"]}
     assert tmp_path / "site-packages/fast/a.py" in inputs
-    assert {"module.wit", "_verdict.py"} <= {path.name for path in inputs}
+    assert {"module.wit", "batch.wit", "_verdict.py"} <= {path.name for path in inputs}
+    assert (stage / "wit/deps/batch/batch.wit").is_file()
     assert not list(stage.rglob("*.so"))
     plan = marshal.loads((stage / "source").read_bytes())
     assert plan["module"] == "shop.app"

@@ -137,7 +137,11 @@ async def asynchronous(message: Message) -> Done:
             lambda _: Due.timer(TimeDomain.PROCESSING, datetime.fromisoformat("2030-01-01")),
             "ValueError: a due time must",
         ),
-        (lambda _: http.get("u", headers={"a": WRONG}), "TypeError: header 'a' must be str"),
+        (lambda _: Output(ttl=WRONG), "TypeError: ttl must be a timedelta"),
+        (lambda _: Output(idempotency_key=WRONG), "TypeError: idempotency_key must be str or"),
+        (lambda _: http.post("u", headers={"a": WRONG}), "TypeError: header 'a' must be str"),
+        (lambda _: http.fetch(WRONG, "GET", "u"), "TypeError: the name of a call must be str"),
+        (lambda _: http.fetch("a", "GET", "u", safe=WRONG), "TypeError: safe must be True or"),
         (lambda _: ValueState("a", list[str]).set([WRONG]), "TypeError: the value is not a valid"),
     ],
 )

@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[3]
 KINDS = ("consumer", "stream", "router", "filter")
 PROJECTS = [
     *(f"broker/cli/templates/python/{kind}" for kind in KINDS),
+    "examples/llm-enrichment",
     "examples/python-scorer",
     "tests/scenarios/python",
 ]

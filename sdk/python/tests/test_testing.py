@@ -25,13 +25,12 @@ from logmill import (
     Router,
     Verdict,
     clock,
-    http,
     idempotency,
     keyed,
     state,
 )
 from logmill.log import Level
-from logmill.testing import Failure, Response, TestDriver, TestHost
+from logmill.testing import Failure, TestDriver, TestHost
 
 from support import driver_for, failure_of
 
@@ -128,34 +127,6 @@ def test_a_record_without_an_event_time_is_invalid() -> None:
     assert result == Failure("invalid-record", "the record has no event time: it is missing")
 
 
-def test_a_request_has_json_and_secrets() -> None:
-    secret = http.Secret("token", prefix="Bearer ")
-
-    def handle(message: Message) -> Verdict:
-        http.post("https://shop", headers={"authorization": secret}, json=[1], reply_to="replies")
-        return Done()
-
-    driver = driver_for(handle)
-    driver.send("in", Message())
-    driver.respond(Response(503))
-    headers = (("authorization", secret), ("content-type", "application/json"))
-    assert driver.pending_requests == [
-        http.Request("POST", "https://shop", headers, b"[1]", "replies")
-    ]
-    driver.respond(Response(json={"ok": True}))
-    assert [output.json() for output in driver.take_outputs()] == [{"ok": True}]
-
-
-def test_the_body_of_a_request_is_read_as_text_or_json() -> None:
-    with TestHost() as host:
-        http.post("https://shop", json=[1])
-        http.post("https://shop", body=b"\xff")
-    first, second = host.requests
-    assert (first.text, first.json(), first.json(tuple[int])) == ("[1]", [1], (1,))
-    with pytest.raises(logmill.DecodeError, match="the body is not UTF-8"):
-        second.json()
-
-
 def test_settings_are_parsed_or_reported() -> None:
     config = Config({"limit": "20", "strict": "false"})
     assert (config.parse("limit", int), config.parse("strict", bool)) == (20, False)
@@ -193,7 +164,44 @@ def test_the_limit_of_a_state_key_applies_to_reads() -> None:
     assert failure_of(lambda _: state.get("k" * 1025)).reason == "state-limit"
 
 
-def test_a_control_header_that_is_copied_from_the_input_is_not_checked() -> None:
+def test_headers_are_plain_data_and_may_be_null() -> None:
     driver = driver_for(lambda message: Done(Output(headers=message.headers)))
-    headers = {"ttl": "forever", "deliver-at": "noon"}
-    assert isinstance(driver.send("in", Message(headers=headers)), Done)
+    message = Message(headers={"ttl": "forever", "deliver-at": "noon", "idempotency-key": None})
+    driver.send("in", message)
+    [output] = driver.take_outputs()
+    assert output.headers == (
+        ("ttl", b"forever"),
+        ("deliver-at", b"noon"),
+        ("idempotency-key", None),
+    )
+    assert (output.ttl, output.deliver_at, output.header("idempotency-key")) == (None, None, None)
+
+
+def test_an_output_has_typed_fields() -> None:
+    output = Output(create_time=5, deliver_at=NOW, ttl=timedelta(hours=1), idempotency_key="k")
+    assert (output.create_time_ms, output.deliver_at) == (5, NOW)
+    assert (output.ttl, output.idempotency_key, output.headers) == (timedelta(hours=1), b"k", ())
+    assert Output(deliver_at=output.deliver_at_ms) == Output(deliver_at=NOW) != Output()
+
+
+@pytest.mark.parametrize(
+    ("output", "problem"),
+    [
+        (Output(idempotency_key=""), "has an empty idempotency key"),
+        (
+            Output(deliver_at=NOW + timedelta(365, milliseconds=1)),
+            "has a delay of more than 365 days",
+        ),
+    ],
+)
+def test_an_invalid_field_fails_the_attempt(output: Output, problem: str) -> None:
+    result = driver_for(lambda _: Done(output), now=NOW).send("in", Message())
+    assert result == Failure("invalid-output", f"output 0 {problem}")
+
+
+def test_the_fifth_attempt_is_the_last_by_default() -> None:
+    driver = driver_for(lambda message: Retry(str(message.is_last_attempt)))
+    results = [driver.send("in", Message()), *(driver.retry() for _ in range(4))]
+    assert results == [Retry("False")] * 4 + [Retry("True")]
+    with pytest.raises(ValueError, match="max_attempts must be at least 1"):
+        driver_for(lambda _: Done(), max_attempts=0)

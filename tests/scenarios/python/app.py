@@ -95,8 +95,6 @@ class Conformance(StreamModule):
 
     def handle(self, message: Message) -> Verdict:
         self.calls += 1
-        if status := message.header_text("http-status"):
-            return report(message.key, f"{status} {message.text}")
         header = message.header("commands")
         return self.run(json.decode(message.text if header is None else header, list), message)
 
@@ -138,6 +136,20 @@ class Conformance(StreamModule):
                 for _ in range(count):
                     self.command(inner, input)
                 return None
+            case ["try", inner]:
+                try:
+                    return self.command(inner, input)
+                except BaseException:
+                    return "caught"
+            case ["is-last"]:
+                return str(input.is_last_attempt).lower()
+            case ["fetch", *arguments]:
+                try:
+                    return self.fetch(input.attempt, *arguments)
+                except http.CallError as error:
+                    return f"failed {or_none(error.status)} {str(error.may_have_arrived).lower()}"
+            case ["fetch-or-fail", *arguments]:
+                return self.fetch(input.attempt, *arguments)
             case ["fail", text]:
                 raise ValueError(text)
             case ["retry", reason]:
@@ -148,8 +160,15 @@ class Conformance(StreamModule):
                 return DeadLetter(reason)
             case ["drop", reason]:
                 return Drop(reason)
-            case ["emit", topic, value, *headers]:
-                return Done(Output(value, topic=topic, headers=dict(*headers)))
+            case ["emit", topic, value]:
+                return Done(Output(value, topic=topic))
+            case ["emit", topic, value, headers]:
+                return Done(Output(value, topic=topic, headers=headers))
+            case ["emit", topic, value, headers, fields]:
+                if "ttl_ms" in fields:
+                    fields = dict(fields)
+                    fields["ttl"] = timedelta(milliseconds=fields.pop("ttl_ms"))
+                return Done(Output(value, topic=topic, headers=headers, **fields))
             case ["pad", "value", size]:
                 return Done(Output(bytes(size), topic="out"))
             case ["pad", "name", size]:
@@ -171,6 +190,21 @@ class Conformance(StreamModule):
         if answer is None:
             self.change(command)
         return answer
+
+    def fetch(
+        self, attempt: int, name: str, method: str, path: str, body: str, safe: bool | None = None
+    ) -> str:
+        if body == "ATTEMPT":
+            body = str(attempt)
+        response = http.fetch(
+            name, method, self.url(path), headers={"x-test": name}, body=body, safe=safe
+        )
+        answer = f"{response.status} {response.text}"
+        note = response.header("x-note")
+        return answer if note is None else f"{answer} {note}"
+
+    def url(self, path: str) -> str:
+        return self.config["url"] + path if path.startswith("/") else path
 
     def use_record(self, command: Any, message: Message) -> Verdict | str:
         match command:
@@ -269,10 +303,9 @@ class Conformance(StreamModule):
                 LISTS[name].keep_last(count)
             case ["list.clear", name]:
                 LISTS[name].clear()
-            case ["http", method, path, body, reply_to, *more]:
-                url = self.config["url"] + path if path.startswith("/") else path
+            case ["http", method, path, body, *more]:
                 headers = {"x-test": "yes", **dict(*more)}
-                http.send(method, url, headers=headers, body=body, reply_to=reply_to)
+                http.send(method, self.url(path), headers=headers, body=body)
             case _:
                 raise ValueError(f"unknown command {command}")
 

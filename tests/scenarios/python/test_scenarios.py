@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from logmill import DeadLetter, Done, Drop, Message, Output, Retry, Timer, http
-from logmill.testing import Call, Failure, Response, TestDriver
+from logmill.testing import Call, Failure, Fetch, Response, TestDriver
 
 from app import Conformance
 
@@ -18,6 +18,7 @@ START = datetime(2026, 1, 1, tzinfo=timezone.utc)
 MILLISECOND = timedelta(milliseconds=1)
 
 Json = dict[str, Any]
+Headers = Json | list[tuple[str, object]]
 
 
 def test_there_are_scenarios() -> None:
@@ -50,6 +51,7 @@ class Runner:
         idle: str = "0s",
         backoff: object = None,
         allow_http: object = None,
+        http_max_attempts: object = None,
         memory: object = None,
     ) -> None:
         self.driver = TestDriver(
@@ -61,9 +63,9 @@ class Runner:
             event_time=event_time,
             grace=duration(grace),
             idle=duration(idle),
+            max_attempts=max_attempts,
             now=START,
         )
-        self.max_attempts = max_attempts
         self.topics = {each.partition("=")[0]: each.rpartition("=")[2] for each in out}
 
     def step(self, step: Json) -> Json:
@@ -72,12 +74,12 @@ class Runner:
         result: Json = getattr(self, kind)(**step) or {}
         calls = self.driver.take_calls()
         for call in calls:
-            attempts = [self.attempt(call)]
+            attempts = [attempt(call)]
             while attempts[-1]["verdict"] == "retry":
                 self.driver.retry(call.input)
                 call, *caused = self.driver.take_calls()
                 calls += caused
-                attempts.append(self.attempt(call))
+                attempts.append(attempt(call))
             outputs = call.result.outputs if isinstance(call.result, Done) else ()
             found: Json = {
                 "attempts": attempts,
@@ -89,10 +91,6 @@ class Runner:
                 result.setdefault("timers", []).append(found)
             else:
                 result |= found
-        outputs = tuple(self.driver.take_outputs())
-        if "response" in result:
-            replies = (output for output in outputs if output.header("http-status"))
-            result["response"]["outputs"] = [self.output(reply) for reply in replies]
         return result
 
     def topic(
@@ -100,14 +98,13 @@ class Runner:
         topic: str,
         key: object = None,
         value: object = None,
-        headers: Json | list[tuple[str, object]] | None = None,
+        headers: Headers | None = None,
         create_ts: int | None = None,
     ) -> None:
-        pairs = headers.items() if isinstance(headers, dict) else headers or []
         message = Message(
             content(value),
             key=content(key),
-            headers=[(name, content(value) or b"") for name, value in pairs],
+            headers=header_contents(headers),
             create_time=self.driver.now if create_ts is None else create_ts,
         )
         self.driver.send(topic, message)
@@ -121,47 +118,70 @@ class Runner:
         else:
             self.driver.advance_watermark(self.driver.watermark + duration(advance_watermark))
 
-    def respond(
-        self, respond: str, status: int = 200, body: object = None, content_type: str | None = None
-    ) -> Json:
-        oldest = self.driver.pending_requests[0]
-        assert f"{oldest.method} {oldest.url}" == respond
-        self.driver.respond(Response(status, content(body), content_type=content_type))
-        is_pending = any(pending is oldest for pending in self.driver.pending_requests)
-        return {"response": {"attempts": [{"verdict": "retry" if is_pending else "done"}]}}
+    def respond(self, respond: str, **fields: Any) -> None:
+        result = call_error(**fields) if "error" in fields else response(**fields)
+        self.driver.respond(respond, result)
 
     def read_state(self, read_state: Json) -> Json:
         assert list(read_state) == ["key"]
         entries = self.driver.entries(content(read_state["key"]) or b"")
         return {"state": [{"name": name, "value": text(value)} for name, value in entries.items()]}
 
-    def attempt(self, call: Call) -> Json:
-        match call.result:
-            case Drop(reason):
-                return {"verdict": "drop", "reason": reason}
-            case DeadLetter(reason):
-                return {"verdict": "dead-letter", "reason": reason}
-            case Retry(reason) | Failure(reason) if call.input.attempt >= self.max_attempts:
-                return {"verdict": "dead-letter", "reason": reason}
-            case Retry(reason, timedelta() as after):
-                return {"verdict": "retry", "reason": reason, "after_ms": after // MILLISECOND}
-            case Retry(reason) | Failure(reason):
-                return {"verdict": "retry", "reason": reason}
-        return {"verdict": "done"}
-
     def output(self, output: Output) -> Json:
+        headers = [[name, text(value)] for name, value in output.headers]
+        if output.ttl is not None:
+            headers.append(["ttl", str(output.ttl // MILLISECOND)])
+        if output.idempotency_key is not None:
+            headers.append(["idempotency-key", text(output.idempotency_key)])
         return {
             "topic": self.topics[output.topic or next(iter(self.topics))],
             "key": text(output.key),
             "value": text(output.value),
-            "headers": [[name, text(value)] for name, value in output.headers],
+            "headers": headers,
         }
+
+
+def response(status: int = 200, headers: Headers | None = None, body: object = None) -> Response:
+    pairs = [(name, value or b"") for name, value in header_contents(headers)]
+    return Response(status, content(body), headers=pairs)
+
+
+def call_error(error: str, may_have_arrived: bool = True) -> http.CallError:
+    return http.CallError(error, may_have_arrived=may_have_arrived)
+
+
+def attempt(call: Call) -> Json:
+    return verdict(call) | {"calls": list(map(sent_call, call.fetches))}
+
+
+def verdict(call: Call) -> Json:
+    match call.result:
+        case Drop(reason):
+            return {"verdict": "drop", "reason": reason}
+        case DeadLetter(reason) | Failure("call-changed" as reason):
+            return {"verdict": "dead-letter", "reason": reason}
+        case Retry(reason) | Failure(reason) if call.input.is_last_attempt:
+            return {"verdict": "dead-letter", "reason": reason}
+        case Retry(reason, timedelta() as after):
+            return {"verdict": "retry", "reason": reason, "after_ms": after // MILLISECOND}
+        case Retry(reason) | Failure(reason):
+            return {"verdict": "retry", "reason": reason}
+    return {"verdict": "done"}
+
+
+def sent_call(fetch: Fetch) -> Json:
+    return {
+        "name": fetch.name,
+        "method": fetch.request.method,
+        "url": fetch.request.url,
+        "headers": list(map(list, fetch.request.headers)),
+        "body": text(fetch.request.body),
+        "safe": fetch.safe,
+    }
 
 
 def request(sent: http.Request) -> Json:
     headers: list[object] = [["http-method", sent.method], ["http-url", sent.url]]
-    if sent.reply_to is not None:
-        headers.append(["http-reply-to", sent.reply_to])
     headers += map(list, sent.headers)
     return {"topic": "_requests", "value": text(sent.body), "headers": headers}
 
@@ -169,7 +189,7 @@ def request(sent: http.Request) -> Json:
 def comparable(value: Any) -> Any:
     """Removes empty fields, and the parts that are not compared."""
     if isinstance(value, list):
-        return value[:1] if value[:1] == ["idempotency-key"] else list(map(comparable, value))
+        return list(map(comparable, value))
     if not isinstance(value, dict):
         return value
     fields = {name: comparable(field) for name, field in value.items() if field != []}
@@ -177,8 +197,6 @@ def comparable(value: Any) -> Any:
         fields.pop("key", None)
     if fields.get("reason", "").startswith("error: "):
         fields["reason"] = "error"
-    if response := fields.get("response"):
-        response["attempts"] = [each["verdict"] == "retry" for each in response["attempts"]]
     if "state" in fields:
         fields["state"] = [(entry["name"], entry["value"]) for entry in fields["state"]]
     return fields
@@ -192,6 +210,11 @@ def duration(text: str) -> timedelta:
     match = re.fullmatch(r"(\d+)(ms|s|m|h)", text)
     assert match, text
     return int(match[1]) * {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}[match[2]] * MILLISECOND
+
+
+def header_contents(headers: Headers | None) -> list[tuple[str, bytes | None]]:
+    pairs = headers.items() if isinstance(headers, dict) else headers or []
+    return [(name, content(value)) for name, value in pairs]
 
 
 def content(value: object) -> bytes | None:

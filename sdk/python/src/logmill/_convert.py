@@ -10,7 +10,10 @@ from typing import TypeAlias
 Data: TypeAlias = str | bytes | bytearray | memoryview
 """Bytes, or text that is stored as UTF-8."""
 
-Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
+Headers: TypeAlias = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
+
+Header: TypeAlias = tuple[str, bytes | None]
+"""The name and the value of a record's header. None is a null value, as Kafka has them."""
 
 U64_MAX = (1 << 64) - 1
 _RANDOM_BYTES_MAX = 1 << 20
@@ -69,13 +72,13 @@ def to_random_count(count: object) -> int:
     return checked
 
 
-def to_headers(headers: Headers) -> tuple[tuple[str, bytes], ...]:
+def to_headers(headers: Headers) -> tuple[Header, ...]:
     if not headers:
         return ()
     pairs = []
     for name, value in headers.items() if isinstance(headers, (dict, Mapping)) else headers:
         text = to_text("a header name", name)
-        if type(value) is not bytes:
+        if type(value) is not bytes and value is not None:
             value = value.encode() if type(value) is str else to_bytes(f"header {name!r}", value)
         pairs.append((text, value))
     return tuple(pairs)

@@ -11,7 +11,7 @@ def private_slots(cls: C) -> C:
     """Makes each field `NAME` of a frozen dataclass a read-only view of its slot `_NAME`.
 
     `__init__` can then assign to the slots, which is many times as fast as `object.__setattr__`.
-    The SDK may also read them directly.
+    The SDK may also read them directly. For a field that is computed, `_NAME` is a property.
     """
     del cls.__setattr__, cls.__delattr__
     for field in fields(cls):

@@ -6,10 +6,16 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NoReturn, Protocol, cast
 
 if TYPE_CHECKING:
-    from .http import Request
+    from .http import Request, Response
     from .idempotency import Position
     from .keyed import Due
     from .log import Level
+
+
+class Pending(BaseException):
+    """Leaves the handler while a call awaits its result. The broker then discards the run, also if
+    the module catches this. It is no `Exception`, so that `except Exception` lets it pass.
+    """
 
 
 class Scanned(Protocol):
@@ -32,6 +38,9 @@ class Host(Protocol):
     def state_delete(self, key: str, /) -> None: ...
     def claim_key(self, key: str, /) -> Position | None: ...
     def http_send(self, request: Request, /) -> None: ...
+    def http_fetch(self, name: str, request: Request, safe: bool, /) -> Response:
+        """Raises `Pending` or `CallError` if the call has no response."""
+
     def keyed_get(self, name: str, /) -> bytes | None: ...
     def keyed_set(self, name: str, value: bytes, due: Due | None, /) -> None: ...
     def keyed_delete(self, name: str, /) -> None: ...

@@ -1,10 +1,21 @@
 """The records that a module gets and produces."""
 
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any, TypeVar, overload
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple, TypeVar, overload
 
-from ._convert import Data, Headers, time_ms, to_bytes, to_datetime, to_headers, to_text, wrong_type
+from ._convert import (
+    Data,
+    Header,
+    Headers,
+    duration_ms,
+    time_ms,
+    to_bytes,
+    to_datetime,
+    to_headers,
+    to_text,
+    wrong_type,
+)
 from ._frozen import private_slots
 from .json import DecodeError, decode, encode
 
@@ -21,7 +32,7 @@ class _Record:
 
     key: bytes | None
     value: bytes | None
-    headers: tuple[tuple[str, bytes], ...]
+    headers: tuple[Header, ...]
 
     @property
     def value_bytes(self) -> bytes:
@@ -56,14 +67,14 @@ class _Record:
         return _text_or_none(self.key)
 
     def header(self, name: str) -> bytes | None:
-        """The value of the first header with this name."""
+        """The value of the first header with this name; None if there is none, or it is null."""
         for found, value in self.headers:
             if found == name:
                 return value
         return None
 
     def header_text(self, name: str) -> str | None:
-        """The first header with this name as text; None if there is none, or it is not UTF-8."""
+        """The result of `header` as text; None if that is None, or not UTF-8."""
         return _text_or_none(self.header(name))
 
 
@@ -78,12 +89,14 @@ class Message(_Record):
     key: bytes | None
     value: bytes | None
     """None in a tombstone."""
-    headers: tuple[tuple[str, bytes], ...]
-    """Names can repeat and keep their order."""
+    headers: tuple[Header, ...]
+    """Pairs of a name and a value, which is None if null. Names can repeat and keep their order."""
     create_time_ms: int
     append_time_ms: int | None
     attempt: int
-    """1 for the first attempt at this record."""
+    """1 for the first attempt at this record. Waiting for `http.fetch` begins no new attempt."""
+    is_last_attempt: bool
+    """Whether the record becomes a dead letter if this attempt fails."""
     first_failed_time_ms: int | None
 
     def __init__(
@@ -99,6 +112,7 @@ class Message(_Record):
         create_time: datetime | int = 0,
         append_time: datetime | int | None = 0,
         attempt: int = 1,
+        is_last_attempt: bool = False,
     ) -> None:
         self.topic = topic
         self.partition = partition
@@ -109,6 +123,7 @@ class Message(_Record):
         self.create_time_ms = time_ms("create_time", create_time)
         self.append_time_ms = None if append_time is None else time_ms("append_time", append_time)
         self.attempt = attempt
+        self.is_last_attempt = is_last_attempt
         self.first_failed_time_ms = self.create_time_ms if attempt > 1 else None
 
     @property
@@ -128,23 +143,48 @@ class Message(_Record):
         return None if ms is None else to_datetime(ms)
 
 
+class Options(NamedTuple):
+    """The fields that few outputs have, in the order of the WIT record `output`. They share one
+    slot, so that other outputs stay cheap.
+    """
+
+    create_time_ms: int | None = None
+    deliver_at_ms: int | None = None
+    ttl_ms: int | None = None
+    idempotency_key: bytes | None = None
+
+
+NO_OPTIONS = Options()
+
+
 @private_slots
 @dataclass(init=False, frozen=True)
 class Output(_Record):
     """A record that a module produces, committed together with the outcome of its input.
 
     Its value is `value`, or `json` as by `logmill.json.encode`; with neither, it is a tombstone.
-    `topic` is an alias or topic that the deployment grants, or None for its only output. Header
-    names that begin with `dlq-` or `logmill-` are reserved. `deliver_at` delays the delivery by at
-    most 365 days. `create_time` defaults to that time, or else to the time of the input.
     """
 
-    __slots__ = ("_headers", "_key", "_topic", "_value")
+    __slots__ = ("_headers", "_key", "_options", "_topic", "_value")
 
     topic: str | None
+    """An alias or topic that the deployment grants, or None for its only output."""
     key: bytes | None
     value: bytes | None
-    headers: tuple[tuple[str, bytes], ...]
+    headers: tuple[Header, ...]
+    """Headers never delay, expire or deduplicate the output. Names that begin with `dlq-` or
+    `logmill-` are reserved.
+    """
+    create_time: datetime | None
+    """The output's create time. None uses `deliver_at` if that is set, or else the input's time."""
+    deliver_at: datetime | None
+    """Delays the output until this time, at most 365 days ahead."""
+    ttl: timedelta | None
+    """The output's time to live. Queues and modules skip the output once it has expired."""
+    idempotency_key: bytes | None
+    """A topic with a dedupe window stores only the first record with this key. It must not be
+    empty.
+    """
 
     def __init__(
         self,
@@ -154,25 +194,60 @@ class Output(_Record):
         topic: str | None = None,
         key: Data | None = None,
         headers: Headers = (),
-        deliver_at: datetime | int | None = None,
         create_time: datetime | int | None = None,
+        deliver_at: datetime | int | None = None,
+        ttl: timedelta | None = None,
+        idempotency_key: Data | None = None,
     ) -> None:
-        pairs = to_headers(headers) if headers else ()
-        if deliver_at is not None:
-            pairs += (("deliver-at", b"%d" % time_ms("deliver_at", deliver_at)),)
-        if create_time is not None:
-            pairs += (("create-time", b"%d" % time_ms("create_time", create_time)),)
         self._topic = None if topic is None else to_text("topic", topic)
         self._key = None if key is None else to_bytes("key", key)
         self._value = encode(json) if value is None and json is not UNSET else to_value(value, json)
-        self._headers = pairs
+        self._headers = to_headers(headers) if headers else ()
+        if create_time is None and deliver_at is None and ttl is None and idempotency_key is None:
+            self._options = NO_OPTIONS
+        else:
+            self._options = Options(
+                None if create_time is None else time_ms("create_time", create_time),
+                None if deliver_at is None else time_ms("deliver_at", deliver_at),
+                None if ttl is None else duration_ms("ttl", ttl),
+                None if idempotency_key is None else to_bytes("idempotency_key", idempotency_key),
+            )
+
+    @property
+    def create_time_ms(self) -> int | None:
+        """`create_time` in milliseconds since the Unix epoch."""
+        return self._options.create_time_ms
+
+    @property
+    def deliver_at_ms(self) -> int | None:
+        """`deliver_at` in milliseconds since the Unix epoch."""
+        return self._options.deliver_at_ms
+
+    @property
+    def _create_time(self) -> datetime | None:
+        return None if self.create_time_ms is None else to_datetime(self.create_time_ms)
+
+    @property
+    def _deliver_at(self) -> datetime | None:
+        return None if self.deliver_at_ms is None else to_datetime(self.deliver_at_ms)
+
+    @property
+    def _ttl(self) -> timedelta | None:
+        ms = self._options.ttl_ms
+        return None if ms is None else timedelta(milliseconds=ms)
+
+    @property
+    def _idempotency_key(self) -> bytes | None:
+        return self._options.idempotency_key
 
 
 def size_of(output: Output) -> int:
-    """The bytes of an output's topic, key, value and headers."""
+    """The bytes of an output's topic, key, value, headers and idempotency key."""
     size = len((output._topic or "").encode()) + len(output._key or b"") + len(output._value or b"")
     for name, value in output._headers:
-        size += len(name.encode()) + len(value)
+        size += len(name.encode()) + len(value or b"")
+    if output._options is not NO_OPTIONS:
+        size += len(output._options.idempotency_key or b"")
     return size
 
 

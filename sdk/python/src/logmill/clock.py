@@ -1,4 +1,4 @@
-"""The time of the call. It does not advance during the call.
+"""The current time. It stands still during an attempt, except when `http.fetch` has a result.
 
 `time.time()` and `datetime.now()` return the same time.
 """
@@ -12,10 +12,10 @@ __all__ = ["now", "now_ms"]
 
 
 def now() -> datetime:
-    """The time of the call, in UTC."""
+    """The current time, in UTC."""
     return to_datetime(_host.current.now_ms())
 
 
 def now_ms() -> int:
-    """The time of the call, in milliseconds since the Unix epoch."""
+    """The current time, in milliseconds since the Unix epoch."""
     return _host.current.now_ms()

@@ -1,23 +1,39 @@
-"""Lets a consumer send HTTP requests, to hosts that the deployment grants with `--allow-http`.
+"""Lets a consumer make HTTP requests, to hosts that the deployment grants with `--allow-http`.
 
-The broker sends them once the verdict `Done` is durable; any other verdict discards them. It
-retries until the receiver responds, always with the same `idempotency-key` header. A request to
-another host fails the attempt as `not-granted`.
+`fetch` makes a *call*: a request whose response the handler needs. `send` and its shortcuts return
+nothing: the broker sends their requests once the verdict `Done` is durable.
+
+The broker sends each request at least once. It retries after a timeout, a lost connection and the
+statuses 408, 425, 429 and 5xx, always with the same `idempotency-key` header. A request to another
+host fails the attempt as `not-granted`.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, TypeAlias, TypeVar, overload
 
 from . import _host
-from ._convert import Data, to_bytes, to_text
+from ._convert import Data, to_bytes, to_text, to_unsigned, wrong_type
+from ._frozen import private_slots
 from ._message import UNSET
 from .json import DecodeError, decode, encode
 
-__all__ = ["Request", "Secret", "delete", "get", "patch", "post", "put", "send"]
+__all__ = [
+    "CallError",
+    "Request",
+    "Response",
+    "Secret",
+    "delete",
+    "fetch",
+    "patch",
+    "post",
+    "put",
+    "send",
+]
 
 T = TypeVar("T")
+
+_JSON_HEADER = ("content-type", "application/json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +50,15 @@ class Secret:
         to_text("the prefix of a secret", self.prefix)
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
-    """A request that a module has sent, as `logmill.testing` reports it."""
+_RequestHeaders: TypeAlias = Mapping[str, str | Secret] | Iterable[tuple[str, str | Secret]]
 
-    method: str
-    url: str
-    headers: tuple[tuple[str, str | Secret], ...] = ()
-    body: bytes = b""
-    reply_to: str | None = None
+
+class _Body:
+    """The accessors of `Request` and `Response`."""
+
+    __slots__ = ()
+
+    body: bytes
 
     @property
     def text(self) -> str:
@@ -61,21 +77,181 @@ class Request:
         return decode(self.text, type)
 
 
+@dataclass(frozen=True, slots=True)
+class Request(_Body):
+    """A request that a module has made, as `logmill.testing` reports it."""
+
+    method: str
+    url: str
+    headers: tuple[tuple[str, str | Secret], ...] = ()
+    body: bytes = b""
+
+
+@private_slots
+@dataclass(init=False, frozen=True)
+class Response(_Body):
+    """The response to a call. In a test, create one: `Response(402, json={"code": "declined"})`.
+
+    `json` replaces `body`, and sets `content-type` unless `headers` does.
+    """
+
+    __slots__ = ("_body", "_headers", "_status")
+
+    status: int
+    headers: tuple[tuple[str, str], ...]
+    """The headers in their order, with names in lowercase. A value that is not UTF-8 is decoded as
+    Latin-1.
+    """
+    body: bytes
+
+    def __init__(
+        self,
+        status: int = 200,
+        body: Data | None = None,
+        *,
+        json: object = UNSET,
+        headers: Mapping[str, Data] | Iterable[tuple[str, Data]] = (),
+    ) -> None:
+        pairs = []
+        for name, value in headers.items() if isinstance(headers, Mapping) else headers:
+            text = _decode_header_value(to_bytes(f"header {name!r}", value))
+            pairs.append((to_text("a header name", name).lower(), text))
+        if json is not UNSET and not _has_content_type(pairs):
+            pairs.append(_JSON_HEADER)
+
+        self._status = to_unsigned("status", status, 16)
+        self._headers = tuple(pairs)
+        self._body = _to_body(body, json)
+
+    @property
+    def ok(self) -> bool:
+        """Whether the status is between 200 and 299."""
+        return 200 <= self.status <= 299
+
+    def header(self, name: str) -> str | None:
+        """The value of the header with this name in any letter case; None if there is none. The
+        values of a repeated header are joined with `", "`.
+        """
+        wanted = name.lower()
+        values = [value for found, value in self.headers if found == wanted]
+        return ", ".join(values) if values else None
+
+
+class CallError(Exception):
+    """A call has no response: the broker's tries ran out, the response was too large, or the call
+    was rejected after a try that may have arrived.
+
+    In a test, create one: `CallError("the connection was refused", may_have_arrived=False)`.
+    """
+
+    def __init__(
+        self,
+        reason: str,
+        *,
+        status: int | None = None,
+        may_have_arrived: bool = True,
+        name: str | None = None,
+    ) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        """A description of the failure, for people."""
+        self.status = status
+        """The status of the last try; None if the receiver did not respond to it."""
+        self.may_have_arrived = may_have_arrived
+        """Whether the receiver may have acted on the request. If so, let the attempt fail or return
+        `Retry`: the next attempt sends the same request with the same idempotency key.
+        """
+        self.name = name
+        """The name of the call. `fetch` always sets it."""
+
+    def __str__(self) -> str:
+        call = "the call" if self.name is None else f'call "{self.name}"'
+        effect = "may have arrived" if self.may_have_arrived else "had no effect"
+        return f"{call} failed, and its request {effect}: {self.reason}"
+
+
+def fetch(
+    name: str,
+    method: str,
+    url: str,
+    *,
+    headers: _RequestHeaders = (),
+    body: Data | None = None,
+    json: object = UNSET,
+    safe: bool | None = None,
+) -> Response:
+    """Makes a call, and returns its response, also one with a status of 3xx or 4xx. Raises
+    `CallError` if there is none. `headers`, `body` and `json` are as for `send`.
+
+    **The handler runs again from its start after each response.** The first time, this function
+    leaves the handler with an exception that `except Exception` does not catch. The broker discards
+    the changes of that run, sends the request, and calls the handler again. Then this function
+    returns the stored response. So build the same request in each run.
+
+    `name` has 1 to 128 bytes, and identifies the call within its record or timer. The attempt fails
+    as `invalid-call` if the request is malformed, if the run has already used the name or made 32
+    calls, or if the deployment is ordered by key and the run has read `logmill.state`.
+
+    A `safe` call has no effect on its receiver; by default, only GET and HEAD are safe. An unsafe
+    call is *pinned* unless it certainly had no effect. Every later run, also of a later attempt,
+    must repeat the pinned calls with the same name, method, URL and body, and gets their stored
+    responses. Otherwise the record becomes the dead letter `call-changed`.
+    """
+    request = _build_request(method, url, headers, body, json)
+    if safe is None:
+        safe = request.method.upper() in ("GET", "HEAD")
+    elif not isinstance(safe, bool):
+        raise wrong_type("safe", "True or False", safe)
+    return _host.current.http_fetch(to_text("the name of a call", name), request, safe)
+
+
 def send(
     method: str,
     url: str,
     *,
-    headers: Mapping[str, str | Secret] | Iterable[tuple[str, str | Secret]] = (),
+    headers: _RequestHeaders = (),
     body: Data | None = None,
     json: object = UNSET,
-    reply_to: str | None = None,
 ) -> None:
-    """Queues a request. `get`, `post`, `put`, `patch` and `delete` call this with their method.
+    """Queues a request, and returns nothing. To get the response, use `fetch`.
 
-    `json` replaces `body`, and sets `content-type` unless `headers` does. `reply_to` is an output
-    that receives the response: its body becomes the record's value, and its status the
-    `http-status` header.
+    The broker sends the request once the verdict `Done` is durable; any other verdict discards it.
+    `json` replaces `body`, and sets `content-type` unless `headers` does.
     """
+    _host.current.http_send(_build_request(method, url, headers, body, json))
+
+
+def post(
+    url: str, *, headers: _RequestHeaders = (), body: Data | None = None, json: object = UNSET
+) -> None:
+    """Queues a POST request like `send`, and returns nothing. For the response, use `fetch`."""
+    send("POST", url, headers=headers, body=body, json=json)
+
+
+def put(
+    url: str, *, headers: _RequestHeaders = (), body: Data | None = None, json: object = UNSET
+) -> None:
+    """Queues a PUT request like `send`, and returns nothing. For the response, use `fetch`."""
+    send("PUT", url, headers=headers, body=body, json=json)
+
+
+def patch(
+    url: str, *, headers: _RequestHeaders = (), body: Data | None = None, json: object = UNSET
+) -> None:
+    """Queues a PATCH request like `send`, and returns nothing. For the response, use `fetch`."""
+    send("PATCH", url, headers=headers, body=body, json=json)
+
+
+def delete(
+    url: str, *, headers: _RequestHeaders = (), body: Data | None = None, json: object = UNSET
+) -> None:
+    """Queues a DELETE request like `send`, and returns nothing. For the response, use `fetch`."""
+    send("DELETE", url, headers=headers, body=body, json=json)
+
+
+def _build_request(
+    method: str, url: str, headers: _RequestHeaders, body: Data | None, json: object
+) -> Request:
     pairs = [
         (
             to_text("a header name", name),
@@ -83,24 +259,27 @@ def send(
         )
         for name, value in (headers.items() if isinstance(headers, Mapping) else headers)
     ]
-    if json is not UNSET:
-        if body is not None:
-            raise TypeError("a request takes either body or json, not both")
-        body = encode(json)
-        if all(name.lower() != "content-type" for name, _ in pairs):
-            pairs.append(("content-type", "application/json"))
-    request = Request(
-        to_text("method", method),
-        to_text("url", url),
-        tuple(pairs),
-        b"" if body is None else to_bytes("body", body),
-        None if reply_to is None else to_text("reply_to", reply_to),
+    if json is not UNSET and not _has_content_type(pairs):
+        pairs.append(_JSON_HEADER)
+    return Request(
+        to_text("method", method), to_text("url", url), tuple(pairs), _to_body(body, json)
     )
-    _host.current.http_send(request)
 
 
-get = partial(send, "GET")
-post = partial(send, "POST")
-put = partial(send, "PUT")
-patch = partial(send, "PATCH")
-delete = partial(send, "DELETE")
+def _has_content_type(headers: Iterable[tuple[str, object]]) -> bool:
+    return any(name.lower() == "content-type" for name, _ in headers)
+
+
+def _to_body(body: Data | None, json: object) -> bytes:
+    if json is UNSET:
+        return b"" if body is None else to_bytes("body", body)
+    if body is not None:
+        raise TypeError("pass either body or json, not both")
+    return encode(json)
+
+
+def _decode_header_value(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.decode("latin-1")

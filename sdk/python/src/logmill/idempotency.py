@@ -38,7 +38,9 @@ class Claim:
 def claim_key(key: str) -> Claim:
     """Claims a key of 1 to 1,024 bytes for this record.
 
-    The claim is committed if the verdict is `Done` or `Drop`; any other verdict releases the key.
+    The claim is committed if the verdict is `Done` or `Drop`. Any other verdict releases the key,
+    unless an unsafe `http.fetch` has followed the claim and may have had an effect.
+
     Keys are shared by all topics and partitions of the deployment. If another record in flight
     claims the same key, this does not return: the broker aborts the call, without counting an
     attempt, and repeats it once that record has its outcome.

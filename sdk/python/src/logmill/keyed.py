@@ -117,6 +117,9 @@ class Timer:
     domain: TimeDomain
     at_ms: int
     attempt: int = 1
+    """1 for the first attempt at this timer."""
+    is_last_attempt: bool = False
+    """Whether the timer becomes a dead letter if this attempt fails."""
 
     @property
     def at(self) -> datetime:

@@ -1,30 +1,46 @@
-"""Decodes the attempts and encodes the verdicts of a batch, in the layouts of the WIT package."""
+"""Decodes the attempts and encodes the verdicts of a batch, in the layouts of `logmill:batch`."""
 
+from collections.abc import Callable
 from struct import Struct
 
-from .._convert import U64_MAX, duration_ms
-from .._message import Message
+from .._convert import U64_MAX, Header, duration_ms
+from .._message import NO_OPTIONS, Message, Options
 from .._verdict import DeadLetter, Done, Drop, Retry, Verdict
 from ..keyed import TimeDomain, Timer
 
 _U32 = Struct("<I")
+_I32 = Struct("<i")
 _U64 = Struct("<Q")
 # The end of an attempt. Optional fields are read as signed, so that none is negative. The clocks
-# are skipped: converting all three takes about as long as calling the broker for one.
-_FIELDS = Struct("<IiiIIIQQqq24x")
+# are skipped, since most attempts use at most one of them; `read_clock` converts it on demand.
+_FIELDS = Struct("<HHiiIIIQQqq24x")
 _FIELDS_BYTES = _FIELDS.size
 _NO_BYTES = _U32.pack(0xFFFFFFFF)
 _NO_HEADERS = _U32.pack(0)
+_NO_FLAGS = b"\0"
+# The flags that announce the optional fields of an output.
+_HAS_CREATE_TIME = 1
+_HAS_DELIVER_AT = 2
+_HAS_TTL = 4
+_HAS_IDEMPOTENCY_KEY = 8
 _DOMAINS = {1: TimeDomain.PROCESSING, 2: TimeDomain.EVENT}
 _unpack_fields = _FIELDS.unpack_from
 _pack_u32 = _U32.pack
 _new = object.__new__
+
+# The positions of the clocks, counted from the end of an attempt.
+EVENT_TIME_AT = -24
+WATERMARK_AT = -16
+PROCESSING_TIME_AT = -8
+read_clock: Callable[[bytes, int], tuple[int]] = _U64.unpack_from
+"""Takes an encoded attempt and the position of a clock. The result's only item is the time."""
 
 
 def decode_attempt(data: bytes) -> Message | Timer:
     end = len(data) - _FIELDS_BYTES
     (
         kind,
+        is_last,
         value_size,
         key_size,
         name_size,
@@ -40,7 +56,7 @@ def decode_attempt(data: bytes) -> Message | Timer:
     headers_at = name_at + name_size
     value, key, name = data[:key_at], data[key_at:name_at], data[name_at:headers_at].decode()
     if kind:
-        return Timer(key, name, value, _DOMAINS[kind], time_ms, attempt)
+        return Timer(key, name, value, _DOMAINS[kind], time_ms, attempt, is_last == 1)
     message = _new(Message)
     message.topic = name
     message.partition = partition
@@ -51,6 +67,7 @@ def decode_attempt(data: bytes) -> Message | Timer:
     message.create_time_ms = time_ms
     message.append_time_ms = None if append_ms < 0 else append_ms
     message.attempt = attempt
+    message.is_last_attempt = is_last == 1
     message.first_failed_time_ms = None if failed_ms < 0 else failed_ms
     return message
 
@@ -69,6 +86,7 @@ def encode_verdict(verdict: Verdict) -> bytes:
                 _NO_BYTES if value is None else _pack_u32(len(value)),
                 b"" if value is None else value,
                 _encode_headers(output._headers) if output._headers else _NO_HEADERS,
+                _NO_FLAGS if output._options is NO_OPTIONS else _encode_options(output._options),
             )
         return b"".join(parts)
     if isinstance(verdict, Retry):
@@ -82,19 +100,47 @@ def encode_error(text: str) -> bytes:
     return b"\4" + text.encode()
 
 
-def _encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes:
+def _encode_headers(headers: tuple[Header, ...]) -> bytes:
     parts = [_pack_u32(len(headers))]
     for name, value in headers:
         data = name.encode()
-        parts += (_pack_u32(len(data)), data, _pack_u32(len(value)), value)
+        if value is None:
+            parts += (_pack_u32(len(data)), data, _NO_BYTES)
+        else:
+            parts += (_pack_u32(len(data)), data, _pack_u32(len(value)), value)
     return b"".join(parts)
 
 
-def _decode_headers(data: bytes, at: int, end: int) -> tuple[tuple[str, bytes], ...]:
-    headers = []
+def _encode_options(options: Options) -> bytes:
+    create_time_ms, deliver_at_ms, ttl_ms, idempotency_key = options
+    flags = 0
+    fields = b""
+    if create_time_ms is not None:
+        flags |= _HAS_CREATE_TIME
+        fields += _U64.pack(create_time_ms)
+    if deliver_at_ms is not None:
+        flags |= _HAS_DELIVER_AT
+        fields += _U64.pack(deliver_at_ms)
+    if ttl_ms is not None:
+        flags |= _HAS_TTL
+        fields += _U64.pack(ttl_ms)
+    if idempotency_key is not None:
+        flags |= _HAS_IDEMPOTENCY_KEY
+        fields += _pack_u32(len(idempotency_key)) + idempotency_key
+    return flags.to_bytes(1, "little") + fields
+
+
+def _decode_headers(data: bytes, at: int, end: int) -> tuple[Header, ...]:
+    headers: list[Header] = []
     while at < end:
-        value_at = at + 4 + _U32.unpack_from(data, at)[0]
-        name = data[at + 4 : value_at].decode()
-        at = value_at + 4 + _U32.unpack_from(data, value_at)[0]
-        headers.append((name, data[value_at + 4 : at]))
+        name_end = at + 4 + _U32.unpack_from(data, at)[0]
+        name = data[at + 4 : name_end].decode()
+        value_size = _I32.unpack_from(data, name_end)[0]
+        value_at = name_end + 4
+        if value_size < 0:
+            at = value_at
+            headers.append((name, None))
+        else:
+            at = value_at + value_size
+            headers.append((name, data[value_at:at]))
     return tuple(headers)

@@ -1,57 +1,52 @@
 """The broker's functions, through the generated bindings."""
 
 import importlib
-from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from .. import _trace
-from .._host import unavailable
-from ..http import Request, Secret
+from .._host import Pending, unavailable
+from ..http import CallError, Request, Response, Secret
 from ..idempotency import Position
 from ..keyed import _EVENT, Due
 from ..log import Level
+from .batch import EVENT_TIME_AT, PROCESSING_TIME_AT, WATERMARK_AT, read_clock
 
 
 class _Missing:
     """An interface that the module's world lacks."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, feature: str) -> None:
+        self._feature = feature
 
     def __getattr__(self, name: str) -> Any:
         return self._fail
 
     def _fail(self, *arguments: object) -> NoReturn:
-        raise unavailable(self._name)
+        raise unavailable(self._feature)
 
 
-def interface(name: str) -> Any:
+def interface(name: str, feature: str | None = None) -> Any:
+    """The bindings of an interface. If the world lacks it, each function raises an error that names
+    `feature`, which is the SDK's name for the interface.
+    """
     try:
         return importlib.import_module(f"wit_world.imports.{name}")
     except ModuleNotFoundError:
-        return _Missing(name)
+        return _Missing(feature or name)
 
 
-_log = interface("log")
-_state = interface("state")
+_host = interface("host")
+_state = interface("lane_state", "state")
 _idempotency = interface("idempotency")
 _http = interface("http")
-_keyed = interface("keyed")
-_LEVELS = {level: _log.Level[level.name] for level in Level}
+_keyed = interface("keyed_state", "keyed")
+_IS_STREAM_MODULE = not isinstance(_keyed, _Missing)
+_PERMANENT = _keyed.Lifetime_Permanent() if _IS_STREAM_MODULE else None
+_LEVELS = {level: _host.Level[level.name] for level in Level}
 _NAME_BYTES_MAX = 1 << 10
 # A name of this length is within the limit, since a character has at most 4 bytes.
 _SHORT_NAME_CHARACTERS = _NAME_BYTES_MAX // 4
 _VALUE_BYTES_MAX = 1 << 20
-
-
-@dataclass(slots=True)
-class _Case:
-    """A case of a WIT enum. The bindings only read `value`, which is a slow property in `Enum`."""
-
-    value: int
-
-
-_PROCESSING_CASE, _EVENT_CASE = _Case(0), _Case(1)
 
 
 class StateLimit(Exception):
@@ -66,23 +61,24 @@ def _log_excess(name: str, value: bytes = b"") -> None:
         text = f"a value must have at most {_VALUE_BYTES_MAX} bytes, got {len(value)}"
     else:
         return
-    _log.write(_LEVELS[Level.ERROR], _trace.here(StateLimit(text)))
+    _host.log(_LEVELS[Level.ERROR], _trace.here(StateLimit(text)))
 
 
 class Broker:
     """Implements `Host`."""
 
     def __init__(self) -> None:
-        self.now_ms = interface("clock").now
-        self.random_bytes = interface("random").bytes
+        self.now_ms = _host.now
+        self.random_bytes = _host.random
         self.keyed_scan = _keyed.scan
-        self.event_time_ms = _keyed.event_time
-        self.watermark_ms = _keyed.watermark
-        self.processing_time_ms = _keyed.processing_time
-        self.table_get = interface("tables").get
+        self.table_get = interface("keyed_state", "tables").lookup
+        self.encoded_attempt = b""
+        """The current attempt of a batch, and empty outside of one. Reading a clock from it is much
+        faster than calling the broker.
+        """
 
     def write_log(self, level: Level, text: str) -> None:
-        _log.write(_LEVELS[level], text)
+        _host.log(_LEVELS[level], text)
 
     def state_get(self, key: str) -> Any:
         if len(key) > _SHORT_NAME_CHARACTERS:
@@ -100,14 +96,25 @@ class Broker:
         _state.delete(key)
 
     def claim_key(self, key: str) -> Position | None:
-        seen = getattr(_idempotency.claim_key(key), "value", None)
+        seen = _idempotency.claim(key.encode())
         return None if seen is None else Position(seen.topic, seen.partition, seen.offset)
 
     def http_send(self, request: Request) -> None:
-        headers = [(name, _header_value(value)) for name, value in request.headers]
-        _http.send(
-            _http.Request(request.method, request.url, headers, request.body, request.reply_to)
-        )
+        _http.send(_to_request(request))
+
+    def http_fetch(self, name: str, request: Request, safe: bool) -> Response:
+        progress = _http.fetch(name, _to_request(request), safe)
+        if isinstance(progress, _http.Progress_Pending):
+            raise Pending
+        result = progress.value
+        if isinstance(progress, _http.Progress_Failed):
+            raise CallError(
+                result.reason,
+                status=result.status,
+                may_have_arrived=result.may_have_arrived,
+                name=name,
+            )
+        return Response(result.status, result.body, headers=result.headers)
 
     def keyed_get(self, name: str) -> Any:
         if len(name) > _SHORT_NAME_CHARACTERS:
@@ -115,21 +122,46 @@ class Broker:
         return _keyed.get(name)
 
     def keyed_set(self, name: str, value: bytes, due: Due | None) -> None:
-        raw = None
+        lifetime = _PERMANENT
         if due is not None:
-            time = _EVENT_CASE if due._domain is _EVENT else _PROCESSING_CASE
-            raw = _keyed.Due(time, due._at_ms, bool(due._is_timer))
+            if due._domain is _EVENT:
+                time = _keyed.Due_EventTime(due._at_ms)
+            else:
+                time = _keyed.Due_ProcessingTime(due._at_ms)
+            lifetime = (
+                _keyed.Lifetime_Timer(time) if due._is_timer else _keyed.Lifetime_Expires(time)
+            )
         if len(name) > _SHORT_NAME_CHARACTERS or len(value) > _VALUE_BYTES_MAX:
             _log_excess(name, value)
-        _keyed.set(name, value, raw)
+        _keyed.set(name, value, lifetime)
 
     def keyed_delete(self, name: str) -> None:
         if len(name) > _SHORT_NAME_CHARACTERS:
             _log_excess(name)
         _keyed.delete(name)
 
+    def event_time_ms(self) -> Any:
+        if _IS_STREAM_MODULE and self.encoded_attempt:
+            return read_clock(self.encoded_attempt, EVENT_TIME_AT)[0]
+        return _keyed.get_clocks().event_time
+
+    def watermark_ms(self) -> Any:
+        if _IS_STREAM_MODULE and self.encoded_attempt:
+            return read_clock(self.encoded_attempt, WATERMARK_AT)[0]
+        return _keyed.get_clocks().watermark
+
+    def processing_time_ms(self) -> Any:
+        if _IS_STREAM_MODULE and self.encoded_attempt:
+            return read_clock(self.encoded_attempt, PROCESSING_TIME_AT)[0]
+        return _keyed.get_clocks().processing_time
+
+
+def _to_request(request: Request) -> object:
+    headers = [(name, _header_value(value)) for name, value in request.headers]
+    return _http.Request(request.method, request.url, headers, request.body)
+
 
 def _header_value(value: str | Secret) -> object:
     if isinstance(value, Secret):
-        return _http.HeaderValue_Secret((value.prefix, value.name))
+        return _http.HeaderValue_Secret(_http.Secret(value.name, value.prefix))
     return _http.HeaderValue_Text(value)

@@ -9,6 +9,7 @@ from wit_world.imports import types
 from .. import _call, _host
 from .._config import Config
 from .._convert import duration_ms
+from .._host import Pending
 from .._message import Message, Output
 from .._verdict import DeadLetter, Done, Drop, Retry, Verdict
 from ..keyed import TimeDomain, Timer
@@ -19,6 +20,9 @@ T = TypeVar("T")
 
 _broker = Broker()
 _settle = interface("batch_source").settle
+_keyed = interface("keyed_state")
+# The broker ignores the result of a run whose call is pending.
+_PENDING_VERDICT = batch.encode_error("")
 
 
 class Exports:
@@ -38,13 +42,18 @@ class Exports:
         Exports.module = _attempt(create.__init__, lambda: create(Config(config)))
         stdlib.adopt_logging()
 
-    def handle(self, message: Any) -> object:
+    def handle(self, raw: Any, attempt: Any) -> object:
+        message = _to_message(raw)
+        message.attempt = attempt.number
+        message.is_last_attempt = attempt.is_last
+        message.first_failed_time_ms = attempt.first_failed_time
         handle = self.module.handle
-        return _attempt(handle, lambda: _to_verdict(_call.decide(handle, _to_message(message))))
+        return _attempt(handle, lambda: _to_verdict(_call.decide(handle, message)))
 
     def handle_batch(self, attempt: bytes) -> None:
         handle = self.module.handle
         while attempt:
+            _broker.encoded_attempt = attempt
             input = batch.decode_attempt(attempt)
             handler = handle if type(input) is Message else self.module.on_timer
             try:
@@ -52,14 +61,25 @@ class Exports:
                 if type(result) is not Done:
                     _call.check_verdict(handler, result)
                 verdict = batch.encode_verdict(result)
+            except Pending:
+                verdict = _PENDING_VERDICT
             except BaseException as error:
                 verdict = batch.encode_error(_call.report(error, handler))
             stdlib.end_call()
             attempt = _settle(verdict)
+        _broker.encoded_attempt = b""
 
-    def on_timer(self, raw: Any) -> object:
-        domain = TimeDomain[raw.due.time.name]
-        timer = Timer(raw.key, raw.entry.name, raw.entry.value, domain, raw.due.at, raw.attempt)
+    def on_timer(self, raw: Any, attempt: Any) -> object:
+        is_event_time = isinstance(raw.due, _keyed.Due_EventTime)
+        timer = Timer(
+            key=raw.key,
+            name=raw.entry.name,
+            value=raw.entry.value,
+            domain=TimeDomain.EVENT if is_event_time else TimeDomain.PROCESSING,
+            at_ms=raw.due.value,
+            attempt=attempt.number,
+            is_last_attempt=attempt.is_last,
+        )
         on_timer = self.module.on_timer
         return _attempt(on_timer, lambda: _to_verdict(_call.decide(on_timer, timer)))
 
@@ -77,6 +97,8 @@ class Exports:
 def _attempt(handler: object, call: Callable[[], T]) -> T:
     try:
         return call()
+    except Pending:
+        text = ""
     except BaseException as error:
         text = _call.report(error, handler)
     finally:
@@ -85,22 +107,25 @@ def _attempt(handler: object, call: Callable[[], T]) -> T:
 
 
 def _to_message(raw: Any) -> Message:
+    """Converts a record as for its first attempt, which is all that a router or filter knows."""
     message = Message.__new__(Message)
     message.topic = raw.topic
     message.partition = raw.partition
     message.offset = raw.offset
     message.key = raw.key
     message.value = raw.value
-    message.headers = tuple(raw.headers)
+    message.headers = tuple([(header.name, header.value) for header in raw.headers])
     message.create_time_ms = raw.create_time
     message.append_time_ms = raw.append_time
-    message.attempt = raw.attempt
-    message.first_failed_time_ms = raw.first_failed_time
+    message.attempt = 1
+    message.is_last_attempt = False
+    message.first_failed_time_ms = None
     return message
 
 
 def _to_output(output: Output) -> object:
-    return types.Output(output._topic, output._key, output._value, list(output._headers))
+    headers = [types.Header(name, value) for name, value in output._headers]
+    return types.Output(output._topic, output._key, output._value, headers, *output._options)
 
 
 def _to_verdict(verdict: Verdict) -> object:
@@ -108,7 +133,7 @@ def _to_verdict(verdict: Verdict) -> object:
         return types.Verdict_Done([_to_output(output) for output in verdict.outputs])
     if isinstance(verdict, Retry):
         after_ms = None if verdict.after is None else duration_ms("after", verdict.after)
-        return types.Verdict_Retry(types.RetryRequest(after_ms, verdict.reason))
+        return types.Verdict_Retry(types.Retry(after_ms, verdict.reason))
     if isinstance(verdict, DeadLetter):
         return types.Verdict_DeadLetter(verdict.reason)
     assert isinstance(verdict, Drop)

@@ -60,11 +60,14 @@ def _load() -> None:
         # This only saves time. Importing the project reports a failure.
         with suppress(Exception):
             importlib.import_module(name)
-    read_source = interface("source").read
+    read_source = interface("host").source
 
     def load_project() -> None:
+        source = read_source()
+        if source is None:
+            raise RuntimeError("the component lacks its section logmill:source; build it again")
         with mounted(archive, _PROJECT):
-            _load_project(archive, read_source())
+            _load_project(archive, source)
 
     Exports.load = load_project
     _end_loading()

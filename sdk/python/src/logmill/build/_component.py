@@ -20,8 +20,8 @@ from logmill._guest.main import BatchHandler, Consumer, Filter, Router, Timers
 
 
 def build_incrementally(stage: Stage, bases: Path) -> bytes:
-    """Appends the section of the WIT interface `source` to a *base*: a cached component that has
-    everything but the project.
+    """Appends the section that the WIT function `host.source` returns to a *base*: a cached
+    component that has everything but the project.
     """
     path = bases / f"base-{stage.key}.wasm"
     try:

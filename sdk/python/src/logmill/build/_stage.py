@@ -5,7 +5,7 @@
 | `project/` | the project's files, unless the build is incremental |
 | `source` | likewise, those files and what to import from them, as `marshal` data |
 | `site-packages/` | its dependencies, and the SDK |
-| `wit/` | the WIT package, and the world `python-module` |
+| `wit/` | the WIT package with its `deps/`, and the world `python-module` |
 | `plan.json` | the libraries to import, and the errors for those that are unavailable |
 """
 
@@ -54,12 +54,11 @@ def prepare(root: Path, entry: str, directory: Path, *, is_incremental: bool = F
     files = {file.relative_to(root).as_posix(): file for file in sorted(project.files)}
     # An installer may have linked these files to a cache in a hidden directory.
     sdk = {file.relative_to(_SDK).as_posix(): file for file in walk(_SDK, is_hidden)}
-    wit = {file.name: file for file in walk(_WIT, is_hidden)}
+    wit = {file.relative_to(_WIT).as_posix(): file for file in walk(_WIT, is_hidden)}
     runtime = {name: sdk[name] for name in sdk if not name.startswith(("build/", "testing/"))}
     copy(runtime, site_packages / "logmill")
     copy(wit, directory / "wit")
-    worlds = _worlds(project.module_class) + ["source-loading"] * is_incremental
-    includes = "".join(f"include {world}; " for world in worlds)
+    includes = "".join(f"include {world}; " for world in _worlds(project.module_class))
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
     source = _encode_source(root, project, files)
     unavailable = dependencies.host_only | dependencies.native
@@ -108,4 +107,4 @@ def _worlds(module: type[Module]) -> list[str]:
     if not issubclass(module, Consumer):
         return [f"{kinds[0].lower()}-module"]
     world = "stream-module" if issubclass(module, StreamModule) else "consumer-module"
-    return [world, "batch-calls"]
+    return [world, "logmill:batch/batch-calls@0.1.0"]

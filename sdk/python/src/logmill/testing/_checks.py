@@ -1,16 +1,15 @@
 """The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order."""
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from .._convert import duration_ms
+from .._convert import Header, duration_ms
 from .._message import Output
 from .._verdict import Done, Retry, Verdict
 from ..http import Request, Secret
 from ._lane import Failure
-from ._times import parse_duration_ms, parse_time_ms
 
 _CALL_BYTES_MAX = 34 << 20
 # Applies to the outputs and to the requests of a call separately.
@@ -32,8 +31,6 @@ _OWN_HEADER = re.compile(
 _TOKEN = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _PORTS = {"http": 80, "https": 443}
 
-_Header = tuple[str, bytes]
-
 
 @dataclass(frozen=True)
 class Checks:
@@ -41,7 +38,6 @@ class Checks:
 
     granted: Collection[str] | None
     """The names of the granted outputs; None if all are."""
-    input_headers: Sequence[_Header]
     now_ms: int
 
     def check(self, verdict: Verdict, requests: Sequence[Request]) -> Failure | None:
@@ -55,13 +51,7 @@ class Checks:
             if problem := self._output_problem(output):
                 return Failure("invalid-output", f"output {index} {problem}")
         for request in requests:
-            host = _parse_host(request.url)
-            if problem := _request_problem(request, host):
-                return Failure("invalid-output", f"HTTP request: {problem}")
-            if request.reply_to is not None and (failure := self._check_grant(request.reply_to)):
-                return failure
-            record = _to_record(request, host)
-            if problem := _size_problem(record, record.headers):
+            if problem := request_problem(request):
                 return Failure("invalid-output", f"HTTP request: {problem}")
         return None
 
@@ -75,28 +65,18 @@ class Checks:
             problem = f'output to "{name}" is not granted'
         return Failure("not-granted", f"{problem}; granted topics: {', '.join(granted)}")
 
-    def _is_control(self, header: _Header, name: str) -> bool:
-        """A control header that had no effect in the input has none in its copy."""
-        return header[0] == name and header not in self.input_headers
-
     def _output_problem(self, output: Output) -> str | None:
-        headers = list(output.headers)
-        for name in ("deliver-at", "create-time"):
-            if controls := [each for each in headers if self._is_control(each, name)]:
-                if (at_ms := parse_time_ms(controls[0][1])) is None:
-                    return f"has a bad {name} header; use milliseconds since 1970, or RFC 3339"
-                if name == "deliver-at" and at_ms - self.now_ms > _DELAY_MS_MAX:
-                    return "has a delay of more than 365 days"
-                headers = [each for each in headers if each not in controls]
-        if problem := _size_problem(output, headers):
+        if output.deliver_at_ms is not None and output.deliver_at_ms - self.now_ms > _DELAY_MS_MAX:
+            return "has a delay of more than 365 days"
+        if output.idempotency_key == b"":
+            return "has an empty idempotency key"
+        if problem := _size_problem(output):
             return problem
-        for name, value in headers:
+        for name, _ in output.headers:
             if len(name.encode()) > _HEADER_NAME_BYTES_MAX:
                 return "has a header name longer than 65,535 bytes"
             if name.startswith(("dlq-", "logmill-")):
                 return f'has the header "{name}", which is reserved for the broker'
-            if self._is_control((name, value), "ttl") and parse_duration_ms(value) is None:
-                return "has a bad ttl header; use milliseconds or a duration such as 30s"
         return None
 
 
@@ -111,10 +91,10 @@ def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Fai
     if (count := max(len(outputs), len(requests))) > _CALL_RECORDS_MAX:
         detail = f"a call may have at most {_CALL_RECORDS_MAX} outputs or requests, got {count}"
         return Failure("output-limit", detail)
-    size = sum(_record_bytes(out, out.headers) + len((out.topic or "").encode()) for out in outputs)
+    size = sum(_record_bytes(out) + len((out.topic or "").encode()) for out in outputs)
     # The broker does not count the overhead of a request's headers here.
     size += sum(
-        _record_bytes(record, record.headers) - len(record.headers) * _HEADER_OVERHEAD_BYTES
+        _record_bytes(record) - len(record.headers) * _HEADER_OVERHEAD_BYTES
         for record in map(_to_record, requests)
     )
     if size > _CALL_BYTES_MAX:
@@ -123,25 +103,37 @@ def _check_totals(outputs: Sequence[Output], requests: Sequence[Request]) -> Fai
     return None
 
 
-def _size_problem(output: Output, headers: Sequence[_Header]) -> str | None:
+def _size_problem(output: Output) -> str | None:
     if (value_size := len(output.value or b"")) > _VALUE_BYTES_MAX:
         return f"has {value_size} bytes, at most {_VALUE_BYTES_MAX} are allowed"
-    if (size := _record_bytes(output, headers) - value_size) > _METADATA_BYTES_MAX:
+    if (size := _record_bytes(output) - value_size) > _METADATA_BYTES_MAX:
         return f"has {size} bytes besides its value, at most {_METADATA_BYTES_MAX} are allowed"
-    return f"has more than {_HEADERS_MAX} headers" if len(headers) > _HEADERS_MAX else None
+    if len(_stored_headers(output)) > _HEADERS_MAX:
+        return f"has more than {_HEADERS_MAX} headers"
+    return None
 
 
-def _record_bytes(output: Output, headers: Iterable[_Header]) -> int:
-    """The encoded size of an output with these headers."""
-    size = sum(_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value) for name, value in headers)
-    return _RECORD_OVERHEAD_BYTES + len(output.key or b"") + len(output.value or b"") + size
+def _record_bytes(output: Output) -> int:
+    """The encoded size of an output."""
+    size = _RECORD_OVERHEAD_BYTES + len(output.key or b"") + len(output.value or b"")
+    for name, value in _stored_headers(output):
+        size += _HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value or b"")
+    return size
+
+
+def _stored_headers(output: Output) -> list[Header]:
+    """An output's own headers, and those in which the broker stores two of its fields."""
+    headers = list(output.headers)
+    if output.ttl is not None:
+        headers.append(("ttl", b"%d" % duration_ms("ttl", output.ttl)))
+    if output.idempotency_key is not None:
+        headers.append(("idempotency-key", output.idempotency_key))
+    return headers
 
 
 def _to_record(request: Request, host: str | None = None) -> Output:
     """The record that stores a request."""
     headers = [("http-method", request.method), ("http-url", request.url)]
-    if request.reply_to is not None:
-        headers.append(("http-reply-to", request.reply_to))
     for name, value in request.headers:
         if isinstance(value, Secret):
             headers.append(("http-secret", f"{name}: {value.prefix}${value.name}"))
@@ -150,7 +142,9 @@ def _to_record(request: Request, host: str | None = None) -> Output:
     return Output(request.body, key=host, headers=headers)
 
 
-def _request_problem(request: Request, host: str | None) -> str | None:
+def request_problem(request: Request) -> str | None:
+    """Why the broker would reject a request of `http.send` or `http.fetch`."""
+    host = _parse_host(request.url)
     if not _TOKEN.fullmatch(request.method) or request.method in ("CONNECT", "TRACE"):
         return f'bad method "{request.method}"'
     if host is None:
@@ -164,7 +158,7 @@ def _request_problem(request: Request, host: str | None) -> str | None:
             return f"header {name} is set by the broker; leave it out"
         if re.search(r"[\0-\x08\n-\x1f\x7f]", value.prefix if isinstance(value, Secret) else value):
             return f"header {name} has a control character"
-    return None
+    return _size_problem(_to_record(request, host))
 
 
 def _parse_host(url: str) -> str | None:

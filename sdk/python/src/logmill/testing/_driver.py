@@ -1,25 +1,28 @@
 """Calls a module as one lane of the broker would."""
 
 import copy
-from collections import deque
+import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, timezone
-from typing import Generic, TypeVar
+from functools import partial
+from typing import Generic, TypeAlias, TypeVar
 
 from .. import _call
 from .._config import Config, ConfigValue
-from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime
+from .._convert import Data, duration_ms, time_ms, to_bytes, to_datetime, to_unsigned
+from .._host import Pending
 from .._message import Message, Output
 from .._module import Consumer, Filter, Module, Router, StreamModule
 from .._verdict import Done, Drop, Verdict
-from ..http import Request
+from ..http import CallError, Request, Response
 from ..idempotency import Position
 from ..keyed import TimeDomain, Timer
+from ._calls import CallHistory, Fetch, Run, StoredCall
 from ._checks import Checks
 from ._host import TestHost
 from ._lane import Abort, Attempt, Failure
-from ._reply import Pending, Response
+from ._responses import describe_missing
 from ._sources import EventTime, Sources, event_time_reader
 
 M = TypeVar("M", bound=Module)
@@ -27,6 +30,9 @@ M = TypeVar("M", bound=Module)
 # Later than the event times of most tests, and the start of most windows.
 _START = datetime(2030, 1, 1, tzinfo=timezone.utc)
 _TIMERS_TOPIC = "test.timers"
+
+_InputId: TypeAlias = Position | Timer
+"""Identifies a record or timer in all of its attempts."""
 
 
 @dataclass(frozen=True)
@@ -36,22 +42,26 @@ class Call:
     input: Message | Timer
     result: Verdict | Failure
     requests: tuple[Request, ...] = ()
-    """The HTTP requests that it has sent, if it is done."""
+    """The requests of `http.send`, if the attempt is done."""
+    fetches: tuple[Fetch, ...] = ()
+    """The calls that the attempt has sent, without those whose stored response it has reused."""
 
 
 class TestDriver(Generic[M]):
     """Runs a module of any kind with the broker's rules for verdicts, clocks, timers and limits.
 
-    `on`, `out`, `tables`, `config`, `event_time`, `grace` and `idle` are the settings of
-    `[deploy]`. Without `out`, all outputs are granted. `event_time` may also be a function.
-    To test other settings, such as `idempotency`, use `logmill module test`.
+    `on`, `out`, `tables`, `config`, `event_time`, `grace`, `idle` and `max_attempts` are the
+    settings of `[deploy]`. Without `out`, all outputs are granted. `event_time` may also be a
+    function. `max_attempts` only determines `is_last_attempt`. To test other settings, such as
+    `idempotency`, use `logmill module test`.
 
     - Each source has one partition, and all are read by one lane.
     - Time passes only in `advance`. It starts at `now`, by default 2030-01-01T00:00:00Z.
     - Due timers fire before a method returns: those in processing time first, then by time, key
       and name.
-    - A record or timer that is not done changes nothing, and is not retried until you call `retry`.
-    - The module reads the replies to its requests, but not its outputs.
+    - A record or timer that is not done changes no state, and is retried only by `retry`.
+    - `http.fetch` gets the results from `respond`, and the handler runs again after each call.
+    - The module does not read its own outputs.
     - Outputs and requests are checked as in the broker, but all hosts and secrets are granted.
     - A router's result is `Done` with its outputs; a filter's is `Done()` or a `Drop`.
     """
@@ -69,6 +79,7 @@ class TestDriver(Generic[M]):
         event_time: EventTime | None = None,
         grace: timedelta = timedelta(0),
         idle: timedelta = timedelta(0),
+        max_attempts: int = 5,
         now: datetime | int = _START,
         seed: int = 0,
     ) -> None:
@@ -76,6 +87,9 @@ class TestDriver(Generic[M]):
             raise TypeError("on, out and tables must be lists of topics, got str")
         if not isinstance(module, type) or not issubclass(module, (Consumer, Router, Filter)):
             raise TypeError(f"module must be the class of a module, got {module!r}")
+        if to_unsigned("max_attempts", max_attempts, 32) == 0:
+            raise ValueError("max_attempts must be at least 1, got 0")
+        self._max_attempts = max_attempts
         self.host = TestHost(now=now, seed=seed)
         """Has the log, the claims and the state; for a consumer, that of the source last read."""
         self._imports = self.host._imports
@@ -87,12 +101,14 @@ class TestDriver(Generic[M]):
         self._sources = Sources(
             on, self._lane.now_ms, duration_ms("grace", grace), duration_ms("idle", idle)
         )
-        self._granted = None
-        if out is not None:
-            self._granted = {each.partition("=")[0]: each.rpartition("=")[2] for each in out}
+        self._granted = (
+            None if out is None else dict.fromkeys(each.partition("=")[0] for each in out)
+        )
         self._states: dict[str, dict[str, bytes]] = {}
         self._timers_fired = 0
-        self._pending: deque[Pending] = deque()
+        self._seeds = random.Random(seed)
+        self._histories: dict[_InputId, CallHistory] = {}
+        """The history of each record or timer whose last attempt has failed."""
         self._outputs: list[Output] = []
         self._calls: list[Call] = []
         with self.host:
@@ -143,7 +159,8 @@ class TestDriver(Generic[M]):
 
     def retry(self, input: Message | Timer | None = None) -> Verdict | Failure:
         """Makes the next attempt at the input of an earlier call, by default the latest that was
-        not done. It sees the current clocks, like a redriven dead letter.
+        not done. It sees the current clocks, like a redriven dead letter, and must repeat the
+        pinned calls of earlier attempts.
         """
         if input is None:
             inputs = [call.input for call in self._calls if not isinstance(call.result, Done)]
@@ -158,32 +175,18 @@ class TestDriver(Generic[M]):
             message.first_failed_time_ms = message.append_time_ms
         return self._run(message)
 
-    def respond(self, response: Response) -> None:
-        """Responds to the oldest pending request.
+    def respond(self, name: str, result: Response | CallError) -> None:
+        """Supplies the result of a later `http.fetch`, so call this before `send`. A final `*` in
+        `name` matches any rest.
 
-        A success becomes an output to its `reply_to`, which the module also handles if that is one
-        of its sources. After a status that the broker retries, the request is still pending; after
-        any other, it has no reply.
+        A call that is sent takes the oldest unused result for its name, or else the last used one
+        again. If there is none, the test fails. A status that the broker retries (408, 425, 429 or
+        5xx) stands for exhausted retries, and becomes a `CallError`.
         """
-        if not self._pending:
-            raise ValueError("no HTTP request awaits a response")
-        if response.is_retried or not (reply := self._pending.popleft().reply(response)):
-            return
-        self._outputs.append(reply)
-        name = reply.topic or ""
-        topic = (self._granted or {}).get(name, name)
-        if topic in self._sources:
-            now_ms = self._lane.now_ms
-            message = Message(reply.value, key=reply.key, headers=reply.headers, create_time=now_ms)
-            self.send(topic, message)
-
-    @property
-    def pending_requests(self) -> list[Request]:
-        """The requests of done calls that await a response, oldest first."""
-        return [pending.request for pending in self._pending]
+        self.host.respond(name, result)
 
     def take_outputs(self) -> list[Output]:
-        """Returns and clears the outputs of done calls, and the replies.
+        """Returns and clears the outputs of done attempts.
 
         Raises `AssertionError` if an attempt has failed since the last `take_calls`, so that a test
         cannot overlook it.
@@ -242,6 +245,8 @@ class TestDriver(Generic[M]):
             self._calls.append(self._call_timer(*due))
 
     def _call_record(self, message: Message) -> Call:
+        if isinstance(self.module, Consumer) and message.attempt >= self._max_attempts:
+            message.is_last_attempt = True
         now_ms = self._lane.now_ms
         try:
             own_ms = self._read_event_time(message) if self._read_event_time else now_ms
@@ -252,65 +257,128 @@ class TestDriver(Generic[M]):
         if not isinstance(self.module, StreamModule):
             first = {} if self._states else self.host.state
             self.host.state = self._states.setdefault(message.topic, first)
-        position = Position(message.topic, 0, message.offset or 0)
         event_ms = self._lane.clock_ms(TimeDomain.EVENT) if own_ms is None else own_ms
-        call = self._attempt(message, Attempt(message.key, event_ms), position)
+        call = self._attempt(message, partial(Attempt, message.key, event_ms))
         if own_ms is not None:
             self._sources.observe(message.topic, own_ms, message.append_time_ms or 0)
         self._raise_watermark(self._sources.watermark_ms(now_ms))
         return call
 
     def _call_timer(self, timer: Timer, depth: int) -> Call:
+        timer = replace(timer, is_last_attempt=timer.attempt >= self._max_attempts)
         is_event = timer.domain is TimeDomain.EVENT
         event_ms = timer.at_ms if is_event else self._lane.clock_ms(TimeDomain.EVENT)
-        position = Position(_TIMERS_TOPIC, 0, self._timers_fired)
-        self._timers_fired += 1
-        return self._attempt(timer, Attempt(timer.key, event_ms, timer, depth), position)
+        return self._attempt(timer, partial(Attempt, timer.key, event_ms, timer, depth))
 
-    def _attempt(self, input: Message | Timer, attempt: Attempt, position: Position) -> Call:
-        """Calls the module, and keeps or discards its effects."""
+    def _attempt(self, input: Message | Timer, new_attempt: Callable[[], Attempt]) -> Call:
+        """Runs the handler until it has the results of all its calls, and applies the verdict."""
+        history = self._history_of(input)
+        history.begin_attempt()
+        first_request = len(self.host.requests)
+
+        while True:
+            run = Run(history, new_attempt(), self._lane.now_ms)
+            result = self._run_handler(input, run)
+            if run.pending is None:
+                break
+            self._send_call(history, run.pending)
+
+        if isinstance(result, (Done, Drop)):
+            self._commit_claims(run.claims, history.position)
+            del self._histories[_id_of(input)]
+        elif history.pinned_calls():
+            self._commit_claims(sorted(history.held_claims), history.position)
+        else:
+            self._release_claims(history)
+
+        if isinstance(result, Done):
+            self._outputs += result.outputs
+        return Call(input, result, tuple(self.host.requests[first_request:]), tuple(history.sent))
+
+    def _history_of(self, input: Message | Timer) -> CallHistory:
+        """The history from the earlier attempts at a record or timer, or else a new one."""
+        id = _id_of(input)
+        if input.attempt == 1 or id not in self._histories:
+            if isinstance(id, Position):
+                position = id
+            else:
+                position = Position(_TIMERS_TOPIC, 0, self._timers_fired)
+                self._timers_fired += 1
+            self._histories[id] = CallHistory(position, self._seeds.getrandbits(64))
+        return self._histories[id]
+
+    def _send_call(self, history: CallHistory, call: StoredCall) -> None:
+        result = self._imports.responses.take(call.fetch.name)
+        if result is None:
+            raise AssertionError(describe_missing(call.fetch.name))
+        self.host.fetches.append(call.fetch)
+        history.store(call, result)
+
+    def _commit_claims(self, keys: Iterable[str], owner: Position) -> None:
+        for key in keys:
+            if key not in self.host.claimed:
+                self.host.claimed[key] = owner
+                self.host.claims.append(key)
+
+    def _release_claims(self, history: CallHistory) -> None:
+        """Releases the claims that earlier attempts have kept for a call that was pinned."""
+        for key in history.held_claims:
+            if self.host.claimed.get(key) == history.position:
+                del self.host.claimed[key]
+                self.host.claims.remove(key)
+        history.held_claims.clear()
+
+    def _run_handler(self, input: Message | Timer, run: Run) -> Verdict | Failure:
+        """Runs the handler once. Its changes and requests are undone unless it is done, and its log
+        lines too if a call is pending.
+        """
         host = self.host
         state = dict(host.state)
-        claims = len(host.claims)
         first_request = len(host.requests)
-        result = self._call_module(input, attempt)
-        requests = tuple(host.requests[first_request:])
+        first_log_line = len(host.log)
+
+        result = self._call_module(input, run)
+        if isinstance(result, (Done, Drop)):
+            result = run.check_completion() or result
         if isinstance(result, Verdict):
-            headers = input.headers if isinstance(input, Message) else ()
-            checks = Checks(self._granted, headers, self._lane.now_ms)
-            result = checks.check(result, requests) or result
-        if not isinstance(result, (Done, Drop)):
-            del host.claims[claims:]
-        host.claimed.update(dict.fromkeys(host.claims[claims:], position))
-        if not isinstance(result, Done):
+            checks = Checks(self._granted, self._lane.now_ms)
+            result = checks.check(result, host.requests[first_request:]) or result
+
+        if run.pending or not isinstance(result, Done):
             host.state.clear()
             host.state.update(state)
             del host.requests[first_request:]
-            self._lane.undo(attempt)
-            return Call(input, result)
-        self._outputs += result.outputs
-        for index, request in enumerate(requests):
-            number = first_request + index
-            self._pending.append(Pending(request, position, attempt.key, index, number))
-        return Call(input, result, requests)
+            self._lane.undo(run.attempt)
+        if run.pending:
+            del host.log[first_log_line:]
+        return result
 
-    def _call_module(self, input: Message | Timer, attempt: Attempt) -> Verdict | Failure:
+    def _call_module(self, input: Message | Timer, run: Run) -> Verdict | Failure:
         handler, call = _method(self.module, copy.copy(input))
         result: Verdict | Failure
-        self._imports.attempt = attempt
+        self._imports.run = run
+        self._imports.reseed(run.history.seed)
         try:
             with self.host:
                 try:
                     result = call()
                 except KeyboardInterrupt:
                     raise
+                except Pending:
+                    result = Failure("error", "")
                 except Abort as error:
                     result = Failure("trap", str(error))
                 except BaseException as error:
                     result = Failure("error", _call.report(error, handler), error)
         finally:
-            self._imports.attempt = None
-        return attempt.failure or result
+            self._imports.run = None
+        return run.attempt.failure or result
+
+
+def _id_of(input: Message | Timer) -> _InputId:
+    if isinstance(input, Timer):
+        return replace(input, attempt=1, is_last_attempt=False)
+    return Position(input.topic, 0, input.offset or 0)
 
 
 def _method(module: Module, input: Message | Timer) -> tuple[object, Callable[[], Verdict]]:

@@ -11,11 +11,13 @@ import time_machine
 from .. import _entropy, _host
 from .._convert import U64_MAX, Data, time_ms, to_bytes, to_datetime, to_random_count
 from .._module import Consumer, Module, StreamModule
-from ..http import Request
+from ..http import CallError, Request, Response
 from ..idempotency import Position
 from ..keyed import Due, Entry, TimeDomain
 from ..log import Handler, Level
-from ._lane import KEY_BYTES_MAX, NAME_BYTES_MAX, Attempt, Lane
+from ._calls import Fetch, Run
+from ._lane import KEY_BYTES_MAX, NAME_BYTES_MAX, Abort, Attempt, Lane
+from ._responses import Responses, deliver, describe_missing
 
 
 class TestHost:
@@ -23,6 +25,8 @@ class TestHost:
 
     The clock and the seed also apply to `time.time`, `datetime.now`, `random`, `secrets` and
     `uuid`, and `logging` writes to the log. The host ignores verdicts: it keeps all changes.
+    `http.fetch` returns the result from `respond` at once, so the handler runs only once. Use a
+    `TestDriver` to check that the handler can run again.
     """
 
     __test__ = False
@@ -42,11 +46,12 @@ class TestHost:
         self.claims: list[str] = []
         """The keys that were claimed for the first time, in order."""
         self.requests: list[Request] = []
-        """The HTTP requests so far, in order."""
+        """The requests of `http.send` so far, in order."""
+        self.fetches: list[Fetch] = []
+        """The calls that `http.fetch` has sent so far, in order."""
         self.log: list[tuple[Level, str]] = []
         """The log so far."""
         self._imports = Imports(self, time_ms("now", now), seed)
-        self._seeds = random.Random(seed)
         self._undo: ExitStack | None = None
 
     @property
@@ -57,8 +62,16 @@ class TestHost:
     @now.setter
     def now(self, now: datetime) -> None:
         self._imports.lane.now_ms = time_ms("now", now)
-        if self._undo:
-            self._traveler.move_to(self.now)
+        self._update_clock()
+
+    def respond(self, name: str, result: Response | CallError) -> None:
+        """Supplies the result of a later `http.fetch`. A final `*` in `name` matches any rest.
+
+        A call takes the oldest unused result for its name, or else the last used one again. If
+        there is none, the test fails. A status that the broker retries (408, 425, 429 or 5xx)
+        stands for exhausted retries, and becomes a `CallError`.
+        """
+        self._imports.responses.add(name, result)
 
     def take_log(self) -> list[tuple[Level, str]]:
         """Returns and clears the log."""
@@ -71,12 +84,13 @@ class TestHost:
         with ExitStack() as undo:
             undo.callback(setattr, _host, "current", _host.current)
             _host.current = self._imports
-            self._traveler = undo.enter_context(time_machine.travel(self.now, tick=False))
+            now = to_datetime(self._imports.now_ms())
+            self._traveler = undo.enter_context(time_machine.travel(now, tick=False))
             undo.enter_context(_entropy.redirect(self._imports.random_bytes))
             undo.callback(_entropy.forget)
             _entropy.forget()
             undo.callback(random.setstate, random.getstate())
-            random.seed(self._seeds.getrandbits(64))
+            random.seed(self._imports.stdlib_seeds.getrandbits(64))
             handler = Handler()
             undo.callback(logging.root.removeHandler, handler)
             logging.root.addHandler(handler)
@@ -89,23 +103,41 @@ class TestHost:
         undo, self._undo = self._undo, None
         if undo:
             undo.close()
+        if (name := self._imports.unanswered_call) is not None:
+            self._imports.unanswered_call = None
+            raise AssertionError(describe_missing(name))
+
+    def _update_clock(self) -> None:
+        """Sets the standard library's clock to the time that the module sees."""
+        if self._undo:
+            self._traveler.move_to(to_datetime(self._imports.now_ms()))
 
 
 class Imports:
-    """Implements `Host`. A driver sets `kind` and `attempt`."""
+    """Implements `Host`. A driver sets `kind` and `run`."""
 
     def __init__(self, host: TestHost, now_ms: int, seed: int) -> None:
         self.lane = Lane(now_ms)
         self.kind: type[Module] = StreamModule
-        self.attempt: Attempt | None = None
+        self.run: Run | None = None
+        self.responses = Responses()
+        self.unanswered_call: str | None = None
+        """The name of a call without a supplied result. It fails the test when the host exits, so
+        that the module cannot catch the error.
+        """
         self._host = host
+        self.reseed(seed)
+
+    def reseed(self, seed: int) -> None:
+        """Restarts all random numbers."""
         self._random = seed
+        self.stdlib_seeds = random.Random(seed)
 
     def write_log(self, level: Level, text: str) -> None:
         self._host.log.append((level, text))
 
     def now_ms(self) -> int:
-        return self.lane.now_ms
+        return self.run.now_ms() if self.run else self.lane.now_ms
 
     def random_bytes(self, count: int) -> bytes:
         """SplitMix64, one byte per step, as in the Rust SDK."""
@@ -119,6 +151,8 @@ class Imports:
 
     def state_get(self, key: str) -> bytes | None:
         self._check_state_key(key)
+        if self.run and issubclass(self.kind, StreamModule):
+            self.run.has_read_shared_state = True
         return self._host.state.get(key)
 
     def state_set(self, key: str, value: bytes) -> None:
@@ -131,13 +165,28 @@ class Imports:
 
     def claim_key(self, key: str) -> Position | None:
         self._require(Consumer, "idempotency")
-        if key not in self._host.claimed and key not in self._host.claims:
-            self._host.claims.append(key)
-        return self._host.claimed.get(key)
+        owner = self._host.claimed.get(key)
+        if owner is None:
+            claims = self.run.claims if self.run else self._host.claims
+            if key not in claims:
+                claims.append(key)
+        elif self.run and owner == self.run.history.position:
+            return None
+        return owner
 
     def http_send(self, request: Request) -> None:
         self._require(Consumer, "http")
         self._host.requests.append(request)
+
+    def http_fetch(self, name: str, request: Request, safe: bool) -> Response:
+        self._require(Consumer, "http")
+        fetch = Fetch(name, request, safe)
+        if self.run is None:
+            return self._fetch_at_once(fetch)
+        try:
+            return self.run.fetch(fetch)
+        finally:
+            self._host._update_clock()
 
     def keyed_get(self, name: str) -> bytes | None:
         return self.lane.get(self._stream_attempt(), name)
@@ -163,30 +212,43 @@ class Imports:
         return self.lane.now_ms
 
     def table_get(self, topic: str, key: bytes) -> bytes | None:
-        attempt = self._stream_attempt("tables")
+        run = self._stream_run("tables")
+        attempt = run.attempt
         attempt.check_size("a key", len(key), KEY_BYTES_MAX)
         if topic not in self.lane.tables:
             attempt.fail(
                 "not-granted", f'looks up "{topic}", which is not a table of the deployment'
             )
-        return self.lane.tables[topic].get(key)
+        return run.read_row(topic, key, self.lane.tables[topic].get(key))
+
+    def _fetch_at_once(self, fetch: Fetch) -> Response:
+        result = self.responses.take(fetch.name)
+        if result is None:
+            if self.unanswered_call is None:
+                self.unanswered_call = fetch.name
+            raise Abort(describe_missing(fetch.name))
+        self._host.fetches.append(fetch)
+        return deliver(fetch.name, result)
 
     def _require(self, kind: type[Module], interface: str) -> None:
         if not issubclass(self.kind, kind):
             raise _host.unavailable(interface)
 
-    def _stream_attempt(self, interface: str = "keyed") -> Attempt:
+    def _stream_run(self, interface: str) -> Run:
         self._require(StreamModule, interface)
-        if self.attempt is None:
+        if self.run is None:
             raise RuntimeError("entries and tables need a record or timer of a TestDriver")
-        return self.attempt
+        return self.run
+
+    def _stream_attempt(self) -> Attempt:
+        return self._stream_run("keyed").attempt
 
     def _check_state_key(self, key: str) -> None:
         self._require(Consumer, "state")
-        if self.attempt:
-            self.attempt.check_size("a key", len(key.encode()), NAME_BYTES_MAX)
+        if self.run:
+            self.run.attempt.check_size("a key", len(key.encode()), NAME_BYTES_MAX)
 
     def _count_change(self, key: str, value: bytes) -> None:
         self._check_state_key(key)
-        if self.attempt:
-            self.attempt.count_change(f"state {key}", len(key.encode()), value)
+        if self.run:
+            self.run.attempt.count_change(f"state {key}", len(key.encode()), value)

@@ -46,7 +46,7 @@ class _Stored(NamedTuple):
 
 @dataclass
 class Attempt:
-    """The call in progress."""
+    """The effects and limits of the attempt in progress. Each of its runs starts with a new one."""
 
     key: bytes | None
     event_time_ms: int

@@ -1,4 +1,4 @@
-"""Parses times and durations in headers as the broker does."""
+"""Parses event times as the broker does."""
 
 import re
 from datetime import datetime
@@ -6,23 +6,14 @@ from datetime import datetime
 from .. import json
 from .._convert import U64_MAX, time_ms
 
-_UNITS = {b"": 1, b"ms": 1, b"s": 1000, b"m": 60_000, b"h": 3_600_000, b"d": 86_400_000}
 _RFC_3339 = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:[0-5]\d)")
-
-
-def parse_duration_ms(data: bytes) -> int | None:
-    """Parses milliseconds, or a duration such as `30s`."""
-    match = re.fullmatch(rb"0*(\d{1,20})([a-z]*)", data)
-    if not match or match[2] not in _UNITS:
-        return None
-    ms = int(match[1]) * _UNITS[match[2]]
-    return ms if ms <= U64_MAX else None
 
 
 def parse_time_ms(data: bytes) -> int | None:
     """Parses milliseconds since the Unix epoch, or a time in RFC 3339."""
-    if data.isdigit():
-        return parse_duration_ms(data)
+    if number := re.fullmatch(rb"0*(\d{1,20})", data):
+        ms = int(number[1])
+        return ms if ms <= U64_MAX else None
     if not _RFC_3339.fullmatch(data):
         return None
     # A leap second counts as the second before it.
