@@ -1,6 +1,6 @@
 /** Puts a bundle and a JavaScript engine into a component of the module's world. */
 
-import { mkdtemp, readFile, realpath, rm, writeFile } from "node:fs/promises";
+import { cp, mkdtemp, readFile, realpath, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
@@ -13,6 +13,8 @@ import { BuildError, TOOLS, WIT, findTool, importTool } from "./project.mjs";
 /** @import { Kind } from "./inspect.mjs" */
 
 const TOOL = "@bytecodealliance/componentize-js";
+const WORLD = "javascript-module";
+const BATCH_WORLD = "logmill:batch/batch-calls@0.1.0";
 
 /**
  * Connects a bundle to the bindings. Its lines must not move, so everything else follows it.
@@ -27,17 +29,19 @@ export function toScript({ polyfills, code }) {
 }
 
 /**
- * The WIT package, with a world for the kind of module and its additions.
+ * Copies the WIT packages to a new directory, and adds the world for a kind of module.
  *
+ * @param {string} directory
  * @param {Kind} kind
- * @param {string[]} additions
  */
-async function createWorld(kind, additions) {
+async function writeWit(directory, kind) {
+  const worlds = [`${kind}-module`];
+  if (kind === "consumer" || kind === "stream") worlds.push(BATCH_WORLD);
+  const includes = worlds.map((name) => `include ${name};`).join(" ");
+
+  await cp(join(WIT, "deps"), join(directory, "deps"), { recursive: true, dereference: true });
   const wit = await readFile(join(WIT, "module.wit"), "utf8");
-  const batches = kind === "router" || kind === "filter" ? [] : ["batch-calls"];
-  const includes = [`${kind}-module`, ...batches, ...additions].map((name) => `include ${name};`);
-  const name = "javascript-module";
-  return { name, wit: `${wit}\nworld ${name} { ${includes.join(" ")} }\n` };
+  await writeFile(join(directory, "module.wit"), `${wit}\nworld ${WORLD} { ${includes} }\n`);
 }
 
 /**
@@ -66,10 +70,9 @@ function explain(message, map) {
  * @param {string} script exports `connect`
  * @param {Bundle["map"]} map
  * @param {Kind} kind
- * @param {string[]} additions further worlds
  * @returns {Promise<Uint8Array>}
  */
-export async function componentize(script, map, kind, additions = []) {
+export async function componentize(script, map, kind) {
   const tool = await importTool(TOOL);
   const engine = patchEngine(
     await readFile(join(findTool(TOOL), "lib", "starlingmonkey_embedding.wasm")),
@@ -84,16 +87,15 @@ export async function componentize(script, map, kind, additions = []) {
   try {
     const sourcePath = join(directory, BUNDLE);
     await writeFile(sourcePath, script);
-    const world = await createWorld(kind, additions);
-    const witPath = join(directory, "module.wit");
-    await writeFile(witPath, world.wit);
+    const witPath = join(directory, "wit");
+    await writeWit(witPath, kind);
     const enginePath = join(directory, "engine.wasm");
     await writeFile(enginePath, engine);
     const { component } = await tool.componentize({
       sourcePath,
       engine: enginePath,
       witPath,
-      worldName: world.name,
+      worldName: WORLD,
       disableFeatures: ["http", "fetch-event"],
     });
     return component;

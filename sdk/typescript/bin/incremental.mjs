@@ -19,7 +19,7 @@ const SECTION = "logmill:source";
 /**
  * The script of a base, which runs in the engine. Its only export is `init`, which adds the others.
  *
- * @param {import("../src/runtime/core.js").Core & { source: { read(): number } }} core
+ * @param {import("../src/runtime/core.js").Core} core
  */
 function connect(core) {
   /** @type {any} */
@@ -45,11 +45,13 @@ function connect(core) {
     },
   };
   async function load() {
-    const list = core.source.read();
-    const [address = 0, length] = new Uint32Array(core.memory.buffer, list, 2);
+    const option = core.host.source();
+    const [isSome] = new Uint8Array(core.memory.buffer, option, 1);
+    if (!isSome) throw new Error("the component has no section logmill:source");
+    const [address = 0, length] = new Uint32Array(core.memory.buffer, option + 4, 2);
     const source = new TextDecoder().decode(new Uint8Array(core.memory.buffer, address, length));
     core.free(address);
-    core.free(list);
+    core.free(option);
     await (0, eval)(source)((/** @type {unknown} */ value) => (shared = value));
   }
   return exports;
@@ -65,9 +67,7 @@ export async function buildIncrementally({ polyfills, code, map }, kind, directo
   for (const file of ownFiles()) hash.update(await readFile(file));
   const path = join(directory, `base-${hash.digest("hex").slice(0, 32)}.wasm`);
   const base = await readBase(path).catch(async () => {
-    const built = await componentize(`${polyfills}\nexport ${connect}`, map, kind, [
-      "source-loading",
-    ]);
+    const built = await componentize(`${polyfills}\nexport ${connect}`, map, kind);
     await mkdir(directory, { recursive: true });
     await writeFile(`${path}.${process.pid}`, built);
     await rename(`${path}.${process.pid}`, path);

@@ -1,6 +1,6 @@
 /** Finds the project's tools and the SDK's own files. */
 
-import { existsSync, readFileSync, readdirSync, realpathSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync, realpathSync, statSync } from "node:fs";
 import { dirname, join, sep } from "node:path";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
@@ -84,8 +84,9 @@ export function packageName(specifier) {
 
 /** The builder's files and the WIT, which are not part of the bundle. */
 export function ownFiles() {
-  const files = [join(SDK, "bin"), WIT].flatMap((directory) =>
-    readdirSync(directory).map((name) => realpathSync(join(directory, name))),
-  );
-  return files.filter((path) => !isInstalled(path));
+  const paths = [join(SDK, "bin"), WIT].flatMap((directory) => {
+    const names = readdirSync(directory, { recursive: true, encoding: "utf8" });
+    return names.map((name) => realpathSync(join(directory, name)));
+  });
+  return paths.filter((path) => statSync(path).isFile() && !isInstalled(path));
 }

@@ -24,7 +24,7 @@ export function toBytes(what: string, data: Data): Bytes {
   return (typeof data === "string" ? encoder.encode(data) : data) as Bytes;
 }
 
-export function byteLength(data: Data | undefined): number {
+export function byteLength(data: Data | null | undefined): number {
   return (typeof data === "string" ? encoder.encode(data) : data)?.length ?? 0;
 }
 
@@ -72,6 +72,11 @@ export function toText(what: string, bytes: Uint8Array): string {
   } catch {
     throw new TypeError(`${what} is not UTF-8`);
   }
+}
+
+/** Returns a string with one character for each byte. */
+export function toLatin1(bytes: Uint8Array): string {
+  return Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
 }
 
 const SURROGATE = /[\ud800-\udfff]/;

@@ -38,6 +38,11 @@ export function checkInteger(what: string, value: unknown, min = 0): number {
   return value as number;
 }
 
+export function checkBoolean(what: string, value: unknown): boolean {
+  if (typeof value !== "boolean") throw mismatch(what, "a boolean", value);
+  return value;
+}
+
 export function checkChoice<T extends string>(what: string, value: T, choices: readonly T[]): T {
   if (!choices.includes(value)) throw mismatch(what, `one of ${choices.join(", ")}`, value);
   return value;

@@ -24,6 +24,28 @@ export interface ConsumerHost {
   delete(key: string): void;
   claimKey(key: string): Claim;
   send(request: HttpRequest): void;
+  fetch(name: string, request: HttpRequest, isSafe: boolean): Progress;
+}
+
+/** The state of an HTTP call. After `pending`, the host discards the run of the handler. */
+export type Progress = { readonly kind: "pending" } | CallResult;
+
+export type CallResult = Responded | Failed;
+
+/** The final response to an HTTP call. The names of its headers are in lowercase. */
+export interface Responded {
+  readonly kind: "responded";
+  readonly status: number;
+  readonly headers: readonly (readonly [string, Bytes])[];
+  readonly body: Bytes;
+}
+
+/** An HTTP call that has no final response. `CallError` describes the fields. */
+export interface Failed {
+  readonly kind: "failed";
+  readonly reason: string;
+  readonly status: number | undefined;
+  readonly mayHaveArrived: boolean;
 }
 
 export interface StreamHost {

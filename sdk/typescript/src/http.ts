@@ -1,9 +1,10 @@
-/** Lets a consumer send HTTP requests. */
+/** Lets a consumer make HTTP requests. */
 
 import { type Data, checkData } from "./bytes.js";
-import { checkFields, checkString, mismatch } from "./check.js";
+import { checkBoolean, checkFields, checkString, mismatch } from "./check.js";
 import { consumerHost } from "./host.js";
 import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "./message.js";
+import { CallError, HttpResponse } from "./response.js";
 
 /** A header value that the broker fills in. The module never sees the secret. */
 export interface Secret {
@@ -19,11 +20,15 @@ export interface RequestOptions {
   body?: Data | undefined;
   /** The body, to be written as JSON. The `content-type` then defaults to `application/json`. */
   json?: unknown;
+}
+
+/** The optional parts of a call. */
+export interface FetchOptions extends RequestOptions {
   /**
-   * An alias or topic that receives the response: its body becomes the record's value, and its
-   * status the header `http-status`.
+   * Whether the request has no effect on its receiver, so that the broker may repeat or change it
+   * freely. The default is true for GET and HEAD, and false for all other methods.
    */
-  replyTo?: string | undefined;
+  safe?: boolean | undefined;
 }
 
 /** A request that a module has sent. */
@@ -32,8 +37,10 @@ export interface HttpRequest {
   readonly url: string;
   readonly headers: readonly (readonly [string, string | Secret])[];
   readonly body: Data;
-  readonly replyTo: string | undefined;
 }
+
+const SEND_FIELDS = ["headers", "body", "json"];
+const FETCH_FIELDS = [...SEND_FIELDS, "safe"];
 
 function checkHeader(name: string, value: string | Secret): string | Secret {
   if (typeof value === "string") return value;
@@ -46,23 +53,31 @@ function checkHeader(name: string, value: string | Secret): string | Secret {
   };
 }
 
-function send(method: string, url: string | URL, options: RequestOptions = {}): void {
-  checkFields("a request", options, ["headers", "body", "json", "replyTo"]);
+function toRequest(method: string, url: string | URL, options: RequestOptions): HttpRequest {
   checkJsonField("a request", options, "body");
-  const { json, replyTo } = options;
+  const { json } = options;
   const headers = headerPairs(options.headers).map(
     ([name, value]) => [name, checkHeader(name, value)] as const,
   );
   if (json !== undefined && !headers.some(([name]) => name.toLowerCase() === "content-type")) {
     headers.push(["content-type", "application/json"]);
   }
-  consumerHost("HTTP").send({
+  return {
     method: checkString("a method", method),
     url: url instanceof URL ? url.href : checkString("a URL", url),
     headers,
     body: checkData("a body", valueOrJson("body", options.body, json) ?? ""),
-    replyTo: replyTo === undefined ? replyTo : checkString("replyTo", replyTo),
-  });
+  };
+}
+
+function isSafeMethod(method: string): boolean {
+  const uppercase = method.toUpperCase();
+  return uppercase === "GET" || uppercase === "HEAD";
+}
+
+function send(method: string, url: string | URL, options: RequestOptions = {}): void {
+  checkFields("a request", options, SEND_FIELDS);
+  consumerHost("HTTP").send(toRequest(method, url, options));
 }
 
 function sender(method: string): (url: string | URL, options?: RequestOptions) => void {
@@ -70,16 +85,53 @@ function sender(method: string): (url: string | URL, options?: RequestOptions) =
 }
 
 /**
- * Queues HTTP requests. The broker sends them once the verdict done is durable, and retries with the
- * same `idempotency-key` header until the receiver responds. Any other verdict discards them. The
+ * Makes HTTP requests. The broker sends each at least once: it retries after a timeout, a lost
+ * connection and the statuses 408, 425, 429 and 5xx, with the same `idempotency-key` header. The
  * deployment grants hosts with `--allow-http`; any other host fails the attempt as `not-granted`.
  */
 export const http = {
-  /** Queues a request with any method. */
+  /**
+   * Makes a call, and returns its response. Rejects with a `CallError` if it has none. The name has
+   * 1 to 128 bytes, and identifies the call within its record or timer.
+   *
+   * **The handler runs again from its start after each response.** While the result is unknown, the
+   * promise never settles. The broker discards that run, sends the request, and calls the handler
+   * again; this function then returns the stored result. So build the same request in each run.
+   *
+   * A call that is not `safe` is *pinned* unless it certainly had no effect. Every later run, also
+   * of a later attempt, must repeat it with the same name, method, URL and body, and gets its stored
+   * response. Otherwise the record becomes the dead letter `call-changed`.
+   */
+  async fetch(
+    name: string,
+    method: string,
+    url: string | URL,
+    options: FetchOptions = {},
+  ): Promise<HttpResponse> {
+    checkString("the name of a call", name);
+    checkFields("a call", options, FETCH_FIELDS);
+    const request = toRequest(method, url, options);
+    const { safe = isSafeMethod(method) } = options;
+
+    const progress = consumerHost("HTTP").fetch(name, request, checkBoolean("safe", safe));
+    // A shared promise would keep each run that has ever awaited it in memory.
+    if (progress.kind === "pending") return new Promise(() => {});
+    if (progress.kind === "responded") return new HttpResponse(progress);
+    const { reason, status, mayHaveArrived } = progress;
+    throw new CallError(reason, { call: name, status, mayHaveArrived });
+  },
+
+  /**
+   * Queues a request, which the broker sends once the verdict done is durable. Any other verdict
+   * discards it. Returns nothing; to get the response, use `http.fetch`.
+   */
   send,
-  get: sender("GET"),
+  /** Queues a POST request, as `http.send` does. Returns nothing; to get the response, use `http.fetch`. */
   post: sender("POST"),
+  /** Queues a PUT request, as `http.send` does. Returns nothing; to get the response, use `http.fetch`. */
   put: sender("PUT"),
+  /** Queues a PATCH request, as `http.send` does. Returns nothing; to get the response, use `http.fetch`. */
   patch: sender("PATCH"),
+  /** Queues a DELETE request, as `http.send` does. Returns nothing; to get the response, use `http.fetch`. */
   delete: sender("DELETE"),
 };

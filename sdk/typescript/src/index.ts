@@ -5,11 +5,18 @@
 
 export type { Data } from "./bytes.js";
 export { Config } from "./config.js";
-export { type HttpRequest, type RequestOptions, type Secret, http } from "./http.js";
+export {
+  type FetchOptions,
+  type HttpRequest,
+  type RequestOptions,
+  type Secret,
+  http,
+} from "./http.js";
 export { type Schema, ValidationError } from "./json.js";
 export { type Header, type HeadersInit, Message, type MessageInit } from "./message.js";
 export { Consumer, Filter, type ModuleClass, Router, StreamModule } from "./module.js";
 export type { Output } from "./output.js";
+export { CallError, type CallErrorOptions, type HttpResponse } from "./response.js";
 export {
   type Claim,
   type Level,

@@ -4,11 +4,15 @@ import { type Bytes, type Data, toBytes, toText, tryText } from "./bytes.js";
 import { checkFields, mismatch } from "./check.js";
 import { type Schema, parse, stringify, validate } from "./json.js";
 
-/** A name and its value. Names can repeat and keep their order. */
-export type Header = readonly [name: string, value: Bytes];
+/**
+ * A name and its value. Names can repeat and keep their order. Only Kafka clients can distinguish a
+ * null value from an empty one.
+ */
+export type Header = readonly [name: string, value: Bytes | null];
 
 /** Headers by name, or as pairs if a name repeats. */
-export type HeadersInit<V = Data> = Readonly<Record<string, V>> | Iterable<readonly [string, V]>;
+export type HeadersInit<V = Data | null> =
+  Readonly<Record<string, V>> | Iterable<readonly [string, V]>;
 
 /** The fields of a record in a test. By default, it is the first of the topic `test`, at time 0. */
 export interface MessageInit {
@@ -24,6 +28,7 @@ export interface MessageInit {
   createTimeMs?: number | undefined;
   appendTimeMs?: number | undefined;
   attempt?: number | undefined;
+  isLastAttempt?: boolean | undefined;
   firstFailedTimeMs?: number | undefined;
 }
 
@@ -38,6 +43,7 @@ const FIELDS = [
   "createTimeMs",
   "appendTimeMs",
   "attempt",
+  "isLastAttempt",
   "firstFailedTimeMs",
 ];
 
@@ -55,8 +61,10 @@ export class Message {
   declare readonly createTimeMs: number;
   /** When the broker appended the record; undefined for a router. */
   declare readonly appendTimeMs: number | undefined;
-  /** 1 for the first attempt. */
+  /** 1 for the first attempt. Waiting for the response to `http.fetch` does not begin a new one. */
   declare readonly attempt: number;
+  /** Whether the deployment's attempts are used up if this one fails. False for a router or filter. */
+  declare readonly isLastAttempt: boolean;
   /** When the first attempt failed; undefined in the first. */
   declare readonly firstFailedTimeMs: number | undefined;
 
@@ -71,11 +79,12 @@ export class Message {
     this.value = value === undefined ? undefined : toBytes("a value", value);
     this.headers = headerPairs(init.headers).map(([name, data]) => [
       name,
-      toBytes(`header ${name}`, data),
+      data === null ? data : toBytes(`header ${name}`, data),
     ]);
     this.createTimeMs = init.createTimeMs ?? 0;
     this.appendTimeMs = "appendTimeMs" in init ? init.appendTimeMs : 0;
     this.attempt = init.attempt ?? 1;
+    this.isLastAttempt = init.isLastAttempt ?? false;
     this.firstFailedTimeMs =
       init.firstFailedTimeMs ?? (this.attempt > 1 ? this.createTimeMs : undefined);
   }
@@ -105,16 +114,16 @@ export class Message {
     return tryText(this.key);
   }
 
-  /** Returns the first header of this name as text; undefined if there is none, or it is not UTF-8. */
+  /** Returns the first header of this name as text; undefined if there is none, or it is null or not UTF-8. */
   headerText(name: string): string | undefined {
     return tryText(this.header(name));
   }
 
-  /** Returns the value of the first header of this name. */
+  /** Returns the value of the first header of this name; undefined if there is none, or it is null. */
   header(name: string): Bytes | undefined {
     const { headers } = this;
     for (let index = 0; index < headers.length; index++) {
-      if (headers[index]![0] === name) return headers[index]![1];
+      if (headers[index]![0] === name) return headers[index]![1] ?? undefined;
     }
     return undefined;
   }

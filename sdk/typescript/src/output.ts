@@ -13,40 +13,57 @@ export interface Output {
   value?: Data | undefined;
   /** The value, to be written as JSON. Unless the output has a `value`, it must not be set to undefined. */
   json?: unknown;
-  /** Names that begin with `dlq-` or `logmill-` are reserved for the broker, and rejected. */
+  /**
+   * Headers never delay, expire or deduplicate the output; the fields below do. Names that begin with
+   * `dlq-` or `logmill-` are reserved for the broker, and rejected.
+   */
   headers?: HeadersInit | undefined;
   /** Delays delivery until this Unix time, at most 365 days after the call. */
   deliverAtMs?: number | undefined;
   /** The create time, as a Unix time. By default `deliverAtMs`, or else the time of the input. */
   createTimeMs?: number | undefined;
+  /** The time to live, after which queues and modules skip the output. It is not inherited from the input. */
+  ttlMs?: number | undefined;
+  /** A topic with a dedupe window stores only the first record with this key. It must not be empty. */
+  idempotencyKey?: Data | undefined;
 }
 
-/** An output whose fields are valid, with `json` in its value and its times in its headers. */
+/** An output whose fields are valid, with `json` in its value. */
 export interface CheckedOutput {
   readonly topic: string | undefined;
   readonly key: Data | undefined;
   readonly value: Data | undefined;
-  readonly headers: readonly (readonly [string, Data])[];
+  readonly headers: readonly (readonly [string, Data | null])[];
+  createTimeMs?: number;
+  deliverAtMs?: number;
+  ttlMs?: number;
+  idempotencyKey?: Data;
 }
 
-const FIELDS = ["topic", "key", "value", "json", "headers", "deliverAtMs", "createTimeMs"];
+const FIELDS = [
+  "topic",
+  "key",
+  "value",
+  "json",
+  "headers",
+  "deliverAtMs",
+  "createTimeMs",
+  "ttlMs",
+  "idempotencyKey",
+];
 
 export function checkOutput(output: Output): CheckedOutput {
   checkFields("an output", output, FIELDS);
-  const { topic, key, json, deliverAtMs, createTimeMs } = output;
+  const { topic, key, json, createTimeMs, deliverAtMs, ttlMs, idempotencyKey } = output;
   if (json === undefined) checkJsonField("an output", output, "value");
   const value = json === undefined ? output.value : valueOrJson("value", output.value, json);
   const headers = output.headers === undefined ? [] : headerPairs(output.headers);
   for (let index = 0; index < headers.length; index++) {
-    checkData(`header ${headers[index]![0]}`, headers[index]![1]);
+    const header = headers[index]!;
+    if (header[1] !== null) checkData(`header ${header[0]}`, header[1]);
   }
-  if (deliverAtMs !== undefined) {
-    headers.push(["deliver-at", String(checkInteger("deliverAtMs", deliverAtMs))]);
-  }
-  if (createTimeMs !== undefined) {
-    headers.push(["create-time", String(checkInteger("createTimeMs", createTimeMs))]);
-  }
-  return {
+
+  const checked: CheckedOutput = {
     topic: topic === undefined ? topic : checkString("the topic of an output", topic),
     key: key === undefined ? key : checkData("the key of an output", key),
     value:
@@ -55,6 +72,13 @@ export function checkOutput(output: Output): CheckedOutput {
         : checkData("the value of an output", value),
     headers,
   };
+  if (createTimeMs !== undefined) checked.createTimeMs = checkInteger("createTimeMs", createTimeMs);
+  if (deliverAtMs !== undefined) checked.deliverAtMs = checkInteger("deliverAtMs", deliverAtMs);
+  if (ttlMs !== undefined) checked.ttlMs = checkInteger("ttlMs", ttlMs);
+  if (idempotencyKey !== undefined) {
+    checked.idempotencyKey = checkData("idempotencyKey", idempotencyKey);
+  }
+  return checked;
 }
 
 /** Checks the result of a router. */
@@ -66,9 +90,10 @@ export function checkRoutes(outputs: unknown): CheckedOutput[] {
   return checked;
 }
 
-/** The bytes of an output's topic, key, value and headers. */
-export function outputBytes({ topic, key, value, headers }: CheckedOutput): number {
+/** The bytes of an output's topic, key, value, headers and idempotency key. */
+export function outputBytes({ topic, key, value, headers, idempotencyKey }: CheckedOutput): number {
   let bytes = byteLength(topic) + byteLength(key) + byteLength(value);
+  if (idempotencyKey !== undefined) bytes += byteLength(idempotencyKey);
   for (let index = 0; index < headers.length; index++) {
     bytes += byteLength(headers[index]![0]) + byteLength(headers[index]![1]);
   }

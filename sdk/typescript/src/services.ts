@@ -24,7 +24,7 @@ export const log = {
 
 /** The time of the call. `Date` shows it too. */
 export const clock = {
-  /** Returns milliseconds since the Unix epoch. The time does not advance during a call. */
+  /** Returns milliseconds since the Unix epoch. During an attempt, the time moves only when `http.fetch` returns. */
   nowMs(): number {
     return callHost("the clock").nowMs();
   },
@@ -120,7 +120,8 @@ const CLAIM_KEY_BYTES_MAX = 1 << 10;
 export const idempotency = {
   /**
    * Claims a key of 1 byte to 1 KiB for this record. The claim is committed with the verdict done or
-   * drop. Keys are shared by all topics and partitions of the deployment.
+   * drop. It is also held from the first unsafe `http.fetch` on, for as long as that call may have had
+   * an effect. Keys are shared by all topics and partitions of the deployment.
    *
    * If another record in flight claims the same key, the broker aborts the call without counting an
    * attempt, and repeats it once that record has its outcome.

@@ -9,6 +9,6 @@ export {
   TestDriver,
 } from "./testing/driver.js";
 export { type HostOptions, type LogLine, TestHost } from "./testing/host.js";
-export type { TestOutput, TestRequest } from "./testing/readable.js";
-export type { TestResponse } from "./testing/reply.js";
+export type { TestFetch, TestOutput, TestRequest } from "./testing/readable.js";
+export type { TestResponse } from "./testing/responses.js";
 export type { EventTime } from "./testing/sources.js";

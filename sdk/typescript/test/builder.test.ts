@@ -23,7 +23,7 @@ const COMPONENTIZE = {
   [`${TOOL}/package.json`]: '{ "main": "index.mjs" }',
   [`${TOOL}/index.mjs`]: `import { readFileSync } from "node:fs";
     export const componentize = ({ witPath, sourcePath }) => ({
-      component: readFileSync(witPath, "utf8").match(/{ (include .*;) }\\n$/)[1] + "\\n" + readFileSync(sourcePath),
+      component: readFileSync(witPath + "/module.wit", "utf8").match(/{ (include .*;) }\\n$/)[1] + "\\n" + readFileSync(sourcePath),
     });`,
 };
 
@@ -75,7 +75,7 @@ test("a named export selects the world, and the inputs are the files that were r
     "node_modules/dep/index.js": "globalThis.dep = 1;",
   });
   const { component, inputs } = build(root, "index.ts:Ledger");
-  expect(component).toMatch(/^include stream-module; include batch-calls;\n/);
+  expect(component).toMatch(/^include stream-module; include logmill:batch\/batch-calls@0.1.0;\n/);
   expect(component).not.toContain(root);
   const own = ["base.json", "index.ts", "ledger.ts", "package.json", "tsconfig.json"];
   const installed = [`${LINK}/package.json`, "node_modules/dep/index.js"];
@@ -84,7 +84,12 @@ test("a named export selects the world, and the inputs are the files that were r
   );
   expect(inputs).toEqual(
     expect.arrayContaining(
-      ["bin/build.mjs", "src/verdict.ts", "../../wit/module.wit"].map((name) => join(SDK, name)),
+      [
+        "bin/build.mjs",
+        "src/verdict.ts",
+        "../../wit/module.wit",
+        "../../wit/deps/batch/batch.wit",
+      ].map((name) => join(SDK, name)),
     ),
   );
 });
@@ -298,7 +303,9 @@ test("a vendored SDK builds", () => {
     }
     link(join(root, "vendor"), join(root, LINK));
   });
-  expect(build(root).component).toMatch(/^include consumer-module; include batch-calls;\n/);
+  expect(build(root).component).toMatch(
+    /^include consumer-module; include logmill:batch\/batch-calls@0.1.0;\n/,
+  );
 });
 
 test("the tarball installs, builds, has types and runs in plain Node", () => {
@@ -315,7 +322,7 @@ test("the tarball installs, builds, has types and runs in plain Node", () => {
     );
   });
   expect(build(root, "index.js").component).toMatch(
-    /^include consumer-module; include batch-calls;\n/,
+    /^include consumer-module; include logmill:batch\/batch-calls@0.1.0;\n/,
   );
   expect(execFileSync(process.execPath, ["check.js"], { cwd: root, encoding: "utf8" })).toBe(
     "done\n",

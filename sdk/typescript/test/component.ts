@@ -6,7 +6,7 @@ import { createContext, runInContext } from "node:vm";
 import { buildSync } from "esbuild";
 
 import type { createExports } from "../src/runtime/component.js";
-import type { Address, Core } from "../src/runtime/core.js";
+import type { Address, Core, FlatMessage } from "../src/runtime/core.js";
 
 const [bundle] = buildSync({
   stdin: {
@@ -44,10 +44,13 @@ export class Engine {
       this.allocated.delete(address);
     },
     runEventLoop() {},
-    log: { write: (_, ...text) => void this.log.push(this.read(...text)) },
-    clock: { now: () => 0n },
-    random: { bytes: (count) => this.words(...this.list("r".repeat(count))) },
-    state: {
+    host: {
+      log: (_, ...text) => void this.log.push(this.read(...text)),
+      now: () => 0n,
+      random: (count) => this.words(...this.list("r".repeat(count))),
+      source: () => this.words(0),
+    },
+    laneState: {
       get: (...key) => {
         const value = this.state.get(this.read(...key));
         return value === undefined ? this.words(0) : this.words(1, ...this.list(value));
@@ -56,8 +59,16 @@ export class Engine {
         void this.state.set(this.read(key, keyBytes), this.read(...value)),
       delete() {},
     },
-    idempotency: { claimKey: () => this.words(0) },
-    http: { send() {} },
+    idempotency: { claim: () => this.words(0) },
+    http: { send() {}, fetch: () => this.words(0) },
+    keyedState: {
+      get: () => this.words(0),
+      set() {},
+      delete() {},
+      scan: () => this.words(0, 0),
+      lookup: () => this.words(0),
+      getClocks: () => this.words(1, 0, 2, 0, 3, 0),
+    },
   };
 
   /** Loads a class. It can call `lose`, which stands for a rejection that the engine reports. */
@@ -103,6 +114,9 @@ export class Engine {
     return this.read(this.memory.readInt32LE(at), this.memory.readInt32LE(at + 4));
   }
 }
+
+/** A message whose lists are empty and whose options are none. */
+export const EMPTY_MESSAGE: FlatMessage = [0, 0, 0, 0, 0n, 0, 0, 0, 0, 0, 0, 0, 0, 0n, 0, 0n];
 
 export function u32(...values: number[]): string {
   return Buffer.from(Int32Array.from(values).buffer).toString("latin1");

@@ -2,6 +2,7 @@ import {
   Codec,
   Config,
   Consumer,
+  Due,
   Filter,
   Message,
   Router,
@@ -135,11 +136,53 @@ test("a module cannot catch a limit", async () => {
   expect((await failure(() => Verdict.done(output, output, output))).reason).toBe("output-limit");
 });
 
-test("a control header that is copied from the input is not checked", async () => {
-  const driver = drive(({ headers }) => Verdict.done({ headers }));
-  const headers = { ttl: "forever", "deliver-at": "noon" };
-  expect((await driver.send("in", { headers })).kind).toBe("done");
+test("an output has typed fields, and headers of the same names are plain data", async () => {
+  const fields = { createTimeMs: 1, deliverAtMs: 2, ttlMs: 3, idempotencyKey: "k" };
+  const headers = { ttl: "forever", "deliver-at": "noon", "idempotency-key": "" };
+  const driver = drive(() => Verdict.done(fields, { headers }));
+  await driver.send("in", {});
+  expect(driver.takeOutputs()).toStrictEqual([fields, { headers: Object.entries(headers) }]);
 });
+
+test("an idempotency key must not be empty, and a delay is at most 365 days", async () => {
+  const driver = drive((message) => Verdict.done(message.json<object>()), { nowMs: 0 });
+  const yearMs = 365 * 86_400_000;
+  expect((await driver.send("in", { json: { deliverAtMs: yearMs } })).kind).toBe("done");
+  for (const json of [{ deliverAtMs: yearMs + 1 }, { idempotencyKey: "" }]) {
+    expect(await driver.send("in", { json })).toMatchObject({ reason: "invalid-output" });
+  }
+});
+
+test("a copy of the headers keeps a null value", async () => {
+  const headers = { null: null, empty: "" };
+  expect(new Message({ headers }).header("null")).toBeUndefined();
+  const driver = drive((message) => Verdict.done({ headers: message.headers }));
+  await driver.send("in", { headers });
+  expect(driver.takeOutputs()).toEqual([{ headers: Object.entries(headers) }]);
+});
+
+test.each([
+  [undefined, 5],
+  [1, 1],
+])(
+  "with maxAttempts %s, attempt %i at a record or timer is the last",
+  async (maxAttempts, last) => {
+    function handle(message: Message): Verdict {
+      if (!message.isLastAttempt) return Verdict.retry("early");
+      keyed.set("timer", "", Due.timer("processing", 0));
+      return Verdict.done({ value: `record ${message.attempt}` });
+    }
+    const driver = drive(handle, {
+      maxAttempts,
+      onTimer: ({ isLastAttempt, attempt }) =>
+        isLastAttempt ? Verdict.done({ value: `timer ${attempt}` }) : Verdict.retry("early"),
+    });
+    await driver.send("in", { key: "k" });
+    for (let count = 0; count < 2 * (last - 1); count++)
+      await driver.retry(driver.takeCalls().at(-1)!);
+    expect(driver.takeOutputs()).toEqual([{ value: `record ${last}` }, { value: `timer ${last}` }]);
+  },
+);
 
 test("a test cannot overlook a failure or a missing await", async () => {
   const driver = drive((message) => message.json());
@@ -209,7 +252,8 @@ test("the body of a request is read as text or JSON", async () => {
     return Verdict.done();
   });
   await driver.send("in", {});
-  const [first, second] = driver.pendingRequests();
+  const [first, second] = driver.takeRequests();
+  expect(driver.takeRequests()).toEqual([]);
   expect([first!.text(), first!.json()]).toEqual(["[1]", [1]]);
   expect(() => first!.json(z.string())).toThrow("Invalid input");
   expect(() => second!.json()).toThrow("the body is not UTF-8");

@@ -2,13 +2,12 @@
 
 import { expect, test } from "vitest";
 
-import { Engine } from "./component.js";
+import { EMPTY_MESSAGE, Engine } from "./component.js";
 
 /** Each export returns the text of its error, or else whether the record matches. */
 function load(members: string) {
   const engine = new Engine();
   const exports = engine.load("Filter", members);
-  const [message] = engine.list("\0".repeat(112));
   function call(write: (result: number) => void): string | boolean {
     const result = engine.allocate(12);
     write(result);
@@ -17,7 +16,7 @@ function load(members: string) {
   return {
     log: engine.log,
     init: () => call((result) => exports.init(0, 0, result)),
-    matches: () => call((result) => exports.matches(message, result)),
+    matches: () => call((result) => exports.matches(...EMPTY_MESSAGE, result)),
   };
 }
 

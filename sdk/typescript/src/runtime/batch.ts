@@ -1,5 +1,6 @@
-/** The attempts and verdicts of the batch call, in the layouts that `wit/module.wit` defines. */
+/** The attempts and verdicts of the batch call, in the layouts that `wit/deps/batch/batch.wit` defines. */
 
+import type { Host } from "../host.js";
 import { type Header, Message } from "../message.js";
 import { Timer } from "../stream/keyed.js";
 import type { Verdict } from "../verdict.js";
@@ -10,6 +11,8 @@ import {
   append,
   appendSized,
   appendU32,
+  appendU64,
+  appendU8,
   beginVerdict,
   free,
   heap,
@@ -25,15 +28,37 @@ const EVENT_TIMER = 2;
 /** Follows the kinds of verdicts. */
 const ERROR = 4;
 
+/** The flags of an output's optional fields. */
+const HAS_CREATE_TIME = 1;
+const HAS_DELIVER_AT = 2;
+const HAS_TTL = 4;
+const HAS_IDEMPOTENCY_KEY = 8;
+
 /** An aligned copy of the fields. An index is much faster than a method of a `DataView`. */
 const fields = new Int32Array(FIELDS_BYTES / 4);
 const fieldBytes = new Uint8Array(fields.buffer);
 const wideFields = new BigUint64Array(fields.buffer);
 
+/** Returns a host that reads the clocks from the fields of the current attempt, which saves an import. */
+export function withAttemptClocks(host: Host): Host {
+  if (!host.stream) return host;
+  return {
+    ...host,
+    stream: {
+      ...host.stream,
+      eventTimeMs: () => Number(wideFields[7]),
+      watermarkMs: () => Number(wideFields[8]),
+      processingTimeMs: () => Number(wideFields[9]),
+    },
+  };
+}
+
 /** Converts and frees an attempt. It skips the checks of the constructors. */
 export function takeAttempt(address: Address, length: number): Message | Timer {
   const end = address + length - FIELDS_BYTES;
   fieldBytes.set(new Uint8Array(memory, end, FIELDS_BYTES));
+  const kind = fields[0]! & 0xffff;
+  const isLastAttempt = fields[0]! >> 16 === 1;
   const valueBytes = fields[1]!;
   const keyBytes = fields[2]!;
   const nameBytes = fields[3]!;
@@ -42,7 +67,7 @@ export function takeAttempt(address: Address, length: number): Message | Timer {
   const key = keyBytes === NONE ? undefined : heap.slice(at, (at += keyBytes));
   const name = readText(at, nameBytes);
   const input: unknown =
-    fields[0] === RECORD
+    kind === RECORD
       ? {
           __proto__: Message.prototype,
           topic: name,
@@ -54,6 +79,7 @@ export function takeAttempt(address: Address, length: number): Message | Timer {
           createTimeMs: Number(wideFields[4]),
           appendTimeMs: fields[11] === NONE ? undefined : Number(wideFields[5]),
           attempt: fields[4]! >>> 0,
+          isLastAttempt,
           firstFailedTimeMs: fields[13] === NONE ? undefined : Number(wideFields[6]),
         }
       : {
@@ -61,9 +87,10 @@ export function takeAttempt(address: Address, length: number): Message | Timer {
           key,
           name,
           value,
-          domain: fields[0] === EVENT_TIMER ? "event" : "processing",
+          domain: kind === EVENT_TIMER ? "event" : "processing",
           atMs: Number(wideFields[4]),
           attempt: fields[4]! >>> 0,
+          isLastAttempt,
         };
   free(address);
   return input as Message | Timer;
@@ -74,9 +101,9 @@ function readHeaders(at: Address, end: Address): Header[] {
   while (at < end) {
     const nameBytes = view.getInt32(at, true);
     const name = readText(at + 4, nameBytes);
-    const valueAt = at + nameBytes + 8;
-    at = valueAt + view.getInt32(valueAt - 4, true);
-    headers.push([name, heap.slice(valueAt, at)]);
+    at += nameBytes + 8;
+    const valueBytes = view.getInt32(at - 4, true);
+    headers.push([name, valueBytes === NONE ? null : heap.slice(at, (at += valueBytes))]);
   }
   return headers;
 }
@@ -85,25 +112,34 @@ function readHeaders(at: Address, end: Address): Header[] {
 export function putVerdict(verdict: Verdict): void {
   beginVerdict(VERDICTS[verdict.kind]);
   if (verdict.kind !== "done") {
-    if (verdict.kind === "retry") {
-      const { afterMs } = verdict;
-      appendU32(afterMs === undefined ? NONE : afterMs % 2 ** 32);
-      appendU32(afterMs === undefined ? NONE : Math.floor(afterMs / 2 ** 32));
-    }
+    if (verdict.kind === "retry") appendU64(verdict.afterMs ?? NONE);
     append(verdict.reason);
     return;
   }
   const { outputs } = verdict;
   for (let index = 0; index < outputs.length; index++) {
-    const { topic, key, value, headers } = outputs[index]!;
+    const { topic, key, value, headers, createTimeMs, deliverAtMs, ttlMs, idempotencyKey } =
+      outputs[index]!;
     appendSized(topic);
     appendSized(key);
     appendSized(value);
     appendU32(headers.length);
     for (let header = 0; header < headers.length; header++) {
       appendSized(headers[header]![0]);
-      appendSized(headers[header]![1]);
+      appendSized(headers[header]![1] ?? undefined);
     }
+
+    let flags = 0;
+    if (createTimeMs !== undefined) flags |= HAS_CREATE_TIME;
+    if (deliverAtMs !== undefined) flags |= HAS_DELIVER_AT;
+    if (ttlMs !== undefined) flags |= HAS_TTL;
+    if (idempotencyKey !== undefined) flags |= HAS_IDEMPOTENCY_KEY;
+    appendU8(flags);
+    if (flags === 0) continue;
+    if (createTimeMs !== undefined) appendU64(createTimeMs);
+    if (deliverAtMs !== undefined) appendU64(deliverAtMs);
+    if (ttlMs !== undefined) appendU64(ttlMs);
+    if (idempotencyKey !== undefined) appendSized(idempotencyKey);
   }
 }
 

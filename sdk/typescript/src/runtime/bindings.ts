@@ -5,15 +5,19 @@ import { Config } from "../config.js";
 import { type Header, Message } from "../message.js";
 import type { CheckedOutput } from "../output.js";
 import type { Verdict } from "../verdict.js";
-import type { Address } from "./core.js";
+import type { Address, FlatMessage } from "./core.js";
 import {
+  PAIR_BYTES,
   allocate,
   heap,
   readU64,
   storeData,
   storeList,
+  takeBytes,
   takeBytesAt,
-  takePairs,
+  takeList,
+  takeListAt,
+  takeText,
   takeTextAt,
   view,
 } from "./memory.js";
@@ -22,15 +26,16 @@ import {
 export const VERDICTS = { done: 0, retry: 1, "dead-letter": 2, drop: 3 };
 
 /** The sizes of an `output` and a `header`. */
-const OUTPUT_BYTES = 44;
-const HEADER_BYTES = 16;
+const OUTPUT_BYTES = 112;
+const HEADER_BYTES = 20;
 
 export function takeConfig(address: Address, count: number): Config {
   return new Config(
-    takePairs(address, count, (at) => [takeTextAt(at), takeTextAt(at + 8)] as const),
+    takeList(address, count, PAIR_BYTES, (at) => [takeTextAt(at), takeTextAt(at + 8)] as const),
   );
 }
 
+/** Converts the arguments of `handle`, which are in memory: a `message`, and at byte 88 an `attempt`. */
 export function takeMessage(at: Address): Message {
   // This runs for each record, so it skips the checks of the constructor.
   return {
@@ -40,16 +45,35 @@ export function takeMessage(at: Address): Message {
     offset: heap[at + 16] ? readU64(at + 24) : undefined,
     key: heap[at + 32] ? takeBytesAt(at + 36) : undefined,
     value: heap[at + 44] ? takeBytesAt(at + 48) : undefined,
-    headers: takePairs(view.getInt32(at + 56, true), view.getInt32(at + 60, true), takeHeader),
+    headers: takeListAt(at + 56, HEADER_BYTES, takeHeader),
     createTimeMs: readU64(at + 64),
     appendTimeMs: heap[at + 72] ? readU64(at + 80) : undefined,
     attempt: view.getUint32(at + 88, true),
+    isLastAttempt: heap[at + 92] !== 0,
     firstFailedTimeMs: heap[at + 96] ? readU64(at + 104) : undefined,
   } as unknown as Message;
 }
 
+/** Converts the argument of `route` or `matches`. Further arguments may follow it. */
+export function takeFlatMessage(flat: readonly [...FlatMessage, ...unknown[]]): Message {
+  return {
+    __proto__: Message.prototype,
+    topic: takeText(flat[0], flat[1]),
+    partition: flat[2] >>> 0,
+    offset: flat[3] ? Number(flat[4]) : undefined,
+    key: flat[5] ? takeBytes(flat[6], flat[7]) : undefined,
+    value: flat[8] ? takeBytes(flat[9], flat[10]) : undefined,
+    headers: takeList(flat[11], flat[12], HEADER_BYTES, takeHeader),
+    createTimeMs: Number(flat[13]),
+    appendTimeMs: flat[14] ? Number(flat[15]) : undefined,
+    attempt: 1,
+    isLastAttempt: false,
+    firstFailedTimeMs: undefined,
+  } as unknown as Message;
+}
+
 function takeHeader(at: Address): Header {
-  return [takeTextAt(at), takeBytesAt(at + 8)];
+  return [takeTextAt(at), heap[at + 8] ? takeBytesAt(at + 12) : null];
 }
 
 export function storeBoolean(at: Address, value: boolean): void {
@@ -61,8 +85,7 @@ export function storeVerdict(at: Address, verdict: Verdict): void {
   if (verdict.kind === "done") {
     storeOutputs(at + 8, verdict.outputs);
   } else if (verdict.kind === "retry") {
-    storeBoolean(at + 8, verdict.afterMs !== undefined);
-    view.setBigUint64(at + 16, BigInt(verdict.afterMs ?? 0), true);
+    storeOptionalU64(at + 8, verdict.afterMs);
     storeData(at + 24, verdict.reason);
   } else {
     storeData(at + 8, verdict.reason);
@@ -77,19 +100,31 @@ export function storeOutputs(at: Address, outputs: readonly CheckedOutput[]): vo
   }
 }
 
-function storeOutput(at: Address, { topic, key, value, headers }: CheckedOutput): void {
-  storeOptional(at, topic);
-  storeOptional(at + 12, key);
-  storeOptional(at + 24, value);
+function storeOutput(at: Address, output: CheckedOutput): void {
+  storeOptional(at, output.topic);
+  storeOptional(at + 12, output.key);
+  storeOptional(at + 24, output.value);
+
+  const { headers } = output;
   const list = allocate(HEADER_BYTES * headers.length);
   storeList(at + 36, list, headers.length);
   for (let index = 0; index < headers.length; index++) {
     storeData(list + HEADER_BYTES * index, headers[index]![0]);
-    storeData(list + HEADER_BYTES * index + 8, headers[index]![1]);
+    storeOptional(list + HEADER_BYTES * index + 8, headers[index]![1] ?? undefined);
   }
+
+  storeOptionalU64(at + 48, output.createTimeMs);
+  storeOptionalU64(at + 64, output.deliverAtMs);
+  storeOptionalU64(at + 80, output.ttlMs);
+  storeOptional(at + 96, output.idempotencyKey);
 }
 
 function storeOptional(at: Address, data: Data | undefined): void {
-  storeBoolean(at, data !== undefined);
+  heap[at] = data === undefined ? 0 : 1;
   if (data !== undefined) storeData(at + 4, data);
+}
+
+function storeOptionalU64(at: Address, value: number | undefined): void {
+  heap[at] = value === undefined ? 0 : 1;
+  if (value !== undefined) view.setBigUint64(at + 8, BigInt(value), true);
 }

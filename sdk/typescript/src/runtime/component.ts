@@ -5,9 +5,16 @@ import type { Host } from "../host.js";
 import type { Message } from "../message.js";
 import { type ModuleClass, kindOf } from "../module.js";
 import { Timer } from "../stream/keyed.js";
-import { putError, putVerdict, takeAttempt } from "./batch.js";
-import { storeBoolean, storeOutputs, storeVerdict, takeConfig, takeMessage } from "./bindings.js";
-import type { Address, Core } from "./core.js";
+import { putError, putVerdict, takeAttempt, withAttemptClocks } from "./batch.js";
+import {
+  storeBoolean,
+  storeOutputs,
+  storeVerdict,
+  takeConfig,
+  takeFlatMessage,
+  takeMessage,
+} from "./bindings.js";
+import type { Address, Core, FlatMessage } from "./core.js";
 import { type Handler, checkInstance, handle, matches, onTimer, route } from "./handlers.js";
 import { toHost } from "./imports.js";
 import {
@@ -23,7 +30,7 @@ import {
   trimBuffer,
   view,
 } from "./memory.js";
-import { createRunner } from "./promises.js";
+import { SUSPENDED, createRunner } from "./promises.js";
 import { describe } from "./trace.js";
 
 /** The offset of the value in a `result`. A verdict has a `u64`, and therefore a wider alignment. */
@@ -34,6 +41,7 @@ const VERDICT_OFFSET = 8;
 export function createExports(moduleClass: ModuleClass, core: Core) {
   const kind = kindOf("the module", moduleClass);
   const handling = toHost(core);
+  const batching = withAttemptClocks(handling);
   const idle: Host = { log: handling.log };
   const run = createRunner(core.runEventLoop, idle);
   let module: object;
@@ -45,6 +53,7 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
 
   /** Logs an exception, and returns the text for the failed attempt. */
   function report(thrown: unknown): string {
+    if (thrown === SUSPENDED) return "";
     const { complete, detail } = describe(thrown);
     idle.log("error", complete);
     return detail;
@@ -62,14 +71,14 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
     }
   }
 
-  function toExport<Result>(
+  /** Returns an export whose only parameter is a message. */
+  function toFlatExport<Result>(
     handler: Handler<Message, Result>,
-    offset: number,
     store: (at: Address, value: Result) => void,
   ) {
-    return (message: Address, result: Address): void =>
-      respond(result, offset, (at) =>
-        store(at, run(handling, handler, module, takeMessage(message))),
+    return (...args: [...FlatMessage, result: Address]): void =>
+      respond(args[16], VALUE_OFFSET, (at) =>
+        store(at, run(handling, handler, module, takeFlatMessage(args))),
       );
   }
 
@@ -78,17 +87,22 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
       respond(result, VALUE_OFFSET, () => run(idle, construct, module, takeConfig(config, count)));
     },
 
-    handle: toExport(handle, VERDICT_OFFSET, storeVerdict),
-    route: toExport(route, VALUE_OFFSET, storeOutputs),
-    matches: toExport(matches, VALUE_OFFSET, storeBoolean),
+    handle(messageAndAttempt: Address, result: Address): void {
+      respond(result, VERDICT_OFFSET, (at) =>
+        storeVerdict(at, run(handling, handle, module, takeMessage(messageAndAttempt))),
+      );
+    },
+
+    route: toFlatExport(route, storeOutputs),
+    matches: toFlatExport(matches, storeBoolean),
 
     // prettier-ignore
     onTimer(
       key: Address, keyBytes: number,
       name: Address, nameBytes: number,
       value: Address, valueBytes: number,
-      time: number, atMs: bigint, _call: number,
-      attempt: number,
+      clock: number, atMs: bigint,
+      attempt: number, isLast: number, _hasFailed: number, _firstFailedTime: bigint,
       result: Address,
     ): void {
       respond(result, VERDICT_OFFSET, (at) => {
@@ -96,9 +110,10 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
           key: takeBytes(key, keyBytes),
           name: takeText(name, nameBytes),
           value: takeBytes(value, valueBytes),
-          domain: time === 0 ? "processing" : "event",
+          domain: clock === 0 ? "processing" : "event",
           atMs: Number(atMs),
           attempt: attempt >>> 0,
+          isLastAttempt: isLast !== 0,
         });
         storeVerdict(at, run(handling, onTimer, module, timer));
       });
@@ -112,8 +127,8 @@ export function createExports(moduleClass: ModuleClass, core: Core) {
           const input = takeAttempt(address, length);
           putVerdict(
             input instanceof Timer
-              ? run(handling, onTimer, module, input)
-              : run(handling, handle, module, input),
+              ? run(batching, onTimer, module, input)
+              : run(batching, handle, module, input),
           );
         } catch (thrown) {
           putError(report(thrown));

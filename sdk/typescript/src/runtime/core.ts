@@ -1,5 +1,5 @@
 /**
- * What the engine gives the runtime: its memory, and the imports of `wit/module.wit` as core functions.
+ * What the engine gives the runtime: its memory, and the imports of the WIT packages as core functions.
  * `bin/bindings.mjs` collects them.
  *
  * The signatures and layouts are those of the canonical ABI:
@@ -13,7 +13,23 @@ export type Address = number;
 /** A `string` or `list`. */
 type List = [address: Address, length: number];
 type OptionalList = [isSome: number, address: Address, length: number];
-type OptionalDue = [isSome: number, time: number, at: bigint, call: number];
+type Lifetime = [kind: number, clock: number, at: bigint];
+
+/** A `request`: its method, URL, headers and body. */
+export type FlatRequest = [...List, ...List, ...List, ...List];
+
+/** A `message` has 16 flat values, which is the most that a function gets without memory. */
+// prettier-ignore
+export type FlatMessage = [
+  topic: Address, topicBytes: number,
+  partition: number,
+  hasOffset: number, offset: bigint,
+  hasKey: number, key: Address, keyBytes: number,
+  hasValue: number, value: Address, valueBytes: number,
+  headers: Address, headerCount: number,
+  createTime: bigint,
+  hasAppendTime: number, appendTime: bigint,
+];
 
 /** A world lacks some interfaces. The caller frees an import's result, and each list in it. */
 export interface Core {
@@ -25,25 +41,29 @@ export interface Core {
   /** Runs promise jobs and the engine's tasks until none is left. */
   runEventLoop(): void;
 
-  log: { write(level: number, ...text: List): void };
-  clock: { now(): bigint };
-  random: { bytes(count: number): Address };
-  state?: {
-    get(...key: List): Address;
-    set(...keyAndValue: [...List, ...List]): void;
-    delete(...key: List): void;
+  host: {
+    log(level: number, ...text: List): void;
+    now(): bigint;
+    random(count: number): Address;
+    source(): Address;
   };
-  idempotency?: { claimKey(...key: List): Address };
-  http?: { send(...request: [...List, ...List, ...List, ...List, ...OptionalList]): void };
-  keyed?: {
+  laneState?: {
     get(...name: List): Address;
-    set(...entry: [...List, ...List, ...OptionalDue]): void;
+    set(...nameAndValue: [...List, ...List]): void;
+    delete(...name: List): void;
+  };
+  idempotency?: { claim(...key: List): Address };
+  http?: {
+    send(...request: FlatRequest): void;
+    fetch(...call: [...List, ...FlatRequest, isSafe: number]): Address;
+  };
+  keyedState?: {
+    get(...name: List): Address;
+    set(...entry: [...List, ...List, ...Lifetime]): void;
     delete(...name: List): void;
     scan(...range: [...List, ...OptionalList, max: number]): Address;
-    eventTime(): bigint;
-    watermark(): bigint;
-    processingTime(): bigint;
+    lookup(...tableAndKey: [...List, ...List]): Address;
+    getClocks(): Address;
   };
-  tables?: { get(...topicAndKey: [...List, ...List]): Address };
   batchSource?: { settle(...verdict: List): Address };
 }

@@ -59,7 +59,7 @@ function unavailable(name: string, alternative: string): () => never {
 /** Returns a function that restores the globals. */
 export function replaceGlobals(): () => void {
   const wait = "use Verdict.retry, deliverAtMs or the timers of a StreamModule";
-  const replacements: Replacement[] = [
+  return replaceProperties([
     ...replaceDate(),
     ...replaceLocaleMethods(),
     [performance, "now", nowMs],
@@ -71,11 +71,15 @@ export function replaceGlobals(): () => void {
     [console, "dir", log.info],
     [console, "table", log.info],
     ...Object.entries(log).map(([level, write]): Replacement => [console, level, write]),
-    [globalThis, "fetch", unavailable("fetch", "use http.get or http.post with replyTo")],
+    [globalThis, "fetch", unavailable("fetch", "use http.fetch from @logmill/module")],
     [globalThis, "setTimeout", unavailable("setTimeout", wait)],
     [globalThis, "setInterval", unavailable("setInterval", wait)],
     [AbortSignal, "timeout", unavailable("AbortSignal.timeout", wait)],
-  ];
+  ]);
+}
+
+/** Returns a function that restores the properties. */
+export function replaceProperties(replacements: readonly Replacement[]): () => void {
   const originals = replacements.map(([target, name, value]) => {
     const original = Object.getOwnPropertyDescriptor(target, name);
     Object.defineProperty(target, name, { value, writable: true, configurable: true });

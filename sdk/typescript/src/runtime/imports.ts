@@ -1,15 +1,17 @@
 /** Implements the host with the imports of a component. */
 
 import { type Bytes, type Data, byteLength } from "../bytes.js";
-import type { ConsumerHost, Host, StreamHost } from "../host.js";
+import type { ConsumerHost, Host, Progress, StreamHost } from "../host.js";
 import type { HttpRequest } from "../http.js";
 import type { Claim } from "../services.js";
 import type { Entry } from "../stream/keyed.js";
-import type { Address, Core } from "./core.js";
+import type { Address, Core, FlatRequest } from "./core.js";
 import {
+  PAIR_BYTES,
   allocate,
   append,
   buffer,
+  bufferBytes,
   free,
   heap,
   put,
@@ -18,10 +20,11 @@ import {
   storeData,
   takeBytes,
   takeBytesAt,
-  takePairs,
+  takeListAt,
   takeTextAt,
   view,
 } from "./memory.js";
+import { suspendRun } from "./promises.js";
 import { completeTrace } from "./trace.js";
 
 const NAME_BYTES_MAX = 1 << 10;
@@ -30,13 +33,22 @@ const LEVELS = { trace: 0, debug: 1, info: 2, warn: 3, error: 4 };
 /** The size of a `tuple<string, header-value>`. */
 const HEADER_BYTES = 28;
 
+/** The cases of a `lifetime`. */
+const PERMANENT = 0;
+const EXPIRES = 1;
+const TIMER = 2;
+
+/** The first two cases of a `progress`. */
+const PENDING = 0;
+const RESPONDED = 1;
+
 /** Puts the key or name of an access into the buffer, and returns its length. */
 type PutName = (name: string, value?: Data) => number;
 
 export function toHost(core: Core): Host {
   const log: Host["log"] = (level, text) => {
     const length = put(text);
-    core.log.write(LEVELS[level], buffer, length);
+    core.host.log(LEVELS[level], buffer, length);
   };
 
   /** Logs the stack if the broker is about to stop the call, since it cannot see it. */
@@ -57,8 +69,8 @@ export function toHost(core: Core): Host {
   return {
     log,
     call: {
-      nowMs: () => Number(core.clock.now()),
-      randomBytes: (count) => takeResult(core.random.bytes(count | 0), takeBytesAt),
+      nowMs: () => Number(core.host.now()),
+      randomBytes: (count) => takeResult(core.host.random(count | 0), takeBytesAt),
     },
     consumer: toConsumerHost(core, putName),
     stream: toStreamHost(core, putName),
@@ -66,7 +78,7 @@ export function toHost(core: Core): Host {
 }
 
 function toConsumerHost(
-  { state, idempotency, http }: Core,
+  { laneState: state, idempotency, http }: Core,
   putName: PutName,
 ): ConsumerHost | undefined {
   if (!state || !idempotency || !http) return undefined;
@@ -86,14 +98,27 @@ function toConsumerHost(
     },
     claimKey(key) {
       const keyBytes = put(key);
-      return takeResult(idempotency.claimKey(buffer, keyBytes), takeClaim);
+      return takeResult(idempotency.claim(buffer, keyBytes), takeClaim);
     },
-    send: (request) => send(http, request),
+    send(request) {
+      // This empties the buffer.
+      put("");
+      callWithRequest(request, http.send);
+    },
+    fetch(name, request, isSafe) {
+      const nameBytes = put(name);
+      const result = callWithRequest(request, (...flat) =>
+        http.fetch(buffer, nameBytes, ...flat, isSafe ? 1 : 0),
+      );
+      const progress = takeResult(result, takeProgress);
+      if (progress.kind === "pending") suspendRun();
+      return progress;
+    },
   };
 }
 
-function toStreamHost({ keyed, tables }: Core, putName: PutName): StreamHost | undefined {
-  if (!keyed || !tables) return undefined;
+function toStreamHost({ keyedState: keyed }: Core, putName: PutName): StreamHost | undefined {
+  if (!keyed) return undefined;
   return {
     get(name) {
       const nameBytes = putName(name);
@@ -102,10 +127,11 @@ function toStreamHost({ keyed, tables }: Core, putName: PutName): StreamHost | u
     set(name, value, due) {
       const nameBytes = putName(name, value);
       const valueBytes = append(value);
-      if (!due) return keyed.set(buffer, nameBytes, buffer + nameBytes, valueBytes, 0, 0, 0n, 0);
-      const time = due.domain === "event" ? 1 : 0;
-      const call = due.isTimer ? 1 : 0;
-      keyed.set(buffer, nameBytes, buffer + nameBytes, valueBytes, 1, time, BigInt(due.atMs), call);
+      if (!due)
+        return keyed.set(buffer, nameBytes, buffer + nameBytes, valueBytes, PERMANENT, 0, 0n);
+      const kind = due.isTimer ? TIMER : EXPIRES;
+      const clock = due.domain === "event" ? 1 : 0;
+      keyed.set(buffer, nameBytes, buffer + nameBytes, valueBytes, kind, clock, BigInt(due.atMs));
     },
     delete(name) {
       const nameBytes = putName(name);
@@ -123,18 +149,19 @@ function toStreamHost({ keyed, tables }: Core, putName: PutName): StreamHost | u
     lookUp(topic, key) {
       const topicBytes = put(topic);
       const keyBytes = append(key);
-      return takeValue(tables.get(buffer, topicBytes, buffer + topicBytes, keyBytes));
+      return takeValue(keyed.lookup(buffer, topicBytes, buffer + topicBytes, keyBytes));
     },
-    eventTimeMs: () => Number(keyed.eventTime()),
-    watermarkMs: () => Number(keyed.watermark()),
-    processingTimeMs: () => Number(keyed.processingTime()),
+    eventTimeMs: () => takeResult(keyed.getClocks(), readU64),
+    watermarkMs: () => takeResult(keyed.getClocks(), (at) => readU64(at + 8)),
+    processingTimeMs: () => takeResult(keyed.getClocks(), (at) => readU64(at + 16)),
   };
 }
 
-function send(
-  http: Required<Core>["http"],
-  { method, url, headers, body, replyTo }: HttpRequest,
-): void {
+/** Appends a request to the buffer, and passes it to an import. */
+function callWithRequest<T>(
+  { method, url, headers, body }: HttpRequest,
+  call: (...request: FlatRequest) => T,
+): T {
   const list = allocate(HEADER_BYTES * headers.length);
   const copies = [list];
   for (let index = 0; index < headers.length; index++) {
@@ -143,22 +170,24 @@ function send(
     copies.push(storeData(at, name));
     heap[at + 8] = typeof value === "string" ? 0 : 1;
     if (typeof value === "string") copies.push(storeData(at + 12, value));
-    else copies.push(storeData(at + 12, value.prefix ?? ""), storeData(at + 20, value.secret));
+    else copies.push(storeData(at + 12, value.secret), storeData(at + 20, value.prefix ?? ""));
   }
-  const methodBytes = put(method);
+
+  const methodBytes = append(method);
   const urlBytes = append(url);
   const bodyBytes = append(body);
-  const replyToBytes = append(replyTo ?? "");
-  const bodyAt = buffer + methodBytes + urlBytes;
+  const bodyAt = buffer + bufferBytes - bodyBytes;
+  const urlAt = bodyAt - urlBytes;
+  const methodAt = urlAt - methodBytes;
   // prettier-ignore
-  http.send(
-    buffer, methodBytes,
-    buffer + methodBytes, urlBytes,
+  const result = call(
+    methodAt, methodBytes,
+    urlAt, urlBytes,
     list, headers.length,
     bodyAt, bodyBytes,
-    replyTo === undefined ? 0 : 1, bodyAt + bodyBytes, replyToBytes,
   );
   while (copies.length > 0) free(copies.pop()!);
+  return result;
 }
 
 /** Converts and frees the result of an import. */
@@ -188,8 +217,30 @@ function takeClaim(at: Address): Claim {
   };
 }
 
+function takeProgress(at: Address): Progress {
+  if (heap[at] === PENDING) return { kind: "pending" };
+  if (heap[at] === RESPONDED) {
+    return {
+      kind: "responded",
+      status: view.getUint16(at + 4, true),
+      headers: takeListAt(at + 8, PAIR_BYTES, takeResponseHeader),
+      body: takeBytesAt(at + 16),
+    };
+  }
+  return {
+    kind: "failed",
+    reason: takeTextAt(at + 4),
+    status: heap[at + 12] ? view.getUint16(at + 14, true) : undefined,
+    mayHaveArrived: heap[at + 16] !== 0,
+  };
+}
+
+function takeResponseHeader(at: Address): [string, Bytes] {
+  return [takeTextAt(at), takeBytesAt(at + 8)];
+}
+
 function takeEntries(at: Address): Entry[] {
-  return takePairs(view.getInt32(at, true), view.getInt32(at + 4, true), takeEntry);
+  return takeListAt(at, PAIR_BYTES, takeEntry);
 }
 
 function takeEntry(at: Address): Entry {

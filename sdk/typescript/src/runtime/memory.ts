@@ -5,6 +5,8 @@ import type { Address, Core } from "./core.js";
 
 /** The length of absent bytes in the batch call, as a signed integer. */
 export const NONE = -1;
+/** The size of two strings or lists, such as a name and a value. */
+export const PAIR_BYTES = 16;
 
 const BUFFER_BYTES_MIN = 1 << 10;
 /** A larger buffer is freed after its attempt. */
@@ -45,8 +47,9 @@ export function refresh(): void {
   view = new DataView(memory);
 }
 
+/** The address has the alignment of a `u64`, which suits every type. */
 export function allocate(bytes: number): Address {
-  const address = core.realloc(0, 0, 4, bytes);
+  const address = core.realloc(0, 0, 8, bytes);
   refresh();
   return address;
 }
@@ -81,12 +84,22 @@ export function takeTextAt(at: Address): string {
   return takeText(view.getInt32(at, true), view.getInt32(at + 4, true));
 }
 
-/** Converts and frees a list whose items are a name and a value. */
-export function takePairs<T>(address: Address, count: number, take: (at: Address) => T): T[] {
+/** Converts and frees a list. */
+export function takeList<T>(
+  address: Address,
+  count: number,
+  itemBytes: number,
+  take: (at: Address) => T,
+): T[] {
   const items = [];
-  for (let index = 0; index < count; index++) items[index] = take(address + 16 * index);
+  for (let index = 0; index < count; index++) items[index] = take(address + itemBytes * index);
   if (count > 0) free(address);
   return items;
+}
+
+/** Like `takeList`, for an address and a length in memory. */
+export function takeListAt<T>(at: Address, itemBytes: number, take: (at: Address) => T): T[] {
+  return takeList(view.getInt32(at, true), view.getInt32(at + 4, true), itemBytes, take);
 }
 
 /** Writes the address and the length of a list. */
@@ -148,10 +161,21 @@ function appendBytes(bytes: Uint8Array): number {
   return length;
 }
 
+export function appendU8(value: number): void {
+  if (bufferBytes === capacity) grow(1);
+  heap[buffer + bufferBytes++] = value;
+}
+
 export function appendU32(value: number): void {
   if (bufferBytes + 4 > capacity) grow(4);
   view.setInt32(buffer + bufferBytes, value, true);
   bufferBytes += 4;
+}
+
+/** Appends a safe integer. `NONE` sets all bits. */
+export function appendU64(value: number): void {
+  appendU32(value % 2 ** 32);
+  appendU32(Math.floor(value / 2 ** 32));
 }
 
 /** Appends the length of the data or `NONE`, and then the data. */

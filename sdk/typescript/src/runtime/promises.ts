@@ -8,7 +8,19 @@ import { type Host, replaceHost } from "../host.js";
 import { type Handler, neverSettled } from "./handlers.js";
 import { completeTrace } from "./trace.js";
 
+/** Thrown by the runner after a run with a pending HTTP call. An `Error` would cost a stack trace. */
+export const SUSPENDED = Symbol("suspended");
+
 let unhandled: Set<Promise<unknown>> | undefined;
+let isSuspended = false;
+
+/**
+ * Notes that an HTTP call of the current run is pending. The broker ignores the result of such a run,
+ * so the runner reports neither a promise that never settles nor any exception.
+ */
+export function suspendRun(): void {
+  isSuspended = true;
+}
 
 export function trackRejections(): void {
   // The engine sets this when a promise is rejected without a handler, and when it gets one later.
@@ -45,6 +57,7 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
       .then(() => void (isWaiting && replaceHost(idle)));
     runEventLoop();
     isWaiting = false;
+    if (isSuspended) throw SUSPENDED;
     if (!outcome) throw neverSettled();
     if ("reason" in outcome) throw outcome.reason;
     return outcome.value;
@@ -64,6 +77,7 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
     input: Input,
   ): Result {
     unhandled = undefined;
+    isSuspended = false;
     replaceHost(host);
     let result;
     try {
@@ -74,11 +88,12 @@ export function createRunner(runEventLoop: () => void, idle: Host) {
         finish();
       } catch (lost) {
         // This may be why the method has failed, or its promise has not settled.
-        idle.log("error", `Not awaited: ${completeTrace(lost)}`);
+        if (!isSuspended) idle.log("error", `Not awaited: ${completeTrace(lost)}`);
       }
-      throw thrown;
+      throw isSuspended ? SUSPENDED : thrown;
     }
     finish();
+    if (isSuspended) throw SUSPENDED;
     return handler.check(result);
   };
 }

@@ -58,6 +58,8 @@ export class Timer {
   readonly atMs: number;
   /** 1 for the first attempt. */
   readonly attempt: number;
+  /** Whether the deployment's attempts are used up if this one fails. */
+  readonly isLastAttempt: boolean;
 
   constructor(init: {
     key: Data;
@@ -66,6 +68,7 @@ export class Timer {
     domain: TimeDomain;
     atMs: number;
     attempt?: number;
+    isLastAttempt?: boolean;
   }) {
     this.key = toBytes("a key", init.key);
     this.name = init.name;
@@ -73,6 +76,7 @@ export class Timer {
     this.domain = init.domain;
     this.atMs = init.atMs;
     this.attempt = init.attempt ?? 1;
+    this.isLastAttempt = init.isLastAttempt ?? false;
   }
 
   /** The name up to its first `/`: that of the state, window or join that set the timer. */

@@ -1,12 +1,9 @@
 /** The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order. */
 
-import { type Data, byteLength, tryText } from "../bytes.js";
+import { byteLength } from "../bytes.js";
 import type { HttpRequest } from "../http.js";
-import type { Header } from "../message.js";
 import type { CheckedOutput } from "../output.js";
 import type { Verdict } from "../verdict.js";
-import type { Failure } from "./attempt.js";
-import { parseDurationMs, parseTimeMs } from "./times.js";
 
 const CALL_BYTES_MAX = 34 << 20;
 /** Applies to the outputs and to the requests of a call separately. */
@@ -25,6 +22,17 @@ const OWN_HEADER =
   /^(connection|content-length|expect|host|idempotency-key|te|trailer|transfer-encoding|upgrade|proxy-.*|http-.*)$/i;
 const TOKEN = /^[\w!#$%&'*+.^`|~-]+$/;
 
+/** A failed attempt. */
+export interface Failure {
+  readonly kind: "failed";
+  /** The broker's name for the cause, such as `error`, `missing-key`, `not-granted` or `call-changed`. */
+  readonly reason: string;
+  /** The text that the broker would store with a dead letter. */
+  readonly detail: string;
+  /** The value that the module threw. */
+  readonly error?: unknown;
+}
+
 /** The outputs that a deployment grants. */
 export class Grants {
   /** Topics by their alias; undefined if all are granted. */
@@ -33,10 +41,6 @@ export class Grants {
   constructor(outputs: readonly string[] | undefined) {
     const pairs = outputs?.map((output) => output.split("="));
     this.#topics = pairs && new Map(pairs.map((pair) => [pair[0]!, pair.at(-1)!]));
-  }
-
-  topicOf(name: string): string {
-    return this.#topics?.get(name) ?? name;
   }
 
   check(name: string | undefined): Failure | undefined {
@@ -53,11 +57,10 @@ export class Grants {
 /** The inputs of the checks of one call. */
 interface Context {
   readonly grants: Grants;
-  readonly inputHeaders: readonly Header[];
   readonly nowMs: number;
 }
 
-export function checkCall(
+export function checkVerdict(
   verdict: Verdict,
   requests: readonly HttpRequest[],
   context: Context,
@@ -67,19 +70,15 @@ export function checkCall(
   for (const [index, output] of verdict.outputs.entries()) {
     failure ??=
       context.grants.check(output.topic) ??
-      invalid(`output ${index}`, outputProblem(output, context));
+      invalid(`output ${index}`, outputProblem(output, context.nowMs));
   }
   for (const request of requests) {
-    const host = parseHost(request.url);
-    failure ??=
-      invalid("HTTP request:", requestProblem(request, host)) ??
-      (request.replyTo === undefined ? undefined : context.grants.check(request.replyTo)) ??
-      invalid("HTTP request:", sizeProblem({ ...toRecord(request), key: host }));
+    failure ??= invalid("HTTP request:", requestProblem(request));
   }
   return failure;
 }
 
-function failed(reason: string, detail: string): Failure {
+export function failed(reason: string, detail: string): Failure {
   return { kind: "failed", reason, detail };
 }
 
@@ -112,37 +111,20 @@ function checkTotals(
   return failed("output-limit", detail);
 }
 
-function outputProblem(output: CheckedOutput, context: Context): string | undefined {
-  // A control header that had no effect in the input has none in its copy.
-  const isControl = ([name, value]: readonly [string, Data], control: string) =>
-    name === control &&
-    !context.inputHeaders.some((input) => input[0] === name && text(input[1]) === text(value));
-  let headers = output.headers;
-  for (const name of ["deliver-at", "create-time"]) {
-    const control = headers.find((header) => isControl(header, name));
-    if (!control) continue;
-    const atMs = parseTimeMs(text(control[1]) ?? "");
-    if (atMs === undefined)
-      return `has a bad ${name} header; use milliseconds since 1970, or RFC 3339`;
-    if (name === "deliver-at" && atMs - context.nowMs > DELAY_MS_MAX)
-      return "has a delay of more than 365 days";
-    headers = headers.filter((header) => !isControl(header, name));
+function outputProblem(output: CheckedOutput, nowMs: number): string | undefined {
+  if (output.deliverAtMs !== undefined && output.deliverAtMs - nowMs > DELAY_MS_MAX) {
+    return "has a delay of more than 365 days";
   }
-  const problem = sizeProblem({ ...output, headers });
+  if (output.idempotencyKey?.length === 0) return "has an empty idempotency key";
+  const problem = sizeProblem(output);
   if (problem) return problem;
-  for (const [name, value] of headers) {
+  for (const [name] of output.headers) {
     if (byteLength(name) > HEADER_NAME_BYTES_MAX)
       return "has a header name longer than 65,535 bytes";
     if (name.startsWith("dlq-") || name.startsWith("logmill-"))
       return `has the header "${name}", which is reserved for the broker`;
-    if (isControl([name, value], "ttl") && parseDurationMs(text(value) ?? "") === undefined)
-      return "has a bad ttl header; use milliseconds or a duration such as 30s";
   }
   return undefined;
-}
-
-function text(data: Data): string | undefined {
-  return typeof data === "string" ? data : tryText(data);
 }
 
 function sizeProblem(record: CheckedOutput): string | undefined {
@@ -156,18 +138,18 @@ function sizeProblem(record: CheckedOutput): string | undefined {
 }
 
 /** The encoded size of a record. */
-function recordBytes({ key, value, headers }: CheckedOutput): number {
+function recordBytes({ key, value, headers, idempotencyKey }: CheckedOutput): number {
   const overhead = RECORD_OVERHEAD_BYTES + headers.length * HEADER_OVERHEAD_BYTES;
-  return [key, value, ...headers.flat()].reduce((sum, data) => sum + byteLength(data), overhead);
+  const parts = [key, value, idempotencyKey, ...headers.flat()];
+  return parts.reduce((sum, data) => sum + byteLength(data), overhead);
 }
 
 /** The record that stores a request, without its key. */
-function toRecord({ method, url, headers, body, replyTo }: HttpRequest): CheckedOutput {
+function toRecord({ method, url, headers, body }: HttpRequest): CheckedOutput {
   const all: [string, string][] = [
     ["http-method", method],
     ["http-url", url],
   ];
-  if (replyTo !== undefined) all.push(["http-reply-to", replyTo]);
   for (const [name, value] of headers) {
     if (typeof value === "string") all.push([name, value]);
     else all.push(["http-secret", `${name}: ${value.prefix}$${value.secret}`]);
@@ -175,8 +157,9 @@ function toRecord({ method, url, headers, body, replyTo }: HttpRequest): Checked
   return { topic: undefined, key: undefined, value: body, headers: all };
 }
 
-function requestProblem(request: HttpRequest, host: string | undefined): string | undefined {
+export function requestProblem(request: HttpRequest): string | undefined {
   const { method, headers } = request;
+  const host = parseHost(request.url);
   if (!TOKEN.test(method) || method === "CONNECT" || method === "TRACE")
     return `bad method "${method}"`;
   if (host === undefined)
@@ -187,7 +170,7 @@ function requestProblem(request: HttpRequest, host: string | undefined): string 
     if (/[\0-\x08\n-\x1f\x7f]/.test(typeof value === "string" ? value : (value.prefix ?? "")))
       return `header ${name} has a control character`;
   }
-  return undefined;
+  return sizeProblem({ ...toRecord(request), key: host });
 }
 
 /** The `HOST:PORT` of a URL that the broker would request. */

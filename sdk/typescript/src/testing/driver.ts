@@ -3,9 +3,9 @@
 import { type Bytes, type Data, toBytes } from "../bytes.js";
 import { checkFields, checkInteger, mismatch } from "../check.js";
 import { Config, type ConfigValue } from "../config.js";
-import type { Host } from "../host.js";
 import { Message, type MessageInit } from "../message.js";
 import { type Kind, type ModuleClass, kindOf } from "../module.js";
+import type { CallError } from "../response.js";
 import {
   type Handler,
   checkInstance,
@@ -17,12 +17,19 @@ import {
 import { describe } from "../runtime/trace.js";
 import { Timer } from "../stream/keyed.js";
 import { Verdict } from "../verdict.js";
-import { Attempt, type Failure, type Subject } from "./attempt.js";
-import { Grants, checkCall } from "./checks.js";
+import { CallHistory } from "./calls.js";
+import { type Failure, Grants, checkVerdict, failed } from "./checks.js";
 import { HOST_FIELDS, type HostOptions, type LogLine, Memory } from "./host.js";
 import { Lane, keyId } from "./lane.js";
-import { type TestOutput, type TestRequest, readableOutput, readableValues } from "./readable.js";
-import { type Pending, type TestResponse, isRetried, toReply } from "./reply.js";
+import {
+  type TestFetch,
+  type TestOutput,
+  type TestRequest,
+  readableOutput,
+  readableValues,
+} from "./readable.js";
+import { type TestResponse, missingResponse } from "./responses.js";
+import { type Identity, Run, type Subject } from "./run.js";
 import { withHost } from "./scope.js";
 import { type EventTime, Sources, eventTimeReader } from "./sources.js";
 
@@ -32,6 +39,7 @@ export type { Failure };
 const START_MS = 1_893_456_000_000;
 /** The topic in the position of a timer. */
 const TIMERS_TOPIC = "test.timers";
+const DEFAULT_MAX_ATTEMPTS = 5;
 
 /** The settings of the deployment in a test. For others, such as `idempotency`, use `logmill module test`. */
 export interface DriverOptions extends HostOptions {
@@ -50,9 +58,21 @@ export interface DriverOptions extends HostOptions {
   graceMs?: number | undefined;
   /** A source without a record for this long no longer holds the watermark. By default, none is ever idle. */
   idleMs?: number | undefined;
+  /** The attempt from which on `isLastAttempt` is true. The default is 5. */
+  maxAttempts?: number | undefined;
 }
 
-const FIELDS = [...HOST_FIELDS, "on", "out", "tables", "config", "eventTime", "graceMs", "idleMs"];
+const FIELDS = [
+  ...HOST_FIELDS,
+  "on",
+  "out",
+  "tables",
+  "config",
+  "eventTime",
+  "graceMs",
+  "idleMs",
+  "maxAttempts",
+];
 
 /** A record for `TestDriver.send`. Its create time defaults to the driver's time. */
 export type TestRecord = Pick<MessageInit, "key" | "value" | "json" | "headers" | "createTimeMs">;
@@ -64,6 +84,8 @@ export type Result = Verdict | Failure;
 export interface Call {
   readonly input: Message | Timer;
   readonly result: Result;
+  /** The calls of `http.fetch` that the attempt has sent, without those whose stored response it has reused. */
+  readonly fetches: readonly TestFetch[];
 }
 
 const HANDLERS: Record<Kind, Handler<Message, Verdict>> = {
@@ -83,7 +105,8 @@ const HANDLERS: Record<Kind, Handler<Message, Verdict>> = {
  * - Time passes only in `advance`. It starts at 2030-01-01T00:00:00Z.
  * - Due timers fire before a method returns: those in processing time first, then by time, key and name.
  * - A record or timer that is not done changes nothing, and is not retried until the test calls `retry`.
- * - The module reads the replies to its requests, but not its outputs.
+ * - The module does not read its outputs.
+ * - The handler runs again after each `http.fetch`, which gets its result from `respond`.
  * - Outputs and requests are checked as in the broker, except that all hosts and secrets are granted.
  */
 export class TestDriver {
@@ -96,18 +119,28 @@ export class TestDriver {
   readonly #readEventTime: ReturnType<typeof eventTimeReader> | undefined;
   /** The `state` of each source. Those of a stream module are the same map. */
   readonly #states: Map<string, Map<string, Bytes>>;
-  readonly #pending: Pending[] = [];
+  readonly #maxAttempts: number;
+  /** The identity of the input of each attempt, for `retry`. */
+  readonly #identities = new WeakMap<Message | Timer, Identity>();
   readonly #outputs: TestOutput[] = [];
   readonly #calls: Call[] = [];
   #timersFired = 0;
+  #nextRandomStream = 0;
   #isBusy = false;
 
   /** Creates an instance of the module. Throws what its constructor throws. */
   constructor(module: ModuleClass, options: DriverOptions) {
     checkFields("the options of a driver", options, FIELDS);
-    const { on, tables = [], eventTime, nowMs = START_MS } = options;
+    const {
+      on,
+      tables = [],
+      eventTime,
+      nowMs = START_MS,
+      maxAttempts = DEFAULT_MAX_ATTEMPTS,
+    } = options;
     if (!Array.isArray(on)) throw mismatch("on", "an array of topics", on);
     this.#kind = kindOf("the module", module);
+    this.#maxAttempts = checkInteger("maxAttempts", maxAttempts, 1);
     this.#memory = new Memory({ ...options, nowMs });
     this.#lane = new Lane(this.#memory);
     this.#sources = new Sources(on, nowMs, options.graceMs, options.idleMs);
@@ -160,49 +193,36 @@ export class TestDriver {
     await this.#step(async () => this.#lane.raiseWatermark(ms));
   }
 
-  /** Makes the next attempt at the input of an earlier call. It sees the current clocks, like a redriven dead letter. */
+  /**
+   * Makes the next attempt at the input of an earlier call. Like a redriven dead letter, it sees the
+   * current clocks, and keeps its pinned HTTP calls. `Date` shows the earlier time up to the last of them.
+   */
   retry({ input }: Call): Promise<Result> {
     const attempt = input.attempt + 1;
-    return this.#step(() =>
-      input instanceof Timer
-        ? this.#callOnTimer(new Timer({ ...input, attempt }), 0)
-        : this.#callHandler(
-            new Message({
-              ...input,
-              attempt,
-              firstFailedTimeMs: input.firstFailedTimeMs ?? input.appendTimeMs,
-            }),
-          ),
-    );
-  }
-
-  /**
-   * Responds to the oldest pending request. A success becomes an output to its `replyTo`, which the
-   * module also handles if that is one of its sources. After a status that the broker retries, the
-   * request is still pending; after any other, it has no reply.
-   */
-  respond(response: TestResponse = {}): Promise<void> {
-    return this.#step(async () => {
-      checkFields("a response", response, ["status", "body", "json", "contentType"]);
-      if (this.#pending.length === 0) throw new Error("no HTTP request awaits a response");
-      const reply = isRetried(response) ? undefined : toReply(this.#pending.shift()!, response);
-      if (!reply) return;
-      this.#outputs.push(readableOutput(reply));
-      const topic = this.#grants.topicOf(reply.topic!);
-      const { key, value, headers } = reply;
-      if (this.#sources.has(topic)) await this.#append(topic, { key, value, headers });
+    const next = { attempt, isLastAttempt: this.#isLast(attempt) };
+    const identity = this.#identities.get(input) ?? this.#createIdentity();
+    return this.#step(() => {
+      if (input instanceof Timer) {
+        return this.#callOnTimer(new Timer({ ...input, ...next }), 0, identity);
+      }
+      const firstFailedTimeMs = input.firstFailedTimeMs ?? input.appendTimeMs;
+      return this.#callHandler(new Message({ ...input, ...next, firstFailedTimeMs }), identity);
     });
   }
 
-  /** Returns the requests of done calls that await a response, oldest first. */
-  pendingRequests(): TestRequest[] {
+  /**
+   * Supplies the result for a later call of `http.fetch` with this name. A final `*` matches any rest
+   * of the name. A call that is sent takes the oldest unused result that matches, or else the last used
+   * one again. If none matches, the driver's method that ran the handler rejects.
+   */
+  respond(name: string, result: TestResponse | CallError): void {
     this.#checkIdle();
-    return this.#pending.map((pending) => pending.request);
+    this.#memory.responses.add(name, result);
   }
 
   /**
-   * Returns and clears the outputs of done calls, and the replies. Throws if an attempt has failed
-   * since the last `takeCalls`, so that a test cannot overlook it.
+   * Returns and clears the outputs of done calls. Throws if an attempt has failed since the last
+   * `takeCalls`, so that a test cannot overlook it.
    */
   takeOutputs(): TestOutput[] {
     this.#checkIdle();
@@ -213,6 +233,12 @@ export class TestDriver {
       });
     }
     return this.#outputs.splice(0);
+  }
+
+  /** Returns and clears the requests that done calls have queued with `http.send` and its shortcuts. */
+  takeRequests(): TestRequest[] {
+    this.#checkIdle();
+    return this.#memory.requests.splice(0);
   }
 
   /** Returns and clears the calls so far, in order. */
@@ -286,7 +312,9 @@ export class TestDriver {
         ...message,
         offset: isStored ? offset : undefined,
         appendTimeMs: isStored ? nowMs : undefined,
+        isLastAttempt: this.#isLast(1),
       }),
+      this.#createIdentity(),
     );
   }
 
@@ -306,30 +334,44 @@ export class TestDriver {
   }
 
   async #fireTimers(): Promise<void> {
-    for (let fired; (fired = this.#lane.takeTimer());)
-      await this.#callOnTimer(fired.timer, fired.depth);
+    for (let fired; (fired = this.#lane.takeTimer());) {
+      const timer = new Timer({ ...fired.timer, isLastAttempt: this.#isLast(1) });
+      await this.#callOnTimer(timer, fired.depth, this.#createIdentity());
+    }
   }
 
-  async #callHandler(message: Message): Promise<Result> {
+  #createIdentity(): Identity {
+    return { randomStream: this.#nextRandomStream++, history: new CallHistory(this.#memory) };
+  }
+
+  #isLast(attempt: number): boolean {
+    const hasAttempts = this.#kind === "consumer" || this.#kind === "stream";
+    return hasAttempts && attempt >= this.#maxAttempts;
+  }
+
+  async #callHandler(message: Message, identity: Identity): Promise<Result> {
     const { topic, partition, offset = 0, key } = message;
     let ownMs;
     try {
       ownMs = this.#readEventTime ? this.#readEventTime(message) : this.nowMs;
     } catch (error) {
       const detail = `the record has no event time: ${error instanceof Error ? error.message : error}`;
-      return this.#record(message, { kind: "failed", reason: "invalid-record", detail });
+      const result = failed("invalid-record", detail);
+      this.#calls.push({ input: message, result, fetches: [] });
+      return result;
     }
     this.#memory.state = this.#states.get(topic) ?? this.#memory.state;
     const eventTimeMs = ownMs ?? this.watermarkMs;
-    const subject = { key, position: { topic, partition, offset }, eventTimeMs };
+    const subject = { ...identity, key, position: { topic, partition, offset }, eventTimeMs };
     const result = await this.#attempt(HANDLERS[this.#kind], message, subject);
     if (ownMs !== undefined) this.#sources.observe(topic, ownMs, message.appendTimeMs ?? 0);
     this.#lane.raiseWatermark(this.#sources.watermarkMs(this.nowMs));
     return result;
   }
 
-  #callOnTimer(timer: Timer, depth: number): Promise<Result> {
+  #callOnTimer(timer: Timer, depth: number, identity: Identity): Promise<Result> {
     return this.#attempt(onTimer, timer, {
+      ...identity,
       key: timer.key,
       position: { topic: TIMERS_TOPIC, partition: 0, offset: this.#timersFired++ },
       eventTimeMs: timer.domain === "event" ? timer.atMs : this.watermarkMs,
@@ -337,68 +379,103 @@ export class TestDriver {
     });
   }
 
-  /** Calls the module, and keeps or discards its effects. */
+  /** Runs the handler until no HTTP call is pending, and keeps or discards the effects of its last run. */
   async #attempt<Input extends Message | Timer>(
     handler: Handler<Input, Verdict>,
     input: Input,
     subject: Subject,
   ): Promise<Result> {
-    const { claims, claimed, requests } = this.#memory;
-    const firstClaim = claims.length;
-    const firstRequest = requests.length;
-    const attempt = new Attempt(this.#memory, this.#lane, subject);
-    let result = await this.#call(handler, input, attempt);
-    if (result.kind !== "failed") {
-      const inputHeaders = input instanceof Message ? input.headers : [];
-      const context = { grants: this.#grants, inputHeaders, nowMs: this.nowMs };
-      result = checkCall(result, requests.slice(firstRequest), context) ?? result;
-    }
+    const { history } = subject;
+    this.#identities.set(input, subject);
+    history.beginAttempt();
 
-    if (result.kind !== "done" && result.kind !== "drop") claims.length = firstClaim;
-    for (const claim of claims.slice(firstClaim)) claimed.set(claim, subject.position);
-    if (result.kind === "done") {
-      for (const output of result.outputs) this.#outputs.push(readableOutput(output));
-    } else {
-      attempt.rollBack();
-      requests.length = firstRequest;
+    for (;;) {
+      const run = new Run(this.#kind, this.#memory, this.#lane, subject);
+      const returned = await this.#callModule(handler, copyInput(input), run);
+      const { pending } = history;
+      if (!pending) {
+        const result = this.#check(returned, run, history);
+        this.#commit(result, run, subject);
+        this.#calls.push({ input, result, fetches: history.sent });
+        return result;
+      }
+
+      run.rollBack();
+      const callResult = this.#memory.responses.take(pending.name);
+      if (!callResult) throw missingResponse(pending);
+      history.complete(pending, callResult, run.claims);
     }
-    for (const [index, request] of requests.slice(firstRequest).entries()) {
-      this.#pending.push({
-        request,
-        source: subject.position,
-        key: subject.key,
-        index,
-        number: firstRequest + index,
-      });
-    }
-    return this.#record(input, result);
   }
 
-  async #call<Input>(
+  /** Runs the handler once. The result has no meaning if an HTTP call is pending. */
+  async #callModule<Input>(
     handler: Handler<Input, Verdict>,
     input: Input,
-    attempt: Attempt,
+    run: Run,
   ): Promise<Result> {
-    const kind = this.#kind;
-    const host: Host = {
-      log: this.#memory.log,
-      call: this.#memory,
-      consumer: kind === "consumer" || kind === "stream" ? attempt.consumer : undefined,
-      stream: kind === "stream" ? attempt.stream : undefined,
-    };
+    const host = run.createHost();
     try {
-      const verdict = handler.check(await withHost(host, () => handler.call(this.#module, input)));
-      return attempt.aborted ?? verdict;
+      const returned = await withHost(
+        host,
+        () => handler.call(this.#module, input),
+        run.suspension,
+      );
+      return run.aborted ?? handler.check(returned);
     } catch (error) {
-      if (attempt.aborted) return { ...attempt.aborted, error };
+      if (run.aborted) return { ...run.aborted, error };
       const { complete, detail } = describe(error);
       host.log("error", complete);
       return { kind: "failed", reason: "error", detail, error };
     }
   }
 
-  #record(input: Message | Timer, result: Result): Result {
-    this.#calls.push({ input, result });
-    return result;
+  /** Returns the result of a run, or the failure for which the broker would reject its verdict. */
+  #check(result: Result, run: Run, history: CallHistory): Result {
+    if (result.kind === "failed") return result;
+    if (result.kind === "done" || result.kind === "drop") {
+      const failure = history.checkRepeated(`returned ${result.kind}`);
+      if (failure) return failure;
+    }
+    return (
+      checkVerdict(result, run.requests, { grants: this.#grants, nowMs: this.nowMs }) ?? result
+    );
   }
+
+  /** Keeps those effects of an attempt's last run that its result allows. */
+  #commit(result: Result, run: Run, { history, position }: Subject): void {
+    const memory = this.#memory;
+    for (const line of run.lines) memory.lines.push(line);
+
+    if (result.kind === "done") {
+      for (const output of result.outputs) this.#outputs.push(readableOutput(output));
+      for (const request of run.requests) memory.requests.push(request);
+    } else {
+      run.rollBack();
+    }
+
+    if (result.kind === "done" || result.kind === "drop") {
+      memory.claim(run.claims, position);
+    } else if (history.hasPinnedCall()) {
+      memory.claim(history.claims, position);
+    } else {
+      memory.release(history.claims);
+      history.claims.clear();
+    }
+  }
+}
+
+/** Each run gets its own bytes, as in a component, since a handler may change them. */
+function copyInput<Input extends Message | Timer>(input: Input): Input {
+  const copy = (bytes: Bytes) => new Uint8Array(bytes);
+  if (input instanceof Timer) {
+    return new Timer({ ...input, key: copy(input.key), value: copy(input.value) }) as Input;
+  }
+  const headers = input.headers.map(([name, value]) => [name, value && copy(value)] as const);
+  const { key, value } = input;
+  return new Message({
+    ...input,
+    key: key && copy(key),
+    value: value && copy(value),
+    headers,
+  }) as Input;
 }

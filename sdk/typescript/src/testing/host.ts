@@ -1,12 +1,15 @@
 /** Replaces the broker for direct calls of a handler. */
 
 import { type Bytes, type Data, toBytes } from "../bytes.js";
-import { checkFields, checkInteger } from "../check.js";
-import type { CallHost, ConsumerHost, Host } from "../host.js";
-import type { HttpRequest } from "../http.js";
+import { checkFields, checkInteger, isPromise } from "../check.js";
+import type { CallHost, ConsumerHost, Progress } from "../host.js";
+import type { CallError } from "../response.js";
 import type { Level, Position } from "../services.js";
-import { TestRequest, readableValues } from "./readable.js";
+import { createRandom } from "./random.js";
+import { type TestFetch, TestRequest, readableValues } from "./readable.js";
+import { Responses, type TestResponse, copyResult, missingResponse } from "./responses.js";
 import { withHost } from "./scope.js";
+import { Suspension } from "./suspension.js";
 
 /** The options of a `TestHost`. */
 export interface HostOptions {
@@ -28,19 +31,22 @@ export interface LogLine {
   readonly text: string;
 }
 
-/** The contents of a test host, and the module's access to them. */
-export class Memory implements CallHost, ConsumerHost {
+/** The contents of a test host or driver. */
+export class Memory {
   timeMs: number;
   state: Map<string, Bytes>;
+  readonly seed: number;
+  /** The record that has claimed each key. */
   readonly claimed: Map<string, Position>;
-  readonly claims: string[] = [];
+  /** The keys that were claimed during the test, in order. */
+  readonly claims = new Set<string>();
   readonly requests: TestRequest[] = [];
+  readonly responses = new Responses();
   readonly lines: LogLine[] = [];
-  #random: bigint;
 
   constructor({ nowMs = 0, seed = 0, state = {}, claimed = {} }: HostOptions) {
     this.timeMs = checkInteger("nowMs", nowMs);
-    this.#random = BigInt(checkInteger("seed", seed));
+    this.seed = checkInteger("seed", seed);
     this.state = new Map(
       Object.entries(state).map(([key, value]) => [key, toBytes("a state value", value)]),
     );
@@ -51,16 +57,6 @@ export class Memory implements CallHost, ConsumerHost {
 
   nowMs(): number {
     return this.timeMs;
-  }
-
-  /** SplitMix64 with one byte per step, as in the Rust SDK's test host. */
-  randomBytes(count: number): Bytes {
-    return new Uint8Array(count).map(() => {
-      let z = (this.#random = BigInt.asUintN(64, this.#random + 0x9e37_79b9_7f4a_7c15n));
-      z = BigInt.asUintN(64, (z ^ (z >> 30n)) * 0xbf58_476d_1ce4_e5b9n);
-      z = BigInt.asUintN(64, (z ^ (z >> 27n)) * 0x94d0_49bb_1331_11ebn);
-      return Number((z ^ (z >> 31n)) & 0xffn);
-    });
   }
 
   get(key: string): Bytes | undefined {
@@ -75,36 +71,67 @@ export class Memory implements CallHost, ConsumerHost {
     this.state.delete(key);
   }
 
-  claimKey(key: string): ReturnType<ConsumerHost["claimKey"]> {
-    const seen = this.claimed.get(key);
-    if (seen) return { isFirst: false, seen };
-    if (!this.claims.includes(key)) this.claims.push(key);
-    return { isFirst: true };
+  claim(keys: Iterable<string>, owner: Position): void {
+    for (const key of keys) {
+      if (!this.claimed.has(key)) this.claimed.set(key, owner);
+      this.claims.add(key);
+    }
   }
 
-  send(request: HttpRequest): void {
-    this.requests.push(new TestRequest(request));
+  release(keys: Iterable<string>): void {
+    for (const key of keys) {
+      this.claimed.delete(key);
+      this.claims.delete(key);
+    }
   }
 }
 
 /**
  * Provides the log, clock, random numbers, state, claims and HTTP to code that a test calls directly.
- * It ignores verdicts. Entries, timers and tables need a `TestDriver`.
+ * It ignores verdicts, and `http.fetch` has its result at once. Entries, timers, tables and the
+ * broker's rules for calls need a `TestDriver`.
  */
 export class TestHost {
   readonly #memory: Memory;
+  readonly #call: CallHost;
+  readonly #fetches: TestFetch[] = [];
 
   /** Creates a host, by default at time 0. */
   constructor(options: HostOptions = {}) {
     checkFields("the options of a host", options, HOST_FIELDS);
-    this.#memory = new Memory(options);
+    const memory = new Memory(options);
+    this.#memory = memory;
+    this.#call = { nowMs: () => memory.timeMs, randomBytes: createRandom(memory.seed) };
   }
 
-  /** Calls `work` with this host, which also drives `Date`, `Math.random`, `crypto` and `console`. */
+  /** Supplies the result for a later call of `http.fetch`, as `TestDriver.respond` does. */
+  respond(name: string, result: TestResponse | CallError): void {
+    this.#memory.responses.add(name, result);
+  }
+
+  /**
+   * Calls `work` with this host, which also drives `Date`, `Math.random`, `crypto` and `console`.
+   * Throws or rejects if `work` makes a call for which the test has supplied no result.
+   */
   run<T>(work: () => T): T {
-    const memory = this.#memory;
-    const host: Host = { log: memory.log, call: memory, consumer: memory };
-    return withHost(host, work);
+    // An unanswered call suspends the work, so that it cannot catch the test's error.
+    const suspension = new Suspension();
+    let unanswered: TestFetch | undefined;
+    const consumer = this.#createConsumer((call) => {
+      unanswered ??= call;
+      return suspension.suspend();
+    });
+    function checkAnswered(): void {
+      if (unanswered) throw missingResponse(unanswered);
+    }
+
+    let result: T | undefined;
+    try {
+      result = withHost({ log: this.#memory.log, call: this.#call, consumer }, work, suspension);
+      return isPromise(result) ? (Promise.resolve(result).finally(checkAnswered) as T) : result;
+    } finally {
+      if (!isPromise(result)) checkAnswered();
+    }
   }
 
   /** The time, in milliseconds since the Unix epoch. */
@@ -126,13 +153,40 @@ export class TestHost {
     return [...this.#memory.claims];
   }
 
-  /** Returns the HTTP requests so far, in order. */
+  /** Returns the requests of `http.send` and its shortcuts so far, in order. */
   requests(): TestRequest[] {
     return [...this.#memory.requests];
+  }
+
+  /** Returns the calls of `http.fetch` so far, in order. */
+  fetches(): TestFetch[] {
+    return [...this.#fetches];
   }
 
   /** Returns and clears the log. */
   takeLog(): LogLine[] {
     return this.#memory.lines.splice(0);
+  }
+
+  #createConsumer(onUnanswered: (call: TestFetch) => Progress): ConsumerHost {
+    const memory = this.#memory;
+    return {
+      get: (key) => memory.get(key),
+      set: (key, value) => memory.set(key, value),
+      delete: (key) => memory.delete(key),
+      claimKey(key) {
+        const seen = memory.claimed.get(key);
+        if (seen) return { isFirst: false, seen };
+        memory.claims.add(key);
+        return { isFirst: true };
+      },
+      send: (request) => void memory.requests.push(new TestRequest(request)),
+      fetch: (name, request, safe) => {
+        const call = { name, request: new TestRequest(request), safe };
+        this.#fetches.push(call);
+        const result = memory.responses.take(name);
+        return result ? copyResult(result) : onUnanswered(call);
+      },
+    };
   }
 }

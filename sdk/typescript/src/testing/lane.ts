@@ -1,6 +1,6 @@
 /** The entries, tables and watermark of a stream module's only lane. */
 
-import { type Bytes, compareText } from "../bytes.js";
+import { type Bytes, compareText, toLatin1 } from "../bytes.js";
 import { type Due, type TimeDomain, Timer } from "../stream/keyed.js";
 import { Sorted } from "./sorted.js";
 
@@ -19,7 +19,7 @@ export interface Stored extends EntryId {
 
 /** A string with one character per byte, which sorts like the bytes. */
 export function keyId(key: Uint8Array): string {
-  return Array.from(key, (byte) => String.fromCharCode(byte)).join("");
+  return toLatin1(key);
 }
 
 function compareIds(a: EntryId, b: EntryId): number {

@@ -10,7 +10,11 @@ export interface TestOutput {
   topic?: string;
   key?: Data;
   value?: Data;
-  headers?: [name: string, value: Data][];
+  headers?: [name: string, value: Data | null][];
+  createTimeMs?: number;
+  deliverAtMs?: number;
+  ttlMs?: number;
+  idempotencyKey?: Data;
 }
 
 /** A request in a test. Its body is a string if it is UTF-8. */
@@ -19,7 +23,6 @@ export class TestRequest implements HttpRequest {
   declare readonly url: string;
   declare readonly headers: HttpRequest["headers"];
   declare readonly body: Data;
-  declare readonly replyTo: string | undefined;
 
   constructor(request: HttpRequest) {
     Object.assign(this, request, { body: readable(request.body) });
@@ -36,16 +39,27 @@ export class TestRequest implements HttpRequest {
   }
 }
 
+/** A call of `http.fetch` that was sent. */
+export interface TestFetch {
+  readonly name: string;
+  readonly request: TestRequest;
+  readonly safe: boolean;
+}
+
 function readable(data: Data): Data {
   return typeof data === "string" ? data : (tryText(data) ?? data.slice());
 }
 
-export function readableOutput({ topic, key, value, headers }: CheckedOutput): TestOutput {
-  const output: TestOutput = {};
+export function readableOutput(checked: CheckedOutput): TestOutput {
+  const { topic, key, value, headers, idempotencyKey, ...times } = checked;
+  const output: TestOutput = times;
   if (topic !== undefined) output.topic = topic;
   if (key !== undefined) output.key = readable(key);
   if (value !== undefined) output.value = readable(value);
-  if (headers.length > 0) output.headers = headers.map(([name, data]) => [name, readable(data)]);
+  if (headers.length > 0) {
+    output.headers = headers.map(([name, data]) => [name, data === null ? data : readable(data)]);
+  }
+  if (idempotencyKey !== undefined) output.idempotencyKey = readable(idempotencyKey);
   return output;
 }
 

@@ -5,6 +5,7 @@ import { type Host, replaceHost } from "../host.js";
 import { replaceGlobals } from "../runtime/globals.js";
 import { type Location, parseStack, setLocator } from "../runtime/trace.js";
 import { settle } from "./settle.js";
+import { Suspension } from "./suspension.js";
 
 /** A promise that is pending for this long counts as stuck, so that it cannot block later tests. */
 const WAIT_MS = 3000;
@@ -12,13 +13,18 @@ const SDK_CODE = findSdk();
 
 let isBusy = false;
 
-/** Restores the host and the globals once `work` has returned, or its promise has settled. */
-export function withHost<T>(host: Host, work: () => T): T {
+/**
+ * Restores the host and the globals once `work` has returned, or its promise has settled. After a
+ * suspension, it does not wait for that promise, and the caller must ignore the result.
+ */
+export function withHost<T>(host: Host, work: () => T, suspension = new Suspension()): T {
   if (isBusy) throw new Error("another call of a module is in progress; await it first");
   isBusy = true;
   const previous = replaceHost(host);
   const restoreGlobals = replaceGlobals();
+  const restoreCrypto = suspension.trackCrypto();
   function restore(): void {
+    restoreCrypto();
     restoreGlobals();
     replaceHost(previous);
     isBusy = false;
@@ -28,9 +34,17 @@ export function withHost<T>(host: Host, work: () => T): T {
     const result = work();
     if (!isPromise(result)) return result;
     isPending = true;
-    return settle(result, WAIT_MS).finally(restore) as T;
+    return finishRun(result, suspension).finally(restore) as T;
   } finally {
     if (!isPending) restore();
+  }
+}
+
+async function finishRun(result: PromiseLike<unknown>, suspension: Suspension): Promise<unknown> {
+  try {
+    return await settle(Promise.race([result, suspension.begun]), WAIT_MS);
+  } finally {
+    if (suspension.isSuspended) await suspension.drain();
   }
 }
 

@@ -6,6 +6,11 @@ import { neverSettled } from "../runtime/handlers.js";
 const startTimer = setTimeout.bind(globalThis);
 const stopTimer = clearTimeout.bind(globalThis);
 
+/** Resolves once all promise jobs have run, including those that they add. */
+export function nextTask(): Promise<void> {
+  return new Promise((resolve) => startTimer(resolve, 0));
+}
+
 /** Rejects if the promise is still pending after `waitMs`. */
 export function settle(promise: PromiseLike<unknown>, waitMs: number): Promise<unknown> {
   return new Promise((resolve, reject) => {

@@ -3,6 +3,7 @@
 import {
   AsOfJoin,
   Calendar,
+  CallError,
   Codec,
   Collecting,
   Due,
@@ -51,6 +52,8 @@ const decoder = new TextDecoder();
 /** A name and its arguments. */
 type Command = [name: string, ...args: any[]];
 
+type FetchArguments = [name: string, method: string, path: string, body: string, safe?: boolean];
+
 /** A verdict, an answer, or neither. */
 type Effect = Verdict | string | void;
 
@@ -84,14 +87,12 @@ export default class Conformance extends StreamModule {
   });
   asOf = new AsOfJoin("as-of", { late: this.late, emit, unmatched });
 
-  handle(message: Message): Verdict {
+  handle(message: Message): Promise<Verdict> {
     this.calls++;
-    const status = message.headerText("http-status");
-    if (status !== undefined) return report(message, `${status} ${message.text()}`);
     return this.run(JSON.parse(message.headerText("commands") ?? message.text()), message);
   }
 
-  override onTimer(timer: Timer): Verdict {
+  override onTimer(timer: Timer): Verdict | Promise<Verdict> {
     if (keyed.get("broken")?.length === 0) return Verdict.deadLetter("broken");
     for (const owner of [this.join, this.outer, this.asOf, ...Object.values(lists)]) {
       if (owner.owns(timer)) return owner.resume(timer);
@@ -107,11 +108,11 @@ export default class Conformance extends StreamModule {
     return closed(timer, window);
   }
 
-  run(commands: Command[], input: Message | Timer): Verdict {
+  async run(commands: Command[], input: Message | Timer): Promise<Verdict> {
     const verdicts = [];
     const answers = [];
     for (const command of commands) {
-      const effect = this.command(command, input);
+      const effect = await this.command(command, input);
       if (typeof effect === "string") answers.push(effect);
       else if (effect?.kind === "done") verdicts.push(effect);
       else if (effect) return effect;
@@ -120,13 +121,15 @@ export default class Conformance extends StreamModule {
     return Verdict.all(...verdicts);
   }
 
-  command([name, a, b, c, d, e]: Command, input: Message | Timer): Effect {
+  async command([name, a, b, c, d, e]: Command, input: Message | Timer): Promise<Effect> {
     switch (name) {
       case "until":
         return input.attempt < a ? this.command(b, input) : undefined;
       case "repeat":
-        for (let count = 0; count < a; count++) this.command(b, input);
+        for (let count = 0; count < a; count++) await this.command(b, input);
         return;
+      case "try":
+        return this.command(a, input).catch(() => "caught");
       case "log":
         return log.info(a);
       case "entropy":
@@ -140,13 +143,20 @@ export default class Conformance extends StreamModule {
       case "drop":
         return Verdict.drop(a);
       case "emit":
-        return Verdict.done({ topic: a ?? undefined, value: b, headers: c });
+        return Verdict.done({
+          topic: a ?? undefined,
+          value: b,
+          headers: c ?? undefined,
+          ...outputFields(d ?? {}),
+        });
       case "pad":
         return Verdict.done({ topic: "out", ...padding(a, b) });
       case "echo":
         return echo(record(input));
       case "describe":
         return describe(record(input));
+      case "is-last":
+        return String(input.isLastAttempt);
       case "header":
         return orNone(record(input).headerText(a));
       case "config":
@@ -162,11 +172,11 @@ export default class Conformance extends StreamModule {
       case "claim":
         return claim(a);
       case "http":
-        return http.send(a, b.startsWith("/") ? this.config.require("url") + b : b, {
-          headers: [["x-test", "yes"], ...(e ?? [])],
-          body: c,
-          replyTo: d ?? undefined,
-        });
+        return http.send(a, this.url(b), { headers: [["x-test", "yes"], ...(d ?? [])], body: c });
+      case "fetch":
+        return this.fetch([a, b, c, d, e], input).catch(describeCallError);
+      case "fetch-or-fail":
+        return this.fetch([a, b, c, d, e], input);
       case "tumbling":
       case "wall":
       case "hopping":
@@ -195,6 +205,24 @@ export default class Conformance extends StreamModule {
       default:
         return stateCommand([name, a, b, c, d]);
     }
+  }
+
+  async fetch(
+    [name, method, path, body, safe]: FetchArguments,
+    input: Message | Timer,
+  ): Promise<string> {
+    const response = await http.fetch(name, method, this.url(path), {
+      headers: { "x-test": name },
+      body: body === "ATTEMPT" ? String(input.attempt) : body,
+      safe,
+    });
+    const answer = `${response.status} ${response.text()}`;
+    const note = response.header("x-note");
+    return note === undefined ? answer : `${answer} ${note}`;
+  }
+
+  url(path: string): string {
+    return path.startsWith("/") ? this.config.require("url") + path : path;
   }
 }
 
@@ -294,6 +322,20 @@ function echo({ key, value, headers }: Message): Verdict {
     value,
     headers: headers.filter(([name]) => name !== "commands"),
   });
+}
+
+function outputFields(fields: Record<string, any>): Output {
+  return {
+    createTimeMs: fields.create_time,
+    deliverAtMs: fields.deliver_at,
+    ttlMs: fields.ttl_ms,
+    idempotencyKey: fields.idempotency_key,
+  };
+}
+
+function describeCallError(error: unknown): string {
+  if (!(error instanceof CallError)) throw error;
+  return `failed ${orNone(error.status)} ${error.mayHaveArrived}`;
 }
 
 function padding(part: string, size: number): Output {

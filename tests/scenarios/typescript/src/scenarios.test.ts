@@ -2,8 +2,8 @@
 
 import { existsSync, readFileSync, readdirSync } from "node:fs";
 
-import { type Data, type HttpRequest, Timer } from "@logmill/module";
-import { type Call, TestDriver } from "@logmill/module/testing";
+import { CallError, type Data, type HttpRequest, Timer } from "@logmill/module";
+import { type Call, TestDriver, type TestFetch } from "@logmill/module/testing";
 import { expect, test } from "vitest";
 
 import Conformance from "./index.js";
@@ -37,15 +37,12 @@ test.each(scenarios)("the test host has the expected results of %s", async (name
 
 class Runner {
   readonly driver: TestDriver;
-  readonly attemptsMax: number;
   readonly grants: string[][];
-  /** The number of pending requests that results have shown. */
-  requests = 0;
 
   constructor(settings: Json) {
     const { on, out, tables, config, event_time, grace, idle, max_attempts, ...rest } = settings;
-    expect(["backoff", "allow_http", "memory"]).toEqual(expect.arrayContaining(Object.keys(rest)));
-    this.attemptsMax = max_attempts;
+    const ignored = ["backoff", "allow_http", "http_max_attempts", "memory"];
+    expect(ignored).toEqual(expect.arrayContaining(Object.keys(rest)));
     this.grants = out.map((grant: string) => grant.split("="));
     this.driver = new TestDriver(Conformance, {
       nowMs: START_MS,
@@ -56,6 +53,7 @@ class Runner {
       eventTime: event_time,
       graceMs: grace && duration(grace),
       idleMs: idle && duration(idle),
+      maxAttempts: max_attempts,
     });
   }
 
@@ -71,11 +69,6 @@ class Runner {
         Object.assign(result, settled);
       }
     }
-    // A reply precedes the outputs of the call that handles it.
-    const [first] = this.driver.takeOutputs();
-    if (result.response && first?.headers?.some(([name]) => name === "http-status")) {
-      result.response.outputs = [this.output(first)];
-    }
     return result;
   }
 
@@ -85,7 +78,7 @@ class Runner {
       await driver.send(step.topic, {
         key: content(step.key),
         value: content(step.value),
-        headers: step.headers?.map(([name, value]: Json) => [name, content(value)]),
+        headers: step.headers?.map(([name, value]: Json) => [name, content(value) ?? null]),
         createTimeMs: step.create_ts,
       });
     } else if ("advance_time" in step) {
@@ -95,17 +88,15 @@ class Runner {
       await driver.advanceWatermark(
         typeof to === "number" ? to : driver.watermarkMs + duration(to),
       );
+    } else if ("respond" in step && "error" in step) {
+      const error = new CallError(step.error, { mayHaveArrived: step.may_have_arrived });
+      driver.respond(step.respond, error);
     } else if ("respond" in step) {
-      const [request] = driver.pendingRequests();
-      expect(`${request?.method} ${request?.url}`).toBe(step.respond);
-      await driver.respond({
+      driver.respond(step.respond, {
         status: step.status,
+        headers: step.headers?.map(([name, value]: Json) => [name, content(value)]),
         body: content(step.body),
-        contentType: step.content_type,
       });
-      const isPending = driver.pendingRequests()[0] === request;
-      if (!isPending) this.requests--;
-      return { response: { attempts: [{ verdict: isPending ? "retry" : "done" }] } };
     } else {
       const entries = Object.entries(driver.entries(content(step.read_state.key)!));
       return { state: entries.map(([name, value]) => ({ name, value: show(value) })) };
@@ -115,53 +106,66 @@ class Runner {
   /** Retries a call until it is settled, and returns its attempts and outputs. */
   async settle(call: Call): Promise<Json> {
     const attempts = [];
-    for (let number = 1; ; number++) {
+    for (;;) {
       const { result } = call;
+      const calls = call.fetches.map(showFetch);
       if (result.kind === "done") {
-        const requests = this.driver.pendingRequests().slice(this.requests);
-        this.requests += requests.length;
         const outputs = [
           ...result.outputs.map((output) => this.output(output)),
-          ...requests.map(showRequest),
+          ...this.driver.takeRequests().map(showRequest),
         ];
-        return { attempts: [...attempts, { verdict: "done" }], outputs };
+        return { attempts: [...attempts, { verdict: "done", calls }], outputs };
       }
-      const retry = number === this.attemptsMax ? "dead-letter" : "retry";
-      const verdict = result.kind === "retry" || result.kind === "failed" ? retry : result.kind;
+      const verdict = verdictOf(call);
       attempts.push({
         verdict,
         reason: result.reason,
         after_ms: result.kind === "retry" ? result.afterMs : undefined,
+        calls,
       });
       if (verdict !== "retry") return { attempts };
       await this.driver.retry(call);
-      const calls = this.driver.takeCalls();
-      expect(calls).toHaveLength(1);
-      call = calls[0]!;
+      const retried = this.driver.takeCalls();
+      expect(retried).toHaveLength(1);
+      call = retried[0]!;
     }
   }
 
-  output({ topic, key, value, headers = [] }: Json): Json {
+  output({ topic, key, value, headers, ttlMs, idempotencyKey }: Json): Json {
+    const shown = headers.map(([name, data]: [string, Data | null]) => [name, show(data)]);
+    if (ttlMs !== undefined) shown.push(["ttl", String(ttlMs)]);
+    if (idempotencyKey !== undefined) shown.push(["idempotency-key", show(idempotencyKey)]);
     return {
       topic: this.grants.find(([name]) => topic === undefined || name === topic)?.at(-1),
       key: show(key),
       value: show(value),
-      headers: headers.map(([name, data]: [string, Data]) => [name, show(data)]),
+      headers: shown,
     };
   }
 }
 
-function showRequest({ method, url, headers, body, replyTo }: HttpRequest): Json {
-  const reply = replyTo === undefined ? [] : [["http-reply-to", replyTo]];
+/** The verdict that the broker would record for an attempt. */
+function verdictOf({ input, result }: Call): string {
+  if (result.kind !== "failed" && result.kind !== "retry") return result.kind;
+  const isCallChanged = result.kind === "failed" && result.reason === "call-changed";
+  return isCallChanged || input.isLastAttempt ? "dead-letter" : "retry";
+}
+
+function showRequest({ method, url, headers, body }: HttpRequest): Json {
   return {
     topic: "_requests",
     value: show(body),
-    headers: [["http-method", method], ["http-url", url], ...reply, ...headers],
+    headers: [["http-method", method], ["http-url", url], ...headers],
   };
 }
 
+function showFetch({ name, request, safe }: TestFetch): Json {
+  const { method, url, headers, body } = request;
+  return { name, method, url, headers, body: show(body), safe };
+}
+
 /** The parts of a step's result that are compared. */
-function comparable({ timers = [], state = [], response = {}, ...result }: Json): Json {
+function comparable({ timers = [], state = [], ...result }: Json): Json {
   return {
     attempts: attempts(result),
     outputs: outputs(result),
@@ -173,17 +177,16 @@ function comparable({ timers = [], state = [], response = {}, ...result }: Json)
       attempts(timer),
       outputs(timer),
     ]),
-    isPending: response.attempts?.[0]?.verdict === "retry",
-    replies: outputs(response),
     state: state.map(({ name, value }: Json) => [name, value]),
   };
 }
 
 function attempts({ attempts = [] }: Json): Json {
-  return attempts.map(({ verdict, reason, after_ms }: Json) => [
+  return attempts.map(({ verdict, reason, after_ms, calls = [] }: Json) => [
     verdict,
     reason?.startsWith("error: ") ? "error" : reason,
     after_ms,
+    calls,
   ]);
 }
 
@@ -192,7 +195,7 @@ function outputs({ outputs = [] }: Json): Json {
     topic,
     key: topic === "_requests" ? null : key,
     value,
-    headers: headers.map((header: Json) => (header[0] === "idempotency-key" ? header[0] : header)),
+    headers,
   }));
 }
 
@@ -202,8 +205,8 @@ function content(value: Json): Data | undefined {
   return Array.isArray(value) ? JSON.stringify(value) : Buffer.from(value.base64, "base64");
 }
 
-function show(data: Data | undefined): Json {
-  if (data === undefined || typeof data === "string") return data ?? null;
+function show(data: Data | null | undefined): Json {
+  if (data === undefined || data === null || typeof data === "string") return data ?? null;
   const bytes = Buffer.from(data);
   const text = bytes.toString();
   return bytes.equals(Buffer.from(text)) ? text : { base64: bytes.toString("base64") };

@@ -1,11 +1,17 @@
-/** One call of a module in a test: the broker's limits, and the changes to undo unless it is done. */
+/** One run of a handler in a test: the broker's limits, and the effects that the driver keeps or discards. */
 
 import { type Bytes, byteLength, compareText, toBytes } from "../bytes.js";
-import type { ConsumerHost, StreamHost } from "../host.js";
-import type { Position } from "../services.js";
+import type { CallHost, ConsumerHost, Host, Progress, StreamHost } from "../host.js";
+import type { Kind } from "../module.js";
+import type { Claim, Position } from "../services.js";
 import type { Due, Entry, Timer } from "../stream/keyed.js";
-import type { Memory } from "./host.js";
+import type { CallHistory } from "./calls.js";
+import { type Failure, failed } from "./checks.js";
+import type { LogLine, Memory } from "./host.js";
 import { type EntryId, type Lane, type Stored, keyId } from "./lane.js";
+import { createRandom } from "./random.js";
+import { type TestFetch, TestRequest } from "./readable.js";
+import { Suspension } from "./suspension.js";
 
 const KEY_BYTES_MAX = 4 << 10;
 const NAME_BYTES_MAX = 1 << 10;
@@ -19,28 +25,30 @@ const DEPTH_MAX = 65_536;
 /** They are not counted if, at their interval, they would reach the clock within this many steps. */
 const CATCH_UP_MAX = 1 << 24;
 
-/** A failed attempt. */
-export interface Failure {
-  readonly kind: "failed";
-  /** The broker's name for the cause, such as `error`, `missing-key`, `state-limit` or `not-granted`. */
-  readonly reason: string;
-  /** The text that the broker would store with a dead letter. */
-  readonly detail: string;
-  /** The value that the module threw. */
-  readonly error?: unknown;
+/** The parts of a record or timer that last across its attempts. */
+export interface Identity {
+  /** Selects the random bytes, which are the same in each run. */
+  readonly randomStream: number;
+  readonly history: CallHistory;
 }
 
 /** The record or timer of an attempt. */
-export interface Subject {
+export interface Subject extends Identity {
   readonly key: Bytes | undefined;
   readonly position: Position;
   readonly eventTimeMs: number;
   readonly fired?: { readonly timer: Timer; readonly depth: number };
 }
 
-export class Attempt {
-  /** The broker aborts a call at such a failure, so it stands even if the module catches it. */
+export class Run {
+  /** The broker aborts a run at such a failure, so it stands even if the module catches it. */
   aborted: Failure | undefined;
+  readonly suspension = new Suspension();
+  readonly claims = new Set<string>();
+  readonly requests: TestRequest[] = [];
+  readonly lines: LogLine[] = [];
+
+  readonly #kind: Kind;
   readonly #memory: Memory;
   readonly #lane: Lane;
   readonly #subject: Subject;
@@ -48,25 +56,46 @@ export class Attempt {
   /** The size of the last change of each name, and their sum. */
   readonly #changes = new Map<string, number>();
   #changedBytes = 0;
+  #hasReadLaneState = false;
 
-  constructor(memory: Memory, lane: Lane, subject: Subject) {
+  constructor(kind: Kind, memory: Memory, lane: Lane, subject: Subject) {
+    this.#kind = kind;
     this.#memory = memory;
     this.#lane = lane;
     this.#subject = subject;
+    subject.history.beginRun();
   }
 
-  readonly consumer: ConsumerHost = {
+  /** Returns the host for the run, with the parts that its kind of module has. */
+  createHost(): Host {
+    const kind = this.#kind;
+    const { history, randomStream } = this.#subject;
+    const call: CallHost = {
+      nowMs: () => history.nowMs(),
+      randomBytes: createRandom(this.#memory.seed, randomStream),
+    };
+    return {
+      log: (level, text) => void this.lines.push({ level, text }),
+      call,
+      consumer: kind === "consumer" || kind === "stream" ? this.#consumer : undefined,
+      stream: kind === "stream" ? this.#stream : undefined,
+    };
+  }
+
+  readonly #consumer: ConsumerHost = {
     get: (key) => {
       this.#checkSize("a key", byteLength(key), NAME_BYTES_MAX);
+      this.#hasReadLaneState = true;
       return this.#memory.get(key);
     },
     set: (key, value) => this.#changeState(key, toBytes("a state value", value)),
     delete: (key) => this.#changeState(key, undefined),
-    claimKey: (key) => this.#memory.claimKey(key),
-    send: (request) => this.#memory.send(request),
+    claimKey: (key) => this.#claim(key),
+    send: (request) => void this.requests.push(new TestRequest(request)),
+    fetch: (name, request, safe) => this.#fetch({ name, request: new TestRequest(request), safe }),
   };
 
-  readonly stream: StreamHost = {
+  readonly #stream: StreamHost = {
     get: (name) => this.#lane.get(this.#id(name))?.value.slice(),
     set: (name, value, due) => {
       const depth = due?.isTimer ? this.#depth(name, due) : 0;
@@ -86,7 +115,8 @@ export class Attempt {
       const table =
         this.#lane.tables.get(topic) ??
         this.#abort("not-granted", `looks up "${topic}", which is not a table of the deployment`);
-      return table.get(keyId(key))?.slice();
+      const rowId = JSON.stringify([topic, keyId(key)]);
+      return this.#subject.history.readRow(rowId, table.get(keyId(key)))?.slice();
     },
     eventTimeMs: () => this.#subject.eventTimeMs,
     watermarkMs: () => this.#lane.clockMs("event"),
@@ -98,8 +128,33 @@ export class Attempt {
     for (const undo of this.#undo.splice(0).reverse()) undo();
   }
 
+  #claim(key: string): Claim {
+    const seen = this.#memory.claimed.get(key);
+    if (seen && !this.#subject.history.claims.has(key)) return { isFirst: false, seen };
+    this.claims.add(key);
+    return { isFirst: true };
+  }
+
+  /** Suspends the run if the call is pending or fails the attempt, so that the module can catch neither. */
+  #fetch(call: TestFetch): Progress {
+    const { history } = this.#subject;
+    if (history.pending) return this.suspension.suspend();
+
+    this.aborted ??= history.checkCall(call);
+    if (this.#kind === "stream" && this.#hasReadLaneState) {
+      const problem =
+        "the run has read state, which other keys could change during the wait; " +
+        "read it after the last call, or use the entries of the key";
+      this.aborted ??= failed("invalid-call", `call "${call.name}": ${problem}`);
+    }
+    if (this.aborted) return this.suspension.suspend();
+
+    const progress = history.fetch(call);
+    return progress.kind === "pending" ? this.suspension.suspend() : progress;
+  }
+
   #abort(reason: string, detail: string): never {
-    this.aborted ??= { kind: "failed", reason, detail };
+    this.aborted ??= failed(reason, detail);
     throw new Error(detail);
   }
 

@@ -1,0 +1,90 @@
+/** The results that a test supplies for HTTP calls. */
+
+import { type Data, toBytes } from "../bytes.js";
+import { checkFields, checkString, mismatch } from "../check.js";
+import type { CallResult } from "../host.js";
+import { type HeadersInit, checkJsonField, headerPairs, valueOrJson } from "../message.js";
+import { CallError } from "../response.js";
+import type { TestFetch } from "./readable.js";
+
+/** An HTTP response for `respond`. */
+export interface TestResponse {
+  /**
+   * The default is 200. The broker retries 408, 425, 429 and 5xx, so these stand for a call whose
+   * tries ran out: the module gets a `CallError`.
+   */
+  status?: number | undefined;
+  headers?: HeadersInit<Data> | undefined;
+  body?: Data | undefined;
+  /** The body, to be written as JSON. The `content-type` then defaults to `application/json`. */
+  json?: unknown;
+}
+
+interface Supplied {
+  /** The name of a call. A final `*` matches any rest. */
+  readonly pattern: string;
+  readonly result: CallResult;
+}
+
+export class Responses {
+  /** Oldest first. */
+  readonly #unused: Supplied[] = [];
+  /** In the order of their first use. */
+  readonly #used: Supplied[] = [];
+
+  add(name: string, result: TestResponse | CallError): void {
+    const pattern = checkString("the name of a call", name);
+    this.#unused.push({ pattern, result: toResult(result) });
+  }
+
+  /** Returns the oldest unused result for the call of this name, or else the last used one again. */
+  take(name: string): CallResult | undefined {
+    const isMatch = ({ pattern }: Supplied) =>
+      pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : name === pattern;
+    const index = this.#unused.findIndex(isMatch);
+    if (index >= 0) this.#used.push(...this.#unused.splice(index, 1));
+    return this.#used.filter(isMatch).at(-1)?.result;
+  }
+}
+
+/** The error that fails a test which has supplied no result for a call. */
+export function missingResponse({ name, request }: TestFetch): Error {
+  const quoted = JSON.stringify(name);
+  return new Error(
+    `the test has no response for the call ${quoted} (${request.method} ${request.url}); ` +
+      `supply one with respond(${quoted}, { json: ... }) before the handler runs`,
+  );
+}
+
+/** Returns a result whose body the module may change without affecting later runs. */
+export function copyResult(result: CallResult): CallResult {
+  return result.kind === "responded" ? { ...result, body: new Uint8Array(result.body) } : result;
+}
+
+function toResult(supplied: TestResponse | CallError): CallResult {
+  if (supplied instanceof CallError) {
+    const { reason, status, mayHaveArrived } = supplied;
+    return { kind: "failed", reason, status, mayHaveArrived };
+  }
+
+  checkFields("a response", supplied, ["status", "headers", "body", "json"]);
+  checkJsonField("a response", supplied, "body");
+  const { status = 200, json } = supplied;
+  if (!Number.isInteger(status) || status < 200 || status > 599) {
+    throw mismatch("a status", "an integer from 200 to 599", status);
+  }
+  const body = toBytes("a body", valueOrJson("body", supplied.body, json) ?? "");
+  const headers = headerPairs(supplied.headers).map(
+    ([name, value]) => [name.toLowerCase(), toBytes(`header ${name}`, value)] as const,
+  );
+  if (json !== undefined && !headers.some(([name]) => name === "content-type")) {
+    headers.push(["content-type", toBytes("a content type", "application/json")]);
+  }
+
+  const isServerError = status >= 500;
+  if (isServerError || [408, 425, 429].includes(status)) {
+    const reason = `the receiver responded with ${status}`;
+    return { kind: "failed", reason, status, mayHaveArrived: isServerError };
+  }
+  return { kind: "responded", status, headers, body };
+}
