@@ -32,23 +32,27 @@ def send_webhook(customer: str, order: str, cents: int) -> None:
 
 
 class Charges(BaseHTTPRequestHandler):
-    """Makes each charge, but responds with 503 until it is repeated with its idempotency key."""
+    """Declines expired cards. It makes any other charge, but responds with 503 until that is
+    repeated with its idempotency key.
+    """
 
-    replies: dict[str, bytes] = {}
+    charged: set[str] = set()
 
     def do_POST(self) -> None:
         charge = json.loads(self.rfile.read(int(self.headers["content-length"])))
         order, key = charge["order"], self.headers["idempotency-key"]
-        if key in self.replies:
+        if charge["method"] == "expired-card":
+            print("declined", order, key, flush=True)
+            self.respond(402, b'{"error": "the card has expired"}')
+        elif key in self.charged:
             print("repeated", order, key, flush=True)
-            self.respond(200, self.replies[key])
-            return
-        print("charged", order, key, flush=True)
-        status = "declined" if charge["method"] == "expired-card" else "pending"
-        self.replies[key] = json.dumps({"order": order, "status": status}).encode()
-        self.respond(503, b'{"error": "try again"}')
-        if charge["method"] == "card":
-            send_webhook(charge["customer"], order, charge["cents"])
+            self.respond(202, b'{"status": "pending"}')
+        else:
+            print("charged", order, key, flush=True)
+            self.charged.add(key)
+            self.respond(503, b'{"error": "try again"}')
+            if charge["method"] == "card":
+                send_webhook(charge["customer"], order, charge["cents"])
 
     def respond(self, status: int, body: bytes) -> None:
         self.send_response_only(status)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Literal
 
 from logmill import (
     Config,
@@ -43,12 +42,6 @@ class Order:
 
 
 @dataclass
-class ChargeReply:
-    order: str
-    status: Literal["pending", "declined"]
-
-
-@dataclass
 class Payment:
     customer: str
     order: str
@@ -74,8 +67,6 @@ class Billing(StreamModule):
             return DeadLetter("no customer")
         if message.topic == "orders":
             return self.on_order(customer_id, message.json(Order))
-        if message.topic == "charges":
-            return self.on_reply(customer_id, message.json(ChargeReply))
         if message.header_text("event") == "payment.received":
             return self.on_payment(customer_id, message.json(Payment))
         return Drop("not a payment")
@@ -87,16 +78,25 @@ class Billing(StreamModule):
         if customer is None:
             return DeadLetter("unknown customer")
         price = order.cents - order.cents * customer.discount_percent // 100
-        deadline = keyed.processing_time() + timedelta(seconds=customer.pay_within_seconds)
-        UNPAID.set(order.id, price, Due.timer(TimeDomain.PROCESSING, deadline))
-        add_to_balance(-price)
         charge = {
             "customer": customer_id,
             "order": order.id,
             "cents": price,
             "method": customer.payment_method,
         }
-        http.post(self.charges_url, json=charge, reply_to="charges")
+        try:
+            status = http.fetch("charge", "POST", self.charges_url, json=charge).status
+        except http.CallError as error:
+            if error.status != 402:
+                raise
+            status = 402  # Declined after an interrupted try, so that was declined too.
+        if status == 402:
+            return Done(result(customer_id, order.id, "declined"))
+        if status != 202:
+            return DeadLetter(f"the provider responded with {status}")
+        deadline = keyed.processing_time() + timedelta(seconds=customer.pay_within_seconds)
+        UNPAID.set(order.id, price, Due.timer(TimeDomain.PROCESSING, deadline))
+        add_to_balance(-price)
         return Done()
         # ANCHOR_END: order
 
@@ -113,14 +113,6 @@ class Billing(StreamModule):
         # ANCHOR_END: payment
 
     # ANCHOR: cancel
-    def on_reply(self, customer_id: str, reply: ChargeReply) -> Verdict:
-        price = UNPAID.get(reply.order)
-        if reply.status != "declined" or price is None:
-            return Done()
-        UNPAID.delete(reply.order)
-        add_to_balance(price)
-        return Done(result(customer_id, reply.order, "declined"))
-
     def on_timer(self, timer: Timer) -> Verdict:
         order_id, price = UNPAID.fired(timer)
         add_to_balance(price)

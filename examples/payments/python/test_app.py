@@ -15,13 +15,14 @@ def driver() -> Driver:
     """Ada has ordered for 20.00, less 10 percent, and has a minute to pay."""
     driver = TestDriver(
         Billing,
-        on=["orders", "charges", "payments"],
-        out=["charges", "results"],
+        on=["orders", "payments"],
+        out=["results"],
         tables=["customers"],
         config={"charges_url": "https://pay.example.com/charges"},
     )
     ada = {"payment_method": "card", "discount_percent": 10, "pay_within_seconds": 60}
     driver.send("customers", Message(key="ada", json=ada))
+    driver.respond("charge", Response(202))
     driver.send("orders", Message(key="ada", json={"id": "o-1", "cents": 2000}))
     return driver
 
@@ -34,9 +35,9 @@ def test_an_unpaid_order_is_canceled(driver: Driver) -> None:
 
 
 def test_an_order_is_charged_with_the_discount(driver: Driver) -> None:
-    [request] = driver.pending_requests
+    [fetch] = driver.take_calls()[0].fetches
     charge = {"customer": "ada", "order": "o-1", "cents": 1800, "method": "card"}
-    assert request.json() == charge
+    assert fetch.request.json() == charge
     assert driver.entries("ada")["balance"] == b"-1800"
 
 
@@ -47,12 +48,11 @@ def test_a_paid_order_is_not_canceled(driver: Driver) -> None:
     assert driver.entries("ada") == {"balance": b"0"}
 
 
-def test_a_charge_is_declined_after_an_outage(driver: Driver) -> None:
-    driver.respond(Response(503))
-    driver.respond(Response(200, json={"order": "o-1", "status": "declined"}))
-    driver.advance(timedelta(seconds=61))
-    assert results(driver) == [{"order": "o-1", "status": "declined"}]
-    assert driver.entries("ada") == {"balance": b"0"}
+def test_a_declined_order_is_not_owed(driver: Driver) -> None:
+    driver.respond("charge", Response(402))
+    driver.send("orders", Message(key="ada", json={"id": "o-2", "cents": 500}))
+    assert results(driver) == [{"order": "o-2", "status": "declined"}]
+    assert driver.entries("ada")["balance"] == b"-1800"
 
 
 @pytest.mark.parametrize(
@@ -80,4 +80,4 @@ def pay(driver: Driver, cents: int, key: str = "ada") -> Verdict | Failure | Non
 
 
 def results(driver: Driver) -> list[object]:
-    return [output.json() for output in driver.take_outputs() if output.topic == "results"]
+    return [output.json() for output in driver.take_outputs()]

@@ -10,13 +10,14 @@ let driver: TestDriver;
 // Ada has ordered for 20.00, less 10 percent, and has a minute to pay.
 beforeEach(async () => {
   driver = new TestDriver(Billing, {
-    on: ["orders", "charges", "payments"],
-    out: ["charges", "results"],
+    on: ["orders", "payments"],
+    out: ["results"],
     tables: ["customers"],
     config: { charges_url: "https://pay.example.com/charges" },
   });
   const ada = { payment_method: "card", discount_percent: 10, pay_within_seconds: 60 };
   await driver.send("customers", { key: "ada", json: ada });
+  driver.respond("charge", { status: 202 });
   await driver.send("orders", { key: "ada", json: { id: "o-1", cents: 2000 } });
 });
 
@@ -28,7 +29,7 @@ test("an unpaid order is canceled", async () => {
 // ANCHOR_END: test
 
 test("an order is charged with the discount", () => {
-  const charges = driver.pendingRequests().map((request) => request.json());
+  const charges = driver.takeCalls()[0]?.fetches.map((fetch) => fetch.request.json());
   expect(charges).toEqual([{ customer: "ada", order: "o-1", cents: 1800, method: "card" }]);
   expect(driver.entries("ada").balance).toBe("-1800");
 });
@@ -40,12 +41,11 @@ test("a paid order is not canceled", async () => {
   expect(driver.entries("ada")).toEqual({ balance: "0" });
 });
 
-test("a charge is declined after an outage", async () => {
-  await driver.respond({ status: 503 });
-  await driver.respond({ status: 200, json: { order: "o-1", status: "declined" } });
-  await driver.advance(61_000);
-  expect(results()).toEqual([{ order: "o-1", status: "declined" }]);
-  expect(driver.entries("ada")).toEqual({ balance: "0" });
+test("a declined order is not owed", async () => {
+  driver.respond("charge", { status: 402 });
+  await driver.send("orders", { key: "ada", json: { id: "o-2", cents: 500 } });
+  expect(results()).toEqual([{ order: "o-2", status: "declined" }]);
+  expect(driver.entries("ada").balance).toBe("-1800");
 });
 
 test.each([
@@ -70,6 +70,5 @@ function pay(cents: number, key = "ada") {
 }
 
 function results(): unknown[] {
-  const outputs = driver.takeOutputs().filter((output) => output.topic === "results");
-  return outputs.map((output) => JSON.parse(String(output.value)));
+  return driver.takeOutputs().map((output) => JSON.parse(String(output.value)));
 }

@@ -1,6 +1,7 @@
 // Charges each order, keeps a balance per customer, and cancels the orders that stay unpaid.
 
 import {
+  CallError,
   type Data,
   Due,
   MapState,
@@ -26,9 +27,6 @@ const Customer = z.object({
 const Order = z.object({ id: z.string(), cents: z.int().positive() });
 type Order = z.infer<typeof Order>;
 
-const ChargeReply = z.object({ order: z.string(), status: z.enum(["pending", "declined"]) });
-type ChargeReply = z.infer<typeof ChargeReply>;
-
 const Payment = z.object({ customer: z.string(), order: z.string(), cents: z.int() });
 type Payment = z.infer<typeof Payment>;
 
@@ -42,11 +40,10 @@ const unpaid = new MapState<string, number>("unpaid"); // The price of each unpa
 export default class Billing extends StreamModule {
   chargesUrl = this.config.require("charges_url");
 
-  handle(message: Message): Verdict {
+  async handle(message: Message): Promise<Verdict> {
     const customerId = message.keyText();
     if (customerId === undefined) return Verdict.deadLetter("no customer");
     if (message.topic === "orders") return this.onOrder(customerId, message.json(Order));
-    if (message.topic === "charges") return this.onReply(customerId, message.json(ChargeReply));
     if (message.headerText("event") === "payment.received") {
       return this.onPayment(customerId, message.json(Payment));
     }
@@ -55,20 +52,27 @@ export default class Billing extends StreamModule {
   // ANCHOR_END: dispatch
 
   // ANCHOR: order
-  onOrder(customerId: string, order: Order): Verdict {
+  async onOrder(customerId: string, order: Order): Promise<Verdict> {
     const customer = customers.get(customerId);
     if (customer === undefined) return Verdict.deadLetter("unknown customer");
     const price = order.cents - Math.floor((order.cents * customer.discount_percent) / 100);
-    const deadlineMs = keyed.processingTimeMs() + customer.pay_within_seconds * 1000;
-    unpaid.set(order.id, price, Due.timer("processing", deadlineMs));
-    addToBalance(-price);
     const charge = {
       customer: customerId,
       order: order.id,
       cents: price,
       method: customer.payment_method,
     };
-    http.post(this.chargesUrl, { json: charge, replyTo: "charges" });
+    const call = http.fetch("charge", "POST", this.chargesUrl, { json: charge });
+    const { status } = await call.catch((error) => {
+      // Declined after an interrupted try, so that was declined too.
+      if (error instanceof CallError && error.status === 402) return error;
+      throw error;
+    });
+    if (status === 402) return Verdict.done(result(customerId, order.id, "declined"));
+    if (status !== 202) return Verdict.deadLetter(`the provider responded with ${status}`);
+    const deadlineMs = keyed.processingTimeMs() + customer.pay_within_seconds * 1000;
+    unpaid.set(order.id, price, Due.timer("processing", deadlineMs));
+    addToBalance(-price);
     return Verdict.done();
   }
   // ANCHOR_END: order
@@ -90,14 +94,6 @@ export default class Billing extends StreamModule {
   // ANCHOR_END: payment
 
   // ANCHOR: cancel
-  onReply(customerId: string, reply: ChargeReply): Verdict {
-    const price = unpaid.get(reply.order);
-    if (reply.status !== "declined" || price === undefined) return Verdict.done();
-    unpaid.delete(reply.order);
-    addToBalance(price);
-    return Verdict.done(result(customerId, reply.order, "declined"));
-  }
-
   override onTimer(timer: Timer): Verdict {
     const [orderId, price] = unpaid.fired(timer);
     addToBalance(price);
