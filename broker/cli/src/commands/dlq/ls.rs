@@ -21,7 +21,7 @@ struct Summary {
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
     open: u64,
-    /// By the reason of the first failure, which `logmill dlq show --reason` selects.
+    /// By the reason of the first failure.
     reasons: BTreeMap<String, u64>,
     /// By the reason of the latest failure, followed by that of the first if it differs.
     #[serde(skip)]

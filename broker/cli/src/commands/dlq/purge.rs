@@ -40,7 +40,10 @@ impl Args {
         let Self { name, filter, confirm } = self;
         let admin = session.admin().await?;
         let mut selection = Selection::open(admin.clone(), &name, filter).await?;
-        let what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
+        let mut what = format!("purge dead letters of {name}, which cannot be redriven afterwards");
+        if selection.deployment.counts.calls > 0 {
+            what += ", even if `logmill dlq show` lists a pinned call that has had its effect";
+        }
         confirm.require(&what)?;
         let progress = terminal::counter("dead letters purged");
         let mut purged = 0;

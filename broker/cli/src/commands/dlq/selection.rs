@@ -22,7 +22,7 @@ const PAGE_MAX: u32 = 1000;
 /// The flags that select dead letters.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Filter {
-    /// Only dead letters with this reason
+    /// Only dead letters whose first or latest failure has this reason
     #[arg(long, value_name = "R", value_parser = reasons())]
     reason: Option<String>,
     /// Only the dead letter at this offset of the dead-letter topic; repeatable
@@ -117,9 +117,12 @@ impl Selection {
     /// Whether a dead letter is open and matches the reason. Fails if it was selected by offset but
     /// has a different reason.
     fn selects(&mut self, partition: u32, dead_letter: &DeadLetterSummary) -> Result<bool> {
-        let DeadLetterSummary { offset, reason, status, .. } = dead_letter;
+        let DeadLetterSummary { offset, reason, latest_reason, status, .. } = dead_letter;
         let is_named = self.filter.has_offsets();
-        if self.filter.reason.as_ref().is_some_and(|wanted| wanted != reason) {
+        if let Some(wanted) = &self.filter.reason
+            && wanted != reason
+            && Some(wanted) != latest_reason.as_ref()
+        {
             let topic = &self.topic;
             ensure!(!is_named, "offset {offset} of {topic}/{partition} has reason {reason}");
             return Ok(false);

@@ -18,7 +18,7 @@ use crate::{Output, Result, Session, record_text, terminal};
 pub(crate) struct Args {
     /// The deployment
     name: DeploymentName,
-    /// Only dead letters with this reason
+    /// Only dead letters whose first or latest failure has this reason
     #[arg(long, value_name = "R", value_parser = reasons())]
     reason: Option<String>,
     /// Maximum number of dead letters
@@ -41,9 +41,11 @@ impl Args {
         while rest > 0 {
             let Some(dead_letter) = dead_letters.next().await? else { break };
             let is_wanted = self.all || dead_letter.status == DeadLetterStatus::Open;
-            if is_wanted
-                && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.cause.reason)
-            {
+            let cause = &dead_letter.cause;
+            let has_reason = |reason: &String| {
+                *reason == cause.reason || *reason == cause.clone().latest().reason
+            };
+            if is_wanted && self.reason.as_ref().is_none_or(has_reason) {
                 show(&mut session.output, &topic, &dead_letter)?;
                 rest -= 1;
             }
