@@ -132,7 +132,10 @@ async fn a_changed_charge_is_a_dead_letter_until_the_operator_keeps_or_forgets_i
     assert_eq!(receiver.received(2).await.len(), 2, "a changed call is not sent");
 
     broker.run("dlq redrive payer --offset 2 --calls keep").await.ok();
-    broker.run("dlq redrive payer --calls forget --accept repeated-calls").await.ok();
+    broker
+        .run("dlq redrive payer --reason call-changed --calls forget --accept repeated-calls")
+        .await
+        .ok();
     broker.described("payer", |found| found.counts.done == 2).await;
     assert_eq!(broker.values("results").await, ["1 100", "2 205"]);
     let requests = receiver.received(3).await;
@@ -202,9 +205,17 @@ async fn a_repair_uses_the_response_to_a_charge_whose_record_failed_afterward() 
     assert_eq!(entries[0].value, "300");
     assert_eq!(receiver.received(2).await.len(), 2);
 
+    // The repair does not hide a later change of the charges.
+    deploy(&broker, receiver.address, "--config fee=5").await;
+    let replayed: Value = broker.run("replay payer --from earliest -o json").await.json_line();
+    assert_eq!(replayed["differences"], 2);
+
     // A version with a call that was never made cannot be repaired.
     deploy(&broker, receiver.address, "--config quotes=yes").await;
     let rejected = broker.run("replay payer --from earliest --apply --yes").await;
     assert!(rejected.stderr.contains("quote"), "{rejected}");
+    let (_, start) = rejected.stderr.split_once("`--from ").unwrap();
+    let (start, _) = start.split_once('`').unwrap();
+    broker.run(&format!("replay payer --from {start} --apply --yes")).await.ok();
     assert_eq!(receiver.received(2).await.len(), 2);
 }

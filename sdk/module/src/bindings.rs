@@ -981,6 +981,7 @@ pub mod logmill {
             /// unless it certainly had no effect. Every later run, also of a later attempt or version, must repeat the pinned calls
             /// with the same name, method, URL and body. It then gets their stored responses; a call without one is sent again with the
             /// same idempotency key. A run that does not repeat them makes its record the dead letter `call-changed`, and sends nothing.
+            /// The calls before a pinned one keep their results too, except that the safe ones are made again after a status of 401.
             ///
             /// The attempt fails as `invalid-call` if the request is malformed, if the run has already used the name or made 32 calls,
             /// or if the deployment is ordered by key and the run has read `lane-state`, which other keys could change during the wait.

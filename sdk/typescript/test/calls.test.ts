@@ -216,7 +216,7 @@ test.each([
   expect(await driver.send("in", {})).toMatchObject({ reason });
 });
 
-test("a later attempt reuses only pinned responses, and sees the same random bytes", async () => {
+test("a later attempt reuses the responses up to a pinned one, and the random bytes", async () => {
   const driver = drive(async ({ attempt }) => {
     await get("safe");
     await post("pinned", { body: crypto.randomUUID(), headers: { "x-attempt": `${attempt}` } });
@@ -229,7 +229,7 @@ test("a later attempt reuses only pinned responses, and sees the same random byt
   driver.respond("safe", {});
   driver.respond("pinned", {});
   await driver.send("in", {});
-  expect(await retry(driver)).toEqual(["safe", "rejected", "failed"]);
+  expect(await retry(driver)).toEqual(["rejected", "failed"]);
 });
 
 test("a pinned failure is sent again", async () => {

@@ -60,6 +60,7 @@ impl Responses {
     ///
     /// # Panics
     /// If the test has supplied none.
+    #[expect(clippy::panic, reason = "fails the user's test")]
     pub(super) fn take(&mut self, name: &str) -> CallResult {
         let matches = |(pattern, _): &(String, CallResult)| match pattern.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),
@@ -87,6 +88,13 @@ struct StoredCall {
 }
 
 impl StoredCall {
+    fn status(&self) -> Option<u16> {
+        match self.result.as_ref()? {
+            Ok(response) => Some(response.status),
+            Err(error) => error.status,
+        }
+    }
+
     /// Compares the method, URL and body. Headers may change, as credentials do.
     fn has_same_request(&self, other: &Request) -> bool {
         let own = &self.fetch.request;
@@ -104,11 +112,17 @@ pub(super) struct CallHistory {
 }
 
 impl CallHistory {
-    /// Keeps only the pinned calls. Those that have failed will be sent again.
+    /// Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent again.
+    /// After a 401, so will the safe calls, since one may have fetched a token that has expired.
     pub(super) fn begin_attempt(&mut self) {
-        self.calls.retain(|call| call.is_pinned);
+        let was_unauthorized = self.calls.iter().any(|call| call.status() == Some(401));
+        let last_pinned = self.calls.iter().rposition(|call| call.is_pinned);
+        self.calls.truncate(last_pinned.map_or(0, |last| last + 1));
         for call in &mut self.calls {
-            call.result.take_if(|result| result.is_err());
+            let has_failed = matches!(call.result, Some(Err(_)));
+            if (call.is_pinned && has_failed) || (call.fetch.request.is_safe && was_unauthorized) {
+                call.result = None;
+            }
         }
     }
 

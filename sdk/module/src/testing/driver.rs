@@ -543,6 +543,7 @@ impl<M> TestDriver<M> {
     }
 
     /// Runs the handler until it ends without a pending HTTP call.
+    #[expect(clippy::panic, reason = "fails the user's test")]
     fn attempt(
         &mut self,
         progress: &mut Progress,

@@ -57,12 +57,20 @@ export class CallHistory {
     this.#clock = clock;
   }
 
-  /** Keeps only the pinned calls. Those that have failed will be sent again. */
+  /**
+   * Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent again.
+   * After a 401, so will the safe calls, since one may have fetched a token that has expired.
+   */
   beginAttempt(): void {
     this.sent = [];
-    for (const [name, stored] of this.#stored) {
-      if (!stored.isPinned) this.#stored.delete(name);
-      else if (stored.result?.kind === "failed") stored.result = undefined;
+    const calls = [...this.#stored.values()];
+    const wasUnauthorized = calls.some((stored) => stored.result?.status === 401);
+    while (calls.at(-1)?.isPinned === false) this.#stored.delete(calls.pop()!.call.name);
+    for (const stored of calls) {
+      const hasFailed = stored.result?.kind === "failed";
+      if ((stored.isPinned && hasFailed) || (stored.call.safe && wasUnauthorized)) {
+        stored.result = undefined;
+      }
     }
   }
 

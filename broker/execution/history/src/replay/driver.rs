@@ -115,6 +115,11 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
                 let deployment = job.record.deployment;
                 return Err(job.wait(plan::suggest_start(&job.db, deployment, why, earliest)));
             }
+            (Recovery::End, Error::StartTooEarly { why, earliest }) => {
+                let deployment = job.record.deployment;
+                let earliest = job.wait(plan::first_start_from(&job.db, deployment, earliest));
+                return Err(Error::StartTooEarly { why, earliest });
+            }
             (Recovery::End, error) => return Err(error),
         }
         job.report(None);

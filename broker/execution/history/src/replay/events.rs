@@ -106,7 +106,7 @@ pub(super) struct Attempt {
     pub(super) is_selected: bool,
     /// The record's HTTP calls with their results, if it has any and the module is called.
     pub(super) calls: Option<Arc<OpenHistory>>,
-    /// Whether a pinned one of those calls gets its result even if the version has changed it.
+    /// Whether an unsafe one of those calls gets its result even if the version has changed it.
     pub(super) accepts_changed_calls: bool,
     /// `None` if the lane has not made this attempt.
     pub(super) recorded: Option<OriginalAttempt>,
@@ -492,9 +492,7 @@ impl<'a> Events<'a> {
             calls = histories.get(position)?.map(Arc::new);
         }
         // One wrong call must not block the repair of all other keys. A failed record can be redriven instead.
-        let accepts_changed_calls = calls.is_some()
-            && takes_effect(decision)
-            && (self.job.is_repair() || analysis.was_repaired(position));
+        let accepts_changed_calls = takes_effect(decision) && self.job.is_repair();
 
         let open_letter =
             failure.dead_letter.filter(|letter| letter.status == DeadLetterStatus::Open);

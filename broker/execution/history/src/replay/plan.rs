@@ -334,6 +334,15 @@ pub(super) async fn suggest_start(
     if time.ms_until(db.clock.now()) > LONG_HISTORY_MS {
         time = time.plus_ms(REPLAY_START_MARGIN_MS);
     }
+    Error::history_gone(why, first_start_from(db, deployment, time).await)
+}
+
+/// The earliest start that no repair of the deployment moves back before `time`.
+pub(super) async fn first_start_from(
+    db: &Database,
+    deployment: DeploymentId,
+    mut time: Timestamp,
+) -> Timestamp {
     for (_, repair) in repairs_of(db, deployment) {
         // Without its points, the suggestion is only later than necessary.
         let points = read_points(db, &repair).await.unwrap_or_default();
@@ -352,7 +361,7 @@ pub(super) async fn suggest_start(
         }
         time = earliest;
     }
-    Error::history_gone(why, time)
+    time
 }
 
 /// The error of a repair that has an end position, although its module has state.

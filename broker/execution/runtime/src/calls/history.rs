@@ -14,6 +14,8 @@ use logmill_state::internal::{
 /// The most calls, including resent ones, that one attempt may send. It stops a handler whose calls differ in each run.
 const SENT_IN_ATTEMPT_MAX: u32 = 2 * HttpCall::PER_RUN_MAX as u32;
 
+const UNAUTHORIZED: u16 = 401;
+
 /// A record's call history during one run of its handler.
 #[derive(Debug, Clone, Default)]
 pub struct OpenHistory {
@@ -45,7 +47,7 @@ pub enum CallRejected {
     #[error("makes the call {0:?} twice; give each call of a record its own name")]
     RepeatedName(String),
     #[error(
-        "makes more than {max} calls for one record; continue with an output to the module's own topic",
+        "makes more than {max} calls for one record; in a stream module, store the position and continue in a timer",
         max = HttpCall::PER_RUN_MAX
     )]
     TooMany,
@@ -86,7 +88,10 @@ impl OpenHistory {
         Self { history, arrived, ..Self::default() }
     }
 
-    /// Begins a retry or a redrive. Pinned calls stay, and all others are made anew. `choice` is the operator's, in a redrive.
+    /// Begins a retry or a redrive. `choice` is the operator's, in a redrive.
+    ///
+    /// The calls up to the last pinned one stay, because it may have been built from their results. Later calls are made anew.
+    /// So are the safe calls of an attempt that was unauthorized, since one of them may have fetched a token that has expired.
     pub fn next_attempt(mut history: CallHistory, choice: Option<ChangedCalls>) -> Self {
         history.sent_in_attempt = 0;
         // A retry keeps the choice of the redrive that it continues.
@@ -98,17 +103,19 @@ impl OpenHistory {
             history.generation += 1;
         }
 
+        let was_unauthorized =
+            history.calls.iter().any(|call| status_of(call) == Some(UNAUTHORIZED));
+        let last_pinned = history.calls.iter().rposition(StoredCall::is_pinned);
+        for call in history.calls.split_off(last_pinned.map_or(0, |last| last + 1)) {
+            history.generation += u32::from(has_cached_rejection(&call));
+        }
         for call in &mut history.calls {
-            if !call.is_pinned() {
-                history.generation += u32::from(has_cached_rejection(call));
+            if call.is_safe && was_unauthorized {
                 call.state = CallState::Outdated;
-            } else if !matches!(call.state, CallState::Responded { .. }) {
+            } else if call.is_pinned() && !matches!(call.state, CallState::Responded { .. }) {
                 call.state = CallState::Unconfirmed;
             }
         }
-        // After the last pinned call, the handler sees the current time and tables.
-        let pinned_end = history.calls.iter().rposition(StoredCall::is_pinned);
-        history.calls.truncate(pinned_end.map_or(0, |last| last + 1));
         Self { history, ..Self::default() }
     }
 
@@ -146,7 +153,7 @@ impl OpenHistory {
         self.upcoming().map_or(now, |call| call.now)
     }
 
-    /// Decides what the run's next call gets. With `accepts_changed`, a pinned call is found by its name alone.
+    /// Decides what the run's next call gets. With `accepts_changed`, an unsafe call is found by its name alone.
     ///
     /// # Errors
     /// The rule that the call breaks.
@@ -176,7 +183,8 @@ impl OpenHistory {
                 }
                 true
             } else {
-                is_equal && stored.is_safe == *is_safe
+                let is_accepted = accepts_changed && !stored.is_safe;
+                (is_equal || is_accepted) && stored.is_safe == *is_safe
             };
             match stored.state {
                 CallState::Responded { .. } | CallState::Failed(_) if is_reused => {
@@ -271,9 +279,18 @@ impl OpenHistory {
     }
 }
 
+/// The status of a call's last response, if it has had one.
+fn status_of(call: &StoredCall) -> Option<u16> {
+    match &call.state {
+        CallState::Responded { status, .. } => Some(*status),
+        CallState::Failed(failure) => failure.status,
+        CallState::Awaited { .. } | CallState::Unconfirmed | CallState::Outdated => None,
+    }
+}
+
 /// Whether a call is unsafe and has certainly failed. Its receiver may answer the same idempotency key with the same rejection.
 fn has_cached_rejection(call: &StoredCall) -> bool {
-    !call.is_safe && !call.is_pinned() && call.state != CallState::Outdated
+    !call.is_safe && !call.is_pinned()
 }
 
 /// The text from which the idempotency key of a call is derived. A restored broker derives the same one.

@@ -108,11 +108,11 @@ pub enum CallState {
         /// The size of the body, in bytes.
         bytes: u32,
     },
-    /// It has failed in the current or last attempt.
+    /// It has ended without a response.
     Failed(CallFailure),
     /// It has failed in an earlier attempt and may have arrived, so it must be sent again with the same idempotency key.
     Unconfirmed,
-    /// It belongs to an earlier attempt, and will be made anew. It only preserves the time and the table rows that led to a
+    /// It is a safe call of an earlier attempt, and will be made anew. It only preserves the time and the table rows that led to a
     /// later, pinned call.
     Outdated,
 }

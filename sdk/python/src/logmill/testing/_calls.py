@@ -76,11 +76,19 @@ class CallHistory:
         return [call for call in self.calls.values() if call.is_pinned]
 
     def begin_attempt(self) -> None:
-        """Keeps only the pinned calls. Those that have failed will be sent again."""
+        """Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent
+        again. After a 401, so will the safe calls, since one may have fetched an expired token.
+        """
         self.sent = []
-        self.calls = {call.fetch.name: call for call in self.pinned_calls()}
-        for call in self.calls.values():
-            if isinstance(call.result, CallError):
+        calls = list(self.calls.values())
+        was_unauthorized = any(
+            call.result is not None and call.result.status == 401 for call in calls
+        )
+        while calls and not calls[-1].is_pinned:
+            del self.calls[calls.pop().fetch.name]
+        for call in calls:
+            has_failed = isinstance(call.result, CallError)
+            if (call.is_pinned and has_failed) or (call.fetch.safe and was_unauthorized):
                 call.result = None
 
     def store(self, call: StoredCall, result: Result) -> None:

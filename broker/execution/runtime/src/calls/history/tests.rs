@@ -98,18 +98,45 @@ fn retried(result: &CallResult) -> Record {
 }
 
 #[test]
-fn a_retry_reuses_a_pinned_response_and_makes_a_safe_call_again_with_a_new_key() {
+fn a_retry_reuses_the_results_up_to_the_last_pinned_call_and_makes_later_calls_with_new_keys() {
     let mut record = Record::default();
-    let calls = [price(), charge("5")];
-    record.attempt(&calls, &status(200)).unwrap();
+    let calls = [price(), call("first-card", "5", false), charge("5"), call("receipt", "", true)];
+    for (end, result) in [failure(false), status(402), status(200), status(200)].iter().enumerate()
+    {
+        record.open.repeated.clear();
+        record.attempt(&calls[..=end], result).unwrap();
+    }
     record.retry();
     record.attempt(&calls, &status(200)).unwrap();
 
-    let [first_price, _charge, second_price] = &record.sent[..] else {
+    let [_, _, _, first_receipt, second_receipt] = &record.sent[..] else {
         panic!("{:?}", record.sent)
     };
-    assert!(second_price.ends_with("price") && second_price != first_price);
+    assert!(second_receipt.ends_with("receipt") && second_receipt != first_receipt);
     assert_eq!(record.open.omitted(), None);
+}
+
+#[test]
+fn after_a_401_a_retry_makes_the_safe_calls_again_but_not_the_pinned_one() {
+    let mut record = Record::default();
+    let calls = [call("token", "", true), charge("5"), call("receipt", "", true)];
+    record.attempt(&calls[..2], &status(200)).unwrap();
+    record.open.repeated.clear();
+    record.attempt(&calls, &status(401)).unwrap();
+    record.retry();
+    record.attempt(&calls, &status(200)).unwrap();
+
+    let names = record.sent.iter().map(|key| key.rsplit('/').next().unwrap());
+    assert_eq!(names.collect_vec(), ["token", "charge", "receipt", "token", "receipt"]);
+}
+
+#[test]
+fn a_repair_accepts_a_changed_unsafe_call_even_if_it_was_rejected() {
+    let mut record = Record::default();
+    record.attempt(&[price(), charge("5")], &status(402)).unwrap();
+    record.open.repeated.clear();
+    assert_eq!(record.open.look_up(&charge("6"), true), Ok(Lookup::Stored(1)));
+    assert_eq!(record.open.look_up(&call("price", "other", true), true), Ok(Lookup::New));
 }
 
 #[test]
@@ -172,7 +199,7 @@ fn the_time_is_repeated_up_to_the_last_pinned_call() {
 
     record.retry();
     record.attempt(&calls, &status(200)).unwrap();
-    assert_eq!(record.times, [0, 1, 104, 105]);
+    assert_eq!(record.times, [0, 1, 103, 104]);
 }
 
 #[test]
