@@ -6,7 +6,7 @@ mod payments;
 use std::time::Duration;
 
 use logmill_client::World;
-use logmill_tests::{Broker, Connector, Receiver, Reply, guest, metric};
+use logmill_tests::{Broker, Connector, Receiver, Reply, guest, metric, until};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -191,6 +191,72 @@ async fn waiting_records_do_not_fill_a_small_state() {
 }
 
 #[tokio::test]
+async fn large_responses_do_not_halt_a_lane_with_a_small_state() {
+    let quote = "x".repeat(100_000);
+    let receiver = Receiver::start(move |request, _| match request.target.as_str() {
+        "GET /quote" => Reply::Status(200, "", quote.clone()),
+        _ => Reply::Late(Duration::from_millis(200), "100".to_owned()),
+    })
+    .await;
+    let broker = start(&receiver, "--max-state 1MiB --config quotes=yes").await;
+    pay(&broker, (0..50).map(|id| (format!("account-{id}"), format!("{id} 100")))).await;
+    broker.described("payer", |found| found.counts.done == 50).await;
+}
+
+#[tokio::test]
+async fn a_lane_whose_state_is_full_of_dead_letters_continues_after_their_redrive() {
+    let quote = "x".repeat(1_500_000);
+    let receiver = Receiver::start(move |request, _| match request.target.as_str() {
+        "GET /quote" => Reply::Status(200, "", quote.clone()),
+        _ => booked(&request.body),
+    })
+    .await;
+    let flags = "--max-state 1MiB --config quotes=yes --config faulty=yes --max-attempts 1";
+    let broker = start(&receiver, flags).await;
+    pay_one(&broker, "1 100 throws").await;
+    broker.described("payer", |found| found.counts.dead_lettered == 1).await;
+    deploy(&broker, receiver.address, "--remove-config faulty").await;
+    pay_one(&broker, "2 200").await;
+    until("the lane waits for room", async || {
+        broker.run("module describe payer").await.stdout.contains("state limit").then_some(())
+    })
+    .await;
+
+    broker.run("dlq redrive payer").await.ok();
+    broker.described("payer", |found| found.counts.done == 2).await;
+}
+
+#[tokio::test]
+async fn a_redrive_does_not_purge_a_charged_dead_letter_that_a_reset_has_superseded() {
+    let receiver = Receiver::start(|request, _| booked(&request.body)).await;
+    let broker = start(&receiver, "--config faulty=yes --max-attempts 1").await;
+    pay_one(&broker, "1 100 throws").await;
+    assert_eq!(broker.settled("payer").await.counts.dead_lettered, 1);
+    deploy(&broker, receiver.address, "--remove-config faulty").await;
+    broker.run("module reset payer --to earliest --forget-state --yes").await.ok();
+    broker.described("payer", |found| found.counts.dropped == 1).await;
+
+    let skipped = broker.run("dlq redrive payer").await;
+    assert!(skipped.to_string().contains("its pinned calls may have had effects"), "{skipped}");
+    assert_eq!(broker.describe("payer").await.open_dead_letters, 1);
+}
+
+#[tokio::test]
+async fn a_repair_cannot_move_a_timer_whose_charge_is_waiting() {
+    let receiver = Receiver::start(|_, _| Reply::Hang).await;
+    let broker = start(&receiver, "").await;
+    pay_one(&broker, "1 100 later").await;
+    receiver.received(1).await;
+
+    deploy(&broker, receiver.address, "--config fee=0").await;
+    let preview = "replay payer --from earliest --apply --dry-run";
+    let unmoved = broker.run(preview).await;
+    assert!(!unmoved.stderr.contains("no longer fires"), "{unmoved}");
+    deploy(&broker, receiver.address, "--config delay=3600000").await;
+    broker.run(preview).await.rejected(1, "has sent an unsafe call, but no longer fires then");
+}
+
+#[tokio::test]
 async fn a_repair_uses_the_response_to_a_charge_whose_record_failed_afterward() {
     let receiver = Receiver::start(|request, _| booked(&request.body)).await;
     let broker = start(&receiver, "--config faulty=yes --max-attempts 2 --backoff fixed:1ms").await;
@@ -207,8 +273,7 @@ async fn a_repair_uses_the_response_to_a_charge_whose_record_failed_afterward() 
 
     // The repair does not hide a later change of the charges.
     deploy(&broker, receiver.address, "--config fee=5").await;
-    let replayed: Value = broker.run("replay payer --from earliest -o json").await.json_line();
-    assert_eq!(replayed["differences"], 2);
+    broker.run("replay payer --from earliest").await.rejected(3, "differs for 2 records");
 
     // A version with a call that was never made cannot be repaired.
     deploy(&broker, receiver.address, "--config quotes=yes").await;

@@ -473,6 +473,10 @@ impl Lane {
             _ if self.home().stop.is_cancelled() => Continue(()),
             Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
+            // The lane frees call histories as their records finish or their dead letters are closed.
+            Some(why @ Blocker::StateFull { .. }) if self.has_made_calls() => {
+                Break(Interrupt::Wait(why.to_string().into()))
+            }
             Some(
                 why @ (Blocker::StateFull { .. }
                 | Blocker::MisplacedKey { .. }

@@ -211,6 +211,8 @@ pub(crate) const CALL_RESULTS_BYTES_MAX: usize = 32 << 20;
 pub(crate) const CALL_LARGE_BODIES_MAX: usize = 4;
 /// The due calls among which a sender looks for the best probe of a host that is down.
 pub(crate) const CALL_PROBE_CANDIDATES_MAX: usize = 256;
+/// The longest `retry-after` that a call obeys, in milliseconds. Its key or its partition waits meanwhile.
+pub(crate) const CALL_RETRY_AFTER_MS_MAX: u64 = 3_600_000;
 /// How much of a call's method and URL is kept for operators, in bytes.
 pub(crate) const CALL_LINE_BYTES_MAX: usize = 200;
 /// How long an idle lane keeps obsolete call histories, in case a later run can delete them without a commit of its own.

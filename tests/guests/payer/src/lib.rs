@@ -1,6 +1,6 @@
 //! A stream module that charges each payment once, and keeps the balance of each account.
 //!
-//! A record has an account as its key, and `ID CENTS` as its value, optionally followed by `throws`. The module claims the
+//! A record has an account as its key, and `ID CENTS` as its value, optionally followed by `throws` or `later`. The module claims the
 //! ID, and posts `ID AMOUNT` to `/charges`. The receiver responds with the amount that it has booked, or with 402. The
 //! output is `ID AMOUNT`, or `ID declined`.
 //!
@@ -11,13 +11,14 @@
 //! | `rates` | each amount is multiplied by the row `rate` of the table `rates` |
 //! | `quotes` | a safe call to `/quote` precedes the charge |
 //! | `token` | is sent in the header `x-token` of the charge |
+//! | `delay` | the milliseconds after which a record with `later` is charged, in a timer; by default 1 |
 //! | `faulty` | a record with `throws` fails after its charge |
 //!
 //! The record `pages` instead follows the `link` headers from `/pages/1`, and outputs all bodies.
 
 use logmill_module::http::FetchError;
 use logmill_module::prelude::*;
-use logmill_module::stream::{StreamModule, Table, ValueState};
+use logmill_module::stream::{Due, StreamModule, Table, TimeDomain, Timer, ValueState, keyed};
 
 const BALANCE: ValueState<u64> = ValueState::new("balance");
 const DECLINED: u16 = 402;
@@ -35,6 +36,11 @@ impl StreamModule for Payer {
     fn handle(&mut self, message: Message) -> Result<Verdict> {
         let text = match Vec::from_iter(message.text()?.split(' '))[..] {
             ["pages"] => self.read_pages()?,
+            [id, cents, "later"] => {
+                let at_ms = keyed::processing_time_ms() + self.config.parse("delay")?.unwrap_or(1);
+                keyed::set(id, cents, Some(Due::timer(TimeDomain::Processing, at_ms)));
+                return Ok(Verdict::done([]));
+            }
             [id, cents, ref rest @ ..] => {
                 if let Claim::Seen(_) = idempotency::claim_key(id) {
                     return Ok(Verdict::drop("duplicate"));
@@ -49,6 +55,11 @@ impl StreamModule for Payer {
             _ => return Err(Error::new("expected an ID and cents")),
         };
         Ok(Verdict::done([Output { key: message.key, ..Output::new().value(text) }]))
+    }
+
+    fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+        self.charge(&timer.name, str::from_utf8(&timer.value)?.parse()?)?;
+        Ok(Verdict::done([]))
     }
 }
 

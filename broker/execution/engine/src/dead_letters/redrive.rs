@@ -28,6 +28,10 @@ use crate::CatalogError;
 use crate::dead_letters::DeadLetters;
 use crate::{Error, StateError};
 
+/// The reason for not purging a superseded dead letter. It may be the only trace of a charge, since the record's second pass is
+/// dropped as a duplicate if the first has claimed a key.
+const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but its pinned calls may have had effects that no output shows; reconcile it with their receiver and purge it, or redrive it with --force";
+
 /// The reason for skipping a dead letter that may be superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
 
@@ -82,7 +86,12 @@ impl DeadLetters {
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
-            let are_calls_lost = self.are_calls_lost(&dlq, offset, &found, options).await?;
+            let has_pinned_calls = matches!(&found, Lookup::Letter(info) if info.has_pinned_calls);
+            if has_pinned_calls && !options.force && self.would_be_purged(&dlq, offset, &found) {
+                SkippedDeadLetters::add(&mut marked.skipped, SUPERSEDED_WITH_CALLS, offset);
+                continue;
+            }
+            let are_calls_lost = self.are_calls_lost(&dlq, &found).await?;
             match self.candidate(&dlq, offset, &found, are_calls_lost, options) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
                 Err(Skip::NotOpen) => marked.not_open += 1,
@@ -125,14 +134,8 @@ impl DeadLetters {
         Ok(marked)
     }
 
-    /// Whether a redrive would handle a dead letter again although the history of its pinned calls no longer exists.
-    async fn are_calls_lost(
-        &self,
-        dlq: &Dlq,
-        offset: Offset,
-        found: &Lookup<RedriveInfo>,
-        options: &RedriveOptions,
-    ) -> Result<bool, Error> {
+    /// Whether a dead letter lists pinned calls whose history no longer exists.
+    async fn are_calls_lost(&self, dlq: &Dlq, found: &Lookup<RedriveInfo>) -> Result<bool, Error> {
         let Lookup::Letter(RedriveInfo { provenance, has_pinned_calls: true, .. }) = found else {
             return Ok(false);
         };
@@ -148,7 +151,7 @@ impl DeadLetters {
                 return Ok(false);
             }
         }
-        Ok(options.force || !self.would_be_purged(dlq, offset, found))
+        Ok(true)
     }
 
     fn candidate(

@@ -223,6 +223,9 @@ impl<'a> LaneReplay<'a> {
             Event::Attempt(attempt) => {
                 let outcomes = self.take_outcomes(index, None);
                 if self.pass_outcome(&mut position) {
+                    if self.runner.lacks_timer(index) {
+                        self.check_absent_timer(attempt);
+                    }
                     self.report_attempt(attempt, outcomes)?;
                 }
             }

@@ -159,6 +159,11 @@ impl Runner {
         taken.map(|taken| taken.outcome)
     }
 
+    /// Whether a step that the runner has passed is an attempt at a timer which the version does not have.
+    pub(super) fn lacks_timer(&mut self, step: usize) -> bool {
+        self.driver().absent_timers.binary_search(&step).is_ok()
+    }
+
     /// Whether all outcomes of the last batch call have been taken.
     pub(super) fn is_drained(&mut self) -> bool {
         self.driver().outcomes.is_empty()

@@ -562,6 +562,9 @@ impl Consumer {
     ) -> Result<CallOutcome<Writes<'a>>, Blocker> {
         if let Some(history) = store.calls.open() {
             if store.calls.awaited().is_some() {
+                if !history.is_stored() && store.state.bytes() > self.max_state_bytes {
+                    return Err(self.state_full());
+                }
                 return Ok(CallOutcome::Waiting(history.next_ticket()));
             }
             if matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_)))
@@ -582,7 +585,11 @@ impl Consumer {
                     self.input_time(call),
                     call.now,
                 ) {
-                    Ok(_) if store.state.exceeds(self.max_state_bytes) => {
+                    // A record with calls was checked before its first one. It must finish, so that its history is freed.
+                    Ok(_)
+                        if store.state.exceeds(self.max_state_bytes)
+                            && store.calls.open().is_none() =>
+                    {
                         return Err(self.state_full());
                     }
                     Ok(writes) if let Some(failure) = check_size_with_responses(store, &writes) => {

@@ -147,6 +147,11 @@ pub(super) fn is_at_call_limit(calling: usize, state_bytes: u64, state_bytes_max
 }
 
 impl Lane {
+    /// Whether the lane has ever made a call, so that its state may have call histories.
+    pub(super) fn has_made_calls(&self) -> bool {
+        self.drivers.iter().any(|driver| driver.delivery.cursor().counts.calls > 0)
+    }
+
     /// Makes the records due whose calls have got their results.
     pub(super) fn collect_results(&mut self) {
         let calling = self.drivers.calling_records();

@@ -30,7 +30,7 @@ use super::{HttpClient, HttpError, HttpResponse, IDEMPOTENCY_KEY, Outbox, WAIT_M
 use crate::StateError;
 use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
 use crate::lanes::status::SharedStatus;
-use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX};
+use crate::limits::{CALL_RETRY_AFTER_MS_MAX, LANE_RETRY_WAIT, SENDER_KIB_MAX};
 
 const CONFLICT: u16 = 409;
 
@@ -242,7 +242,7 @@ impl UnfinishedTry<'_> {
         let jitter = mix(now.0, taken.call.record.offset.0, tries.count);
         let mut wait_ms = self.sender.retries.backoff.wait_ms(tries.count, jitter);
         if let AttemptResult::Failed { after_ms: Some(requested_ms), .. } = result {
-            wait_ms = wait_ms.max(requested_ms);
+            wait_ms = wait_ms.max(requested_ms.min(CALL_RETRY_AFTER_MS_MAX));
         }
         self.sender.calls.requeue(taken, now.plus_ms(wait_ms));
     }

@@ -13,6 +13,15 @@ pub(super) fn mask(response: &mut HttpResponse, secret: &[u8]) {
     if secret.len() < SECRET_BYTES_MIN {
         return;
     }
+    mask_text(response, secret);
+    // Some JSON encoders, such as PHP's, escape slashes.
+    if secret.contains(&b'/') {
+        let parts: Vec<&[u8]> = secret.split(|byte| *byte == b'/').collect();
+        mask_text(response, &parts.join(&br"\/"[..]));
+    }
+}
+
+fn mask_text(response: &mut HttpResponse, secret: &[u8]) {
     if let Some(body) = masked(&response.body, secret, response.is_truncated) {
         response.body = body.into();
     }
@@ -49,5 +58,12 @@ mod tests {
         mask(&mut response, b"hunter2");
         assert_eq!(response.body, "a ************** b ******");
         assert_eq!(response.headers["location"], "/?t=*******");
+    }
+
+    #[test]
+    fn a_secret_is_masked_in_json_with_escaped_slashes() {
+        let mut response = HttpResponse { body: r#""ab\/cdef""#.into(), ..HttpResponse::default() };
+        mask(&mut response, b"ab/cdef");
+        assert_eq!(response.body, r#""********""#);
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use logmill_model::{CorrectionCause, FailureReason, Offset, PartitionId, RecordSource, TopicName};
 use logmill_state::internal::ReplaysRecord;
-use logmill_wire::{DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer};
+use logmill_wire::{DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer, SkipReason};
 
 use super::{LaneReplay, Outcomes, examples};
 use crate::replay::Result;
@@ -12,7 +12,7 @@ use crate::replay::amendments::{Amendment, AmendmentKey, OutputsDiff};
 use crate::replay::compare::{
     EffectiveOutcome, OriginalAttempt, Outcome, ReplayedOutcome, compare, count, count_difference,
 };
-use crate::replay::events::{Attempt, input_of};
+use crate::replay::events::{Action, Attempt, input_of};
 use crate::replay::history::takes_effect;
 use crate::replay::last_values::Presence;
 use crate::replay::outputs::RecordedOutput;
@@ -172,6 +172,27 @@ impl LaneReplay<'_> {
             findings.call_conflicts.add(format!("{cause} {conflict}"), current.key.commit_time());
         } else if let Some(changed) = changed {
             findings.summary.add_changed_call(format!("{cause}: {changed}"));
+        }
+    }
+
+    /// In a repair, notes a skipped timer that the version does not have, but whose unsafe call has been or may yet be sent. The
+    /// version could set the same timer for another time, and that one would repeat the call with a new idempotency key.
+    pub(super) fn check_absent_timer(&mut self, attempt: &Attempt) {
+        let (Action::Skip(reason), Some(original)) = (&attempt.action, &attempt.recorded) else {
+            return;
+        };
+        let may_call = !self.job.record.version.version.settings.http().hosts.is_empty();
+        let conflict = if original.has_pinned_call {
+            "has sent an unsafe call, but no longer fires then"
+        } else if *reason == SkipReason::Unsettled && may_call {
+            "may yet make a call, but no longer fires then; wait for its outcome"
+        } else {
+            return;
+        };
+
+        let cause = self.cause(&Subject::Attempt(attempt));
+        if let Some(findings) = &mut self.findings {
+            findings.call_conflicts.add(format!("{cause} {conflict}"), original.commit.append_ts);
         }
     }
 

@@ -58,6 +58,8 @@ pub(super) struct CallDriver {
     /// Answer the HTTP calls in a module test.
     pub(super) responses: TestResponses,
     steps: Arc<Vec<Step>>,
+    /// The indexes of the steps that are attempts at a timer which the version does not have, in ascending order.
+    pub(super) absent_timers: Vec<usize>,
     /// The index of the first step that is not complete.
     next_step: usize,
     /// The call that is next, or in progress.
@@ -191,6 +193,7 @@ impl CallDriver {
             replay,
             responses: TestResponses::default(),
             steps: Arc::default(),
+            absent_timers: Vec::new(),
             next_step: 0,
             current: None,
             unfinished,
@@ -206,6 +209,7 @@ impl CallDriver {
     pub(super) fn feed(&mut self, steps: Arc<Vec<Step>>) {
         self.steps = steps;
         self.next_step = 0;
+        self.absent_timers.clear();
     }
 
     /// Adds a record or timer whose earlier attempts precede the replay's start.
@@ -368,6 +372,9 @@ impl CallDriver {
     /// the timer that the attempt fires.
     fn begin_attempt(&mut self, attempt: &Attempt, matching: Option<Timer>) -> Result<()> {
         let earlier = self.earlier_attempts(attempt, matching.as_ref())?;
+        if earlier.is_timer_absent {
+            self.absent_timers.push(self.next_step);
+        }
         if earlier.is_timer_absent
             && let Some(timer) = &attempt.timer
             && attempt.recorded.as_ref().is_some_and(|original| original.effective.had_requests)

@@ -152,7 +152,8 @@ impl Run {
         let state = &mut self.store.state;
         state.begin();
         state.change(&StateKey::row(partition.topic, key), value)?;
-        if state.exceeds(self.context.max_state_bytes) {
+        // A row must not block the records whose call histories fill the state for now.
+        if state.exceeds(self.context.max_state_bytes) && self.deliveries.calling_records() == 0 {
             return Err(self.context.state_full());
         }
         self.budget.bytes += state.keep();
