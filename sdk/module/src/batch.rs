@@ -190,8 +190,17 @@ fn put_output(out: &mut Vec<u8>, output: &Output) {
         put_bytes(out, header.value.as_deref());
     }
 
-    let flags = out.len();
     out.push(0);
+    let has_time = output.create_time_ms.is_some() || output.deliver_at_ms.is_some();
+    if has_time || output.ttl_ms.is_some() || output.idempotency_key.is_some() {
+        put_optional_fields(out, output);
+    }
+}
+
+/// Appends the optional fields of an output, and sets their flags in the byte that `out` ends with.
+#[cold]
+fn put_optional_fields(out: &mut Vec<u8>, output: &Output) {
+    let flags = out.len() - 1;
     let mut put_number = |flag, number: Option<u64>| {
         if let Some(number) = number {
             out[flags] |= flag;
