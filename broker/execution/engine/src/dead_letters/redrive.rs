@@ -30,7 +30,7 @@ use crate::{Error, StateError};
 
 /// The reason for not purging a superseded dead letter. It may be the only trace of a charge, since the record's second pass is
 /// dropped as a duplicate if the first has claimed a key.
-const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but its pinned calls may have had effects that no output shows; reconcile it with their receiver and purge it, or redrive it with --force";
+const SUPERSEDED_WITH_CALLS: &str = "a reset has passed its record again, but its pinned calls may have had effects that no output shows; reconcile it with their receiver and purge it, or use `logmill dlq redrive --force`";
 
 /// The reason for skipping a dead letter that may be superseded.
 const UNCERTAIN: &str = "its record or timer may have been processed again after a reset or a change of sources; if so, purge the dead letter, or else use `logmill dlq redrive --force`";
