@@ -95,7 +95,7 @@ pub struct HttpRequest {
 }
 
 impl HttpRequest {
-    /// The part of a response's body that is read without a permit.
+    /// The bytes of a response's body that are read without a permit from [`large_bodies`](Self::large_bodies).
     pub const SMALL_BODY_BYTES: usize = 128 << 10;
 }
 

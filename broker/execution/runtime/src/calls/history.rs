@@ -90,7 +90,7 @@ impl OpenHistory {
 
     /// Begins a retry or a redrive. `choice` is the operator's, in a redrive.
     ///
-    /// The calls up to the last pinned one stay, because it may have been built from their results. Later calls are made anew.
+    /// The calls up to the last pinned one stay, because it may have been built from their results. Later calls are made again.
     /// So are the safe calls of an attempt that was unauthorized, since one of them may have fetched a token that has expired.
     pub fn next_attempt(mut history: CallHistory, choice: Option<ChangedCalls>) -> Self {
         history.sent_in_attempt = 0;

@@ -36,7 +36,8 @@ const CONFLICT: u16 = 409;
 
 /// Sends the calls of one deployment version.
 ///
-/// A try that has begun runs to its end even if the deployment stops, so this holds nothing that would delay a shutdown.
+/// A request in flight keeps the sender alive after its deployment has stopped. So the sender must not hold anything that a
+/// shutdown waits for.
 pub(crate) struct CallSender {
     pub(super) outbox: Arc<Outbox>,
     pub(super) client: Arc<dyn HttpClient>,

@@ -112,7 +112,7 @@ pub enum CallState {
     Failed(CallFailure),
     /// It has failed in an earlier attempt and may have arrived, so it must be sent again with the same idempotency key.
     Unconfirmed,
-    /// It is a safe call of an earlier attempt, and will be made anew. It only preserves the time and the table rows that led to a
+    /// It is a safe call of an earlier attempt, and will be made again. It only preserves the time and the table rows that led to a
     /// later, pinned call.
     Outdated,
 }
@@ -245,7 +245,7 @@ impl CallPart<'_> {
     /// Reads and decodes the part. `get` returns the value of a key in the lane's state.
     ///
     /// # Errors
-    /// Those of `get`, and [`Error::Layout`] if a chunk is missing or the value is invalid.
+    /// Any error that `get` returns, and [`Error::Layout`] if a chunk is missing or the value is invalid.
     pub fn read<T: DeserializeOwned, E: From<Error>>(
         self,
         record: RecordPosition,
@@ -261,7 +261,7 @@ impl CallPart<'_> {
     /// Reads the chunks of the part, each with its key. `get` is as for [`read`](Self::read).
     ///
     /// # Errors
-    /// Those of `get`, and [`Error::Layout`] if a chunk is missing.
+    /// Any error that `get` returns, and [`Error::Layout`] if a chunk is missing.
     pub fn read_chunks<E: From<Error>>(
         self,
         record: RecordPosition,

@@ -99,8 +99,8 @@ impl LaneCursor {
         let attempts = failed.map_or(0, |failed| failed.attempts);
         let leased_until = leased.map(|leased| leased.lease.until);
         let calling = open_record.is_some_and(|open_record| open_record.is_calling());
-        let retry_at =
-            failed.filter(|_| leased.is_none() && !calling).map(|failed| failed.retry_at);
+        let is_in_progress = leased.is_some() || calling;
+        let retry_at = if is_in_progress { None } else { failed.map(|failed| failed.retry_at) };
         Some(Waiting { deployment, attempts, retry_at, leased_until, unselected: false, calling })
     }
 

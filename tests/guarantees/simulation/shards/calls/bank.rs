@@ -54,8 +54,13 @@ pub(super) fn declines(id: u64) -> bool {
 
 impl Bank {
     pub(super) fn new(rng: Rng) -> Self {
-        let (bodies, booked) = Default::default();
-        Self(Arc::new(Mutex::new(Books { rng, is_failing: false, tries: 0, bodies, booked })))
+        Self(Arc::new(Mutex::new(Books {
+            rng,
+            is_failing: false,
+            tries: 0,
+            bodies: BTreeMap::new(),
+            booked: BTreeMap::new(),
+        })))
     }
 
     pub(super) fn books(&self) -> MutexGuard<'_, Books> {

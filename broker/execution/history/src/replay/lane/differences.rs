@@ -141,7 +141,10 @@ impl LaneReplay<'_> {
         current: Option<Current<'_>>,
         replayed: Option<&ReplayedOutcome>,
     ) {
-        let Some(current) = current.filter(|_| self.job.is_repair()) else { return };
+        if !self.job.is_repair() {
+            return;
+        }
+        let Some(current) = current else { return };
         let had_pinned_call = subject.original().is_some_and(|original| original.has_pinned_call);
         let took_effect = current.effective.outcome.decision.is_some_and(takes_effect);
         let final_failure = replayed

@@ -43,7 +43,7 @@ pub struct CallScope {
     pub(super) has_read_lane_state: bool,
     /// The state keys of the table rows that the run has read since its last call.
     rows_read: BTreeSet<Vec<u8>>,
-    /// Whether a pinned call gets its recorded response even if its request has changed, as in a repair.
+    /// Whether an unsafe call gets its recorded response even if its request has changed, as in a repair.
     pub accepts_changed: bool,
 }
 
