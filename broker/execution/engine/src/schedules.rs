@@ -47,11 +47,14 @@ pub(crate) async fn run(topics: Topics, stop: CancellationToken) {
     let mut in_flight = Deliveries::new();
     while !topics.supervisor.stopping.is_canceled() {
         changes.mark_unchanged();
+        // A due record is passed over while it is locked. Its creator holds that lock until after it is visible.
+        let lock_freed = topics.db.schedule_ids.locks.freed();
         let wait = deliverer.start_due(&topics, &in_flight);
         let mut next = tokio::select! {
             Some(done) = in_flight.next() => Some(done),
             () = tokio::time::sleep(wait) => None,
             Ok(()) = changes.changed() => None,
+            () = lock_freed => None,
             () = stop.cancelled() => break,
         };
         while let Some(done) = next {

@@ -2,15 +2,18 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
+use logmill_engine::clock::Clock;
 use logmill_engine::{Ack, Engine, Error, JointCommit, Options, Principal, Produce};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::limits::COMMIT_BYTES_MAX;
 use logmill_model::{
-    DeliverAt, DeploymentPatch, Header, OutputGrant, ProducerStamp, Record, RecordBatch,
+    DeliverAt, DeploymentPatch, Header, Offset, OutputGrant, ProducerStamp, Record, RecordBatch,
     RecordConditions, TopicName, TopicPolicy, TransactionalId,
 };
+use logmill_state::testing::MockClock;
 use logmill_wire::{DeployRequest, ScheduleRequest, TopicPartition};
 use tempfile::TempDir;
 
@@ -25,12 +28,17 @@ const PADDING_BYTES: usize = 500_000;
 struct Machine {
     storage: FaultyStorage,
     modules: TempDir,
+    mock_clock: MockClock,
 }
 
 impl Machine {
     /// Starts with a binding from [`topic`] to all destinations. The first has a dedupe window.
     async fn new() -> (Self, Engine) {
-        let machine = Self { storage: FaultyStorage::new(), modules: tempfile::tempdir().unwrap() };
+        let machine = Self {
+            storage: FaultyStorage::new(),
+            modules: tempfile::tempdir().unwrap(),
+            mock_clock: MockClock::new(),
+        };
         let engine = machine.open().await;
         engine.topics().create(&topic(), 1, TopicPolicy::default()).await.unwrap();
         for (number, name) in destinations().enumerate() {
@@ -45,7 +53,9 @@ impl Machine {
     async fn open(&self) -> Engine {
         let settings = Settings { journal_file_bytes: 4 << 20, ..Settings::default() };
         let log = JournalStore::new(Arc::new(self.storage.clone()), settings);
-        Engine::open(Options::new(Arc::new(log), self.modules.path().to_owned())).await.unwrap()
+        let clock = Clock::new(Box::new(self.mock_clock.clone()));
+        let options = Options::new(Arc::new(log), self.modules.path().to_owned());
+        Engine::open(Options { clock, ..options }).await.unwrap()
     }
 }
 
@@ -186,26 +196,50 @@ async fn a_small_commit_gets_its_turn_between_the_plans_of_two_busy_sources() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_record_does_not_wait_for_the_copies_of_another_topic() {
-    let (_machine, engine) = Machine::new().await;
-    let other: TopicName = "other".parse().unwrap();
-    engine.topics().create(&other, 1, TopicPolicy::default()).await.unwrap();
-    let delay = async |topic: TopicName, bytes: usize| {
+    const MINUTE_MS: u64 = 60_000;
+    let (machine, engine) = Machine::new().await;
+    let [marker, later]: [TopicName; 2] = ["marker", "later"].map(|name| name.parse().unwrap());
+    for name in [&marker, &later] {
+        engine.topics().create(name, 1, TopicPolicy::default()).await.unwrap();
+    }
+    let delay = async |topic: TopicName, bytes: usize, delay_ms: u64| {
         let record = Record { value: Some(vec![0; bytes].into()), ..Record::default() };
-        let request =
-            ScheduleRequest { topic, partition: None, record, deliver: DeliverAt::Delay(1) };
+        let deliver = DeliverAt::Delay(delay_ms);
+        let request = ScheduleRequest { topic, partition: None, record, deliver };
         Box::pin(engine.schedules().create(request)).await.unwrap();
     };
-    let more =
-        Vec::from_iter((0..200).map(|number| format!("e{number}").parse::<TopicName>().unwrap()));
-    for (number, names) in more.chunks(50).enumerate() {
-        bind(&engine, &format!("more{number}"), topic(), names.iter().cloned()).await;
-    }
-    delay(topic(), 1 << 20).await;
-    until("the copies have begun", || end(&engine, &topic()) == 1).await;
-    delay(other.clone(), 1).await;
-    until("the other record is delivered", || end(&engine, &other) == 1).await;
-    assert!(more.iter().any(|name| end(&engine, name) == 0));
+    delay(topic(), 1 << 20, MINUTE_MS).await;
+    delay(marker.clone(), 1, MINUTE_MS).await;
+    delay(later.clone(), 1, 2 * MINUTE_MS).await;
+
+    // The marker shows that the large record's delivery has begun. Its copies cannot finish without a sync.
+    machine.storage.hold_syncs();
+    machine.mock_clock.advance(MINUTE_MS);
+    let has_begun = sequences_first_record(&engine, &marker).await;
+    machine.mock_clock.advance(MINUTE_MS);
+    let has_overtaken = sequences_first_record(&engine, &later).await;
+    machine.storage.release_syncs();
+    assert!(has_begun && has_overtaken, "{has_begun}, {has_overtaken}");
+
+    until("the copies are written", || destinations().all(|name| end(&engine, &name) == 1)).await;
     engine.shutdown().await.unwrap();
+}
+
+/// Whether an empty topic's first record is sequenced within 30 seconds. That record need not be durable, so this
+/// tries to append a second one at offset 1.
+async fn sequences_first_record(engine: &Engine, name: &TopicName) -> bool {
+    let appended = tokio::time::timeout(Duration::from_secs(30), async {
+        loop {
+            let second =
+                Produce { expected_end: Some(Offset(1)), ..Produce::new(0, batch("a", 0)) };
+            let producing = Box::pin(engine.topics().produce_all(name, vec![second])).await;
+            if producing.unwrap().is_sequenced() {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    });
+    appended.await.is_ok()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

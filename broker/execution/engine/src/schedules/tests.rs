@@ -136,6 +136,38 @@ async fn a_record_is_delivered_at_its_time_also_after_a_restart_and_not_before()
     engine.shutdown().await.unwrap();
 }
 
+/// The creator of a record holds its lock until after the record is visible, and a short delay has passed by then.
+#[tokio::test]
+async fn a_due_record_that_was_locked_is_delivered_without_waiting_for_the_next_check() {
+    let machine = Machine::new();
+    let engine = machine.start().await;
+    create(&engine, "t").await;
+    create(&engine, "other").await;
+    let locks = &engine.topics().db.schedule_ids.locks;
+    let locked = delay(&engine, "t", "locked", MINUTE).await;
+    let free = delay(&engine, "other", "free", MINUTE).await;
+    let lock = locks.lock(locked.id).await;
+
+    // Both are due. Once the deliverer has unlocked the second, it has passed over the first.
+    machine.mock_clock.advance(MINUTE);
+    wait_for(&engine, "other", 1).await;
+    drop(locks.lock(free.id).await);
+
+    // Paused time stands still while a blocking task runs, so no timer wakes the deliverer.
+    tokio::time::pause();
+    let (finished, has_finished) = std::sync::mpsc::sync_channel(1);
+    let deadline = tokio::task::spawn_blocking(move || has_finished.recv_timeout(DEADLINE));
+    drop(lock);
+    tokio::select! {
+        biased;
+        _ = deadline => panic!("the record waits for a timer"),
+        values = wait_for(&engine, "t", 1) => assert_eq!(values, ["locked"]),
+    }
+    finished.send(()).unwrap();
+    tokio::time::resume();
+    engine.shutdown().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_record_may_have_as_many_copies_as_a_produced_one() {
     let machine = Machine::new();

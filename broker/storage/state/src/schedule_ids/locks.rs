@@ -3,7 +3,6 @@
 //! A lock is held until its commit is visible, so the next holder sees what has happened to the record.
 
 use std::collections::HashSet;
-use std::pin::pin;
 use std::sync::Arc;
 
 use logmill_model::ScheduleId;
@@ -35,14 +34,18 @@ impl Locks {
     /// Waits until a record is free, and locks it.
     pub async fn lock(self: &Arc<Self>, id: ScheduleId) -> Lock {
         loop {
-            let mut freed = pin!(self.freed.notified());
-            freed.as_mut().enable();
+            let freed = self.freed();
             let lock = self.try_lock([id]);
             if !lock.ids.is_empty() {
                 return lock;
             }
             freed.await;
         }
+    }
+
+    /// Resolves once any lock has been released after this call, also if that happens before it is first polled.
+    pub fn freed(&self) -> impl Future<Output = ()> {
+        self.freed.notified()
     }
 }
 
