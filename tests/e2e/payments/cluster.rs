@@ -21,7 +21,8 @@ const ORDERS: usize = CUSTOMERS * ROUNDS as usize;
 
 #[derive(Debug, PartialEq)]
 struct Outcome {
-    balances: Vec<i64>,
+    /// The balance of each customer. One whose charges were all declined has none.
+    balances: Vec<Option<i64>>,
     /// The sorted bodies of the requests, one for each idempotency key.
     charges: Vec<String>,
     results: Vec<String>,
@@ -36,7 +37,7 @@ async fn long_running_three_brokers_bill_like_one_although_each_owner_is_killed(
     let project = Project::build().await;
     let (expected, found) =
         tokio::join!(Box::pin(run_standalone(&project)), Box::pin(run_cluster(&project)));
-    assert_eq!(expected.balances, [1500, -4500, 0].repeat(CUSTOMERS / 3));
+    assert_eq!(expected.balances, [Some(1500), Some(-4500), None].repeat(CUSTOMERS / 3));
     assert_eq!(expected.charges.len(), ORDERS);
     assert_eq!(found, expected);
     assert_eq!(Box::pin(run_growing(&project)).await, expected);
@@ -205,8 +206,11 @@ async fn outcome(broker: &Broker, provider: &Receiver) -> Outcome {
             "",
         )
         .await;
-        let entry: Value = serde_json::from_str(&entry).unwrap();
-        balances.push(entry["value"].as_i64().unwrap());
+        let balance = (!entry.is_empty()).then(|| {
+            let entry: Value = serde_json::from_str(&entry).unwrap();
+            entry["value"].as_i64().unwrap()
+        });
+        balances.push(balance);
     }
     let requests = provider.received(ORDERS).await;
     let by_key =
