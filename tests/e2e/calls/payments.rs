@@ -95,6 +95,8 @@ impl Trial {
         let requests = self.bank.ledger.borrow().len();
         pay(broker, new.chain(duplicates).map(payment)).await;
         if round == 2 {
+            // Otherwise the fix could precede every second attempt, and there would be nothing to redrive.
+            broker.described("payer", |found| found.open_dead_letters > 0).await;
             deploy(broker, self.bank.address, &format!("{FLAGS} --remove-config faulty")).await;
         }
         if round > 0 {
