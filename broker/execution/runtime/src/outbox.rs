@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use logmill_catalog::egress::access::InvalidGrants;
 use logmill_catalog::egress::url::{self, InvalidUrl};
 use logmill_catalog::egress::webhook_headers::InvalidHeader;
@@ -42,14 +42,6 @@ use gate::Hosts;
 
 /// The longest sleep of a sender before it reads the clock again, since that may have been adjusted.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The header by which a receiver recognizes the tries of one request.
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-/// The time that a body of this size may take on a slow link. The progress of an upload cannot be observed instead,
-/// because sockets and proxies buffer megabytes of it.
-fn upload_time(body_bytes: usize) -> Duration {
-    Duration::from_secs((body_bytes / SEND_BYTES_PER_SECOND_MIN) as u64)
-}
 
 /// An error that the implementation of an [`HttpClient`] defines.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -97,6 +89,15 @@ pub struct HttpRequest {
 impl HttpRequest {
     /// The bytes of a response's body that are read without a permit from [`large_bodies`](Self::large_bodies).
     pub const SMALL_BODY_BYTES: usize = 128 << 10;
+
+    /// Adds the idempotency key by which the receiver recognizes the tries of one request, and extends the timeout by the time
+    /// that the body may take on a slow link. The progress of an upload cannot be observed instead, because sockets and proxies
+    /// buffer megabytes of it.
+    fn prepare_try(&mut self, idempotency_key: &str) {
+        let key = HeaderValue::from_str(idempotency_key).expect("a key is plain text");
+        self.headers.insert(HeaderName::from_static("idempotency-key"), key);
+        self.time_max += Duration::from_secs((self.body.len() / SEND_BYTES_PER_SECOND_MIN) as u64);
+    }
 }
 
 /// An HTTP response.

@@ -304,6 +304,11 @@ pub enum Decision {
 }
 
 impl Decision {
+    /// Whether the module runs again at the record: the attempt has failed and was not the last, or it waits for an HTTP call.
+    pub fn runs_again(self) -> bool {
+        matches!(self, Self::Retried(_) | Self::Waiting)
+    }
+
     /// Why it failed, or was dropped without a call.
     pub fn reason(self) -> Option<FailureReason> {
         match self {

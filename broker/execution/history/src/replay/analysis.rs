@@ -25,7 +25,7 @@ use logmill_wire::Decision;
 
 use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry};
-use super::history::{HistoryReader, RecordedCommit, is_dead_letter, runs_again, takes_effect};
+use super::history::{HistoryReader, RecordedCommit, is_dead_letter, takes_effect};
 use super::job::Job;
 use super::pages::read_page;
 use super::spill::{SpillMap, key_of};
@@ -207,7 +207,7 @@ impl Analysis {
             has_attempt_in_window |= lane.window.is_some();
             self.is_from_beginning &=
                 lane.window.is_some() || commit.append_ts >= job.record.created_ts;
-            if attempt.is_redriven && !runs_again(attempt.decision) {
+            if attempt.is_redriven && !attempt.decision.runs_again() {
                 self.redrives += 1;
             }
             // The deployment may have had another dead-letter topic at that time.
@@ -455,7 +455,7 @@ impl LaneAnalysis {
         if attempt.decision == Decision::Waiting {
             self.last_calls.insert(attempt.position, commit.csn);
         }
-        if runs_again(attempt.decision) {
+        if attempt.decision.runs_again() {
             self.parked.insert(attempt.position, first_attempt);
             return Ok(());
         }
@@ -506,7 +506,7 @@ impl LaneAnalysis {
         let lowest = self.lowest[input].get_or_insert(offset);
         *lowest = offset.min(*lowest);
 
-        if !runs_again(attempt.decision) {
+        if !attempt.decision.runs_again() {
             self.missing_outcomes = self.missing_outcomes.saturating_sub(1);
         }
         // A reset repeats outcomes, so their number alone does not prove that the range is complete.

@@ -17,7 +17,7 @@ use logmill_wire::{
 use serde::{Deserialize, Serialize};
 
 use super::downstream::Standing;
-use super::history::{RecordedCommit, runs_again};
+use super::history::RecordedCommit;
 use super::outputs::RecordedOutput;
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
@@ -102,7 +102,7 @@ impl ReplayedOutcome {
 
     /// Whether no retry follows.
     pub(super) fn is_final(&self) -> bool {
-        !runs_again(self.decision)
+        !self.decision.runs_again()
     }
 }
 

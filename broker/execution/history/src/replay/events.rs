@@ -37,9 +37,7 @@ use super::analysis::{AttemptPoint, FailureHistory, LaneAnalysis};
 use super::calls::RecordedHistories;
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
-use super::history::{
-    Change, HistoryReader, RecordedCommit, StoredRecord, runs_again, takes_effect,
-};
+use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
 use super::restart::RestartSchedule;
@@ -425,7 +423,7 @@ impl<'a> Events<'a> {
         match self.selection {
             Selection::All => Ok(true),
             Selection::Ranges => Ok(is_in_range()),
-            Selection::FirstPass if runs_again(attempt.decision) => Ok(false),
+            Selection::FirstPass if attempt.decision.runs_again() => Ok(false),
             Selection::FirstPass => {
                 let is_first_outcome =
                     self.unrecorded.remove(attempt.position, &mut self.history)?;
@@ -460,14 +458,14 @@ impl<'a> Events<'a> {
             csn: commit.csn,
             decision,
             is_retained: stored.is_some(),
-            parked_since: if runs_again(decision) {
+            parked_since: if decision.runs_again() {
                 analysis.parked.get(&position).copied()
             } else {
                 None
             },
             skip_reason: failure.skip_reason(self.job.record.mode),
             edited_redrive: if is_edited { failure.final_redrive } else { None },
-            is_retried_successfully: runs_again(decision)
+            is_retried_successfully: decision.runs_again()
                 && analysis.is_retried_successfully(position, commit.csn)?,
             last_call: failure.last_call,
         });
@@ -525,7 +523,7 @@ impl<'a> Events<'a> {
             failure_may_stand: !takes_effect(decision)
                 && failure.has_failed_at(commit.csn)
                 && self.lets_failure_stand(analysis, position, &failure),
-            continues: runs_again(decision) || is_redriven_later,
+            continues: decision.runs_again() || is_redriven_later,
             is_selected,
             calls,
             accepts_changed_calls,
@@ -569,7 +567,7 @@ impl<'a> Events<'a> {
         stored: Option<&StoredRecord>,
     ) {
         let last_attempt = match attempt.clocks {
-            Some(clocks) if runs_again(attempt.decision) => Some(LastAttempt {
+            Some(clocks) if attempt.decision.runs_again() => Some(LastAttempt {
                 key: key_hash(stored.and_then(|stored| stored.record.key()).unwrap_or_default()),
                 processing: clocks.processing,
                 decisions: commit.offset,

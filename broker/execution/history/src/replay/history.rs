@@ -318,11 +318,6 @@ pub(super) fn takes_effect(decision: Decision) -> bool {
     kept(decision) != Kept::Nothing
 }
 
-/// Whether the module runs again at the record: the attempt has failed and was not the last, or it waits for an HTTP call.
-pub(super) fn runs_again(decision: Decision) -> bool {
-    matches!(decision, Decision::Retried(_) | Decision::Waiting)
-}
-
 pub(super) fn is_dead_letter(decision: Decision) -> bool {
     matches!(decision, Decision::DeadLettered(_))
 }

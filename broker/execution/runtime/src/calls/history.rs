@@ -208,8 +208,8 @@ impl OpenHistory {
     }
 
     fn first_unrepeated_pinned(&self) -> Option<usize> {
-        let pinned = self.history.calls.iter().positions(StoredCall::is_pinned);
-        pinned.into_iter().find(|index| !self.repeated.contains(index))
+        let mut pinned = self.history.calls.iter().positions(StoredCall::is_pinned);
+        pinned.find(|index| !self.repeated.contains(index))
     }
 
     /// A pinned call that the run must still repeat before it may succeed or drop its record.

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use logmill_model::{
-    DeadLetter, DeploymentId, DeploymentName, LaneId, Offset, PartitionId, TopicName,
+    DeadLetter, DeploymentId, DeploymentName, LaneId, Offset, PartitionId, RecordBatch, TopicName,
 };
 use logmill_state::database::Database;
 use logmill_state::internal::{CallHistory, CallStage, RecordPosition, StateKey};
@@ -189,8 +189,9 @@ impl Sweep {
         for stored in &batches {
             let records = stored.batch.decompressed()?;
             for record in &records {
-                let offset = stored.envelope.base_offset.0 + u64::from(record.offset_delta);
-                let position = RecordPosition { offset: Offset(offset), ..from };
+                let offset =
+                    RecordBatch::offset_at(stored.envelope.base_offset, record.offset_delta);
+                let position = RecordPosition { offset, ..from };
                 if self.db.views.dead_letters().status(position) != DeadLetterStatus::Open {
                     continue;
                 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use http::HeaderValue;
 use logmill_model::{
     Backoff, CallFailure, CallResponse, CallResult, HttpCall, HttpOutput, Timestamp,
 };
@@ -26,7 +25,7 @@ use super::masking::mask;
 use super::module_requests::ModuleRequests;
 use super::outcome::{Outcome, had_no_effect};
 use super::request_key::RequestKeys;
-use super::{HttpClient, HttpError, HttpResponse, IDEMPOTENCY_KEY, Outbox, WAIT_MAX, upload_time};
+use super::{HttpClient, HttpError, HttpResponse, Outbox, WAIT_MAX};
 use crate::StateError;
 use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
 use crate::lanes::status::SharedStatus;
@@ -176,9 +175,7 @@ impl CallSender {
                 return attempt.answer(Err(CallFailure { reason, status: None, may_have_arrived }));
             }
         };
-        let key = self.keys.derive(call.key_material.as_bytes());
-        request.headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_str(&key).expect("it is hex"));
-        request.time_max += upload_time(request.body.len());
+        request.prepare_try(&self.keys.derive(call.key_material.as_bytes()));
         // One more byte tells a body that is too large from one that is incomplete.
         request.response_bytes_max = call.response_bytes_max + 1;
         request.large_bodies = Some(Arc::clone(&self.large_bodies));

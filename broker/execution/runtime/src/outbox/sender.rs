@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderValue;
 use logmill_catalog::egress::access::Rejected;
 use logmill_model::{DeploymentId, FailureReason, HttpLimits, LaneId, PartitionId};
 use logmill_state::clock::Clock;
@@ -26,10 +25,7 @@ use super::masking::mask;
 use super::module_requests::ModuleRequests;
 use super::outcome::{Outcome, had_no_effect};
 use super::webhook::Webhook;
-use super::{
-    HttpClient, HttpError, HttpRequest, HttpResponse, IDEMPOTENCY_KEY, Outbox, SetupError,
-    WAIT_MAX, upload_time,
-};
+use super::{HttpClient, HttpError, HttpRequest, HttpResponse, Outbox, SetupError, WAIT_MAX};
 use crate::calls::pending::PendingCalls;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{LANE_RETRY_WAIT, SENDER_KIB_MAX, SENDING_BYTES_MAX, SENDS_MAX};
@@ -424,9 +420,7 @@ impl Sender {
             }
             Requests::Module(requests, _) => requests.request(&record.record)?.0,
         };
-        let key = HeaderValue::from_str(id).expect("an id is plain text");
-        request.headers.insert(IDEMPOTENCY_KEY, key);
-        request.time_max += upload_time(request.body.len());
+        request.prepare_try(id);
         permit.spend_tokens();
         let sent_in = gate.begin();
         let mut result = self.try_request(lane, record, request).await;

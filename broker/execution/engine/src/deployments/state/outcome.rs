@@ -149,9 +149,7 @@ fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Deci
     }
     let attempts = commit.attempts().filter(|attempt| attempt.position == position);
     let decisions = attempts.map(|attempt| attempt.decision);
-    decisions
-        .filter(|decision| !matches!(decision, Decision::Retried(_) | Decision::Waiting))
-        .last()
+    decisions.filter(|decision| !decision.runs_again()).last()
 }
 
 /// When a record was appended, which is before all its decisions; zero if its batch is removed.

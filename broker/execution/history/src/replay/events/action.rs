@@ -4,8 +4,6 @@ use logmill_model::{Csn, FailureReason};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, SkipReason};
 
-use crate::replay::history::runs_again;
-
 /// What the replayed version does with an attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::replay) enum Action {
@@ -43,7 +41,7 @@ pub(super) struct AttemptFacts {
 impl Action {
     /// Chooses the action. It is never [`Action::Fail`], which depends on the record's key.
     pub(super) fn choose(facts: AttemptFacts) -> Self {
-        let runs_again = runs_again(facts.decision);
+        let runs_again = facts.decision.runs_again();
         if runs_again && facts.parked_since.is_some_and(|since| since <= facts.csn) {
             // The lane will try again. If the replay succeeded too, the record would take effect twice.
             return Self::Skip(SkipReason::Unsettled);

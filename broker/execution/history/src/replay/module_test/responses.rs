@@ -61,7 +61,7 @@ impl TestResponses {
                 Err(CallFailure {
                     reason: format!("the receiver responded with {status}"),
                     status: Some(*status),
-                    may_have_arrived: *status >= 500,
+                    may_have_arrived: !CallResponse::is_rejection(*status),
                 })
             }
             result => result.clone(),

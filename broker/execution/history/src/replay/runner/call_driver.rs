@@ -44,7 +44,7 @@ use crate::replay::compare::{
 };
 use crate::replay::downstream::{Standing, standing_for};
 use crate::replay::events::{Action, Attempt, Event, Step};
-use crate::replay::history::{is_dead_letter, runs_again};
+use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
 use crate::replay::module_test::TestResponses;
 use crate::replay::spill::{SpillMap, key_of};
@@ -551,7 +551,7 @@ impl CallDriver {
     fn end_test_attempt_with_calls(&mut self, decision: Decision) -> Result<()> {
         let history = self.store_test_history(decision)?;
         let call = &mut self.current.as_mut().expect("an attempt has begun").call;
-        if runs_again(decision) {
+        if decision.runs_again() {
             call.history = Some(Arc::new(OpenHistory::next_attempt(history, None)));
         } else {
             let position = self.consumer.position(call.at);
@@ -607,7 +607,7 @@ impl CallDriver {
             self.state.settle(outcome.decision)?;
         }
 
-        let has_recorded_retry = original.is_some_and(|original| runs_again(original.decision));
+        let has_recorded_retry = original.is_some_and(|original| original.decision.runs_again());
         let mut current = self.current.take().expect("an attempt has begun");
         if !outcome.is_final() && !has_recorded_retry && purpose != Purpose::Trial {
             current.earlier.outcome = Some(outcome);
