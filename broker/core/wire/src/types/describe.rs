@@ -322,7 +322,7 @@ pub struct WaitingCall {
     pub since_ts: Timestamp,
     /// The tries that have failed since the broker started.
     pub failed_tries: u32,
-    /// Why the last one failed. It does not quote the response.
+    /// Why the last try failed. It does not quote the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }

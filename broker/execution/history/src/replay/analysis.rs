@@ -79,7 +79,7 @@ pub(super) struct LaneAnalysis {
     missing_outcomes: u64,
     /// The records that await a retry at the end of the analysis, each with the commit of its first attempt.
     pub(super) parked: HashMap<RecordPosition, Csn>,
-    /// For those of them that have made HTTP calls, the commit of the last one.
+    /// For each parked record that has made HTTP calls, the commit of its last call.
     last_calls: HashMap<RecordPosition, Csn>,
     /// By record, oldest first. A record has several if resets have made the lane process it again.
     failures: SpillMap<Vec<FailureHistory>>,

@@ -78,7 +78,7 @@ impl RecordedHistories {
         Ok(Some(OpenHistory::recorded(history, chunks)))
     }
 
-    /// Frees the batches that it has read.
+    /// Frees the cached batches of the lane's state changes.
     pub(super) fn shrink(&mut self) {
         self.changes.shrink();
     }
@@ -88,9 +88,9 @@ impl RecordedHistories {
 #[derive(Debug, Default)]
 pub(super) struct CallConflicts {
     count: u64,
-    /// The first few, each with its conflict.
+    /// Descriptions of the first few conflicts, each naming its record or timer.
     examples: Vec<String>,
-    /// When the lane handled the last one.
+    /// When the lane handled the latest record or timer with a conflict. A repair must start after that.
     last_ts: Timestamp,
 }
 

@@ -69,7 +69,7 @@ pub(crate) struct OutgoingCall {
     /// The receiver, as `HOST:PORT`.
     pub(crate) host: String,
     pub(crate) is_safe: bool,
-    /// See [`key_material`].
+    /// The text from which its idempotency key is derived; see [`key_material`].
     pub(crate) key_material: String,
     pub(crate) request_bytes: u32,
     pub(crate) response_bytes_max: usize,
@@ -83,9 +83,9 @@ pub(crate) struct OutgoingCall {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tries {
     pub(crate) count: u32,
-    /// When the last one failed, and why. The reason does not quote the response, so that any operator may see it.
+    /// When the last try failed, and why. The reason does not quote the response, so that any operator may see it.
     pub(crate) last: Option<(Timestamp, String)>,
-    /// Whether one of them may have arrived, or a try from before a restart, or from an earlier attempt.
+    /// Whether any try may have arrived, including tries from before a restart or from an earlier attempt.
     pub(crate) may_have_arrived: bool,
 }
 
@@ -140,7 +140,7 @@ pub(crate) struct LaneInbox {
 #[derive(Debug, Clone, Default)]
 pub struct CallsStatus {
     pub waiting: u64,
-    /// How many of them have had a failed try.
+    /// How many of the waiting calls have had a failed try.
     pub retrying: u64,
     pub oldest: Option<OldestCall>,
 }
@@ -187,7 +187,7 @@ impl OutgoingCall {
 }
 
 impl Tries {
-    /// When the last one failed.
+    /// When the last try failed; `None` if none has.
     pub(crate) fn tried_ts(&self) -> Option<Timestamp> {
         self.last.as_ref().map(|(time, _)| *time)
     }

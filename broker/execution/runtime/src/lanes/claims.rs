@@ -107,7 +107,7 @@ impl Claims {
         }
         match in_flight.reserved.get(&key) {
             Some(owner) if *owner != by.record => return ClaimLookup::Seen(*owner),
-            // The key was admitted before it was reserved.
+            // The key is reserved for this record, and already counts towards the memory budget.
             Some(_) => {}
             None => {
                 if in_flight.admitted == 0 {

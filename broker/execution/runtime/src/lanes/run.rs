@@ -95,9 +95,9 @@ pub(super) struct RunResult {
     pub(super) has_failed_timers: bool,
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
-    /// One for each record that has HTTP calls.
+    /// What to do after the commit, for each record that has HTTP calls.
     pub(super) calls: Vec<CallUpdate>,
-    /// Whether one of them frees idempotency keys that were reserved.
+    /// Whether a record with HTTP calls has given up idempotency keys that were reserved for it.
     pub(super) frees_claims: bool,
     /// Set if the state failed while the run changed a call history. Nothing of the run may be committed.
     pub(super) aborted_by: Option<ReadError>,

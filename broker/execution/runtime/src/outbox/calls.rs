@@ -66,7 +66,7 @@ struct TryPermits {
     _in_flight: TryInFlight,
 }
 
-/// What follows from a try.
+/// Whether a try has ended its call, or the call must be tried again.
 #[derive(Debug, PartialEq, Eq)]
 enum TryResult {
     Final(CallResult),
@@ -189,7 +189,7 @@ impl CallSender {
         }
         let now = self.clock.now();
         let mut outcome = Outcome::from_response(&result, now);
-        // A handler may follow a redirect itself.
+        // For a call, a redirect is an ordinary response that the handler may follow. It must not open the host's breaker.
         if matches!(result, Ok(HttpResponse { status: 300..=399, .. })) {
             outcome.health = Health::Up;
         }
@@ -205,7 +205,7 @@ impl CallSender {
     }
 }
 
-/// Returns its call to the queue when it is dropped without a result, as after a panic.
+/// A guard that returns the call of a try to its queue if the try ends without a result, as after a panic.
 struct UnfinishedTry<'a> {
     sender: &'a CallSender,
     taken: Option<TakenCall>,

@@ -89,7 +89,7 @@ pub struct StoredCall {
     /// Whether the handler looked up table rows before it made the call.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub has_rows: bool,
-    /// What has become of it.
+    /// Whether the call is being sent, has a response or has failed.
     pub state: CallState,
 }
 
@@ -231,7 +231,7 @@ impl CallPart<'_> {
         key
     }
 
-    /// Encodes a value as its chunks.
+    /// Encodes the value of a part, and splits it into chunks of [`CHUNK_BYTES`](Self::CHUNK_BYTES) and a shorter last one.
     pub fn encode(value: &impl Serialize) -> Vec<Bytes> {
         let mut rest = PART.encode(value);
         let mut chunks = Vec::new();

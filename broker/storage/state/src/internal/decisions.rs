@@ -68,7 +68,7 @@ pub struct DecisionsRecord {
     pub calls: Vec<RecordedCalls>,
 }
 
-/// What one run of a handler has done with HTTP calls. Takes at most 440 bytes.
+/// The [`AttemptCalls`] of one run, with the position of that run among the decisions. Takes at most 440 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedCalls {
     /// The run: the index of its range, and its index there.

@@ -213,7 +213,7 @@ impl<C> Buffered<C> {
         Ok(CallProgress::Answered { result, now: run.open.visible_time(now) })
     }
 
-    /// Makes the pinned call with this index the awaited one. It is sent with its old idempotency key, but with the current
+    /// Notes the pinned call with this index as the call to send. It is sent with its old idempotency key, but with the current
     /// headers, since a token in the old ones may have expired.
     fn resend(
         &self,
@@ -253,7 +253,7 @@ impl<C> Buffered<C> {
         Ok(host_of(&url))
     }
 
-    /// Makes a new call the awaited one.
+    /// Validates a call that has no stored result, and notes it as the call to send once this run is committed.
     fn new_call(
         &mut self,
         run: &mut HandlerRun,
