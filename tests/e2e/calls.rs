@@ -114,6 +114,22 @@ async fn waiting_calls_are_shown_as_part_of_their_deployment_and_protect_it() {
 }
 
 #[tokio::test]
+async fn a_waiting_charge_keeps_its_claim_across_a_kill() {
+    let receiver = Receiver::start(|_, _| Reply::Hang).await;
+    let broker = start(&receiver, "").await;
+    pay_one(&broker, "1 100").await;
+    receiver.received(1).await;
+    let data = broker.kill().await;
+
+    // The duplicate has another record key, so it does not wait behind the original.
+    let broker = Broker::start_on(PROGRAM, &data).await;
+    pay(&broker, [("bob".to_owned(), "1 100".to_owned())]).await;
+    let handled = broker.described("payer", |found| found.counts.dropped + found.counts.calls == 2);
+    let counts = handled.await.counts;
+    assert_eq!((counts.dropped, counts.calls), (1, 1));
+}
+
+#[tokio::test]
 async fn a_changed_charge_is_a_dead_letter_until_the_operator_keeps_or_forgets_it() {
     let receiver = Receiver::start(|request, _| booked(&request.body)).await;
     let broker = start(&receiver, "--config faulty=yes --max-attempts 1").await;

@@ -76,6 +76,25 @@ fn a_failure_that_is_ahead_of_the_clock_waits_no_longer_than_its_backoff() {
 }
 
 #[test]
+fn a_redriven_record_does_not_overtake_a_later_one_of_its_key_that_waits_for_a_call() {
+    let now = Timestamp(1000);
+    let waiting = Offset(9);
+    let mut cursors = new_cursors(waiting.0);
+    let mut delivery = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
+    delivery.settle(waiting, AttemptResult::Waiting { ticket: 1 }, info);
+    assert_eq!(delivery.redrive(&[candidate(1)], |_| true), [RedriveOutcome::Accepted]);
+    assert_eq!(delivery.next_due(), None);
+
+    delivery.commit().records(LANE).for_each(|record| cursors.apply(record));
+    let mut reloaded = Delivery::load(policy(Order::Key, 9), &cursors.by_lane[&LANE], now);
+    assert_eq!(reloaded.next_due(), None);
+
+    reloaded.answer_call(waiting, 1);
+    reloaded.settle(waiting, AttemptResult::Done { outputs: 0 }, info);
+    assert_eq!(reloaded.next_due(), Some(Timestamp::ZERO), "the redriven record follows");
+}
+
+#[test]
 fn lost_records_are_counted_once_and_the_others_stay_parked() {
     for (to, lost, next, parked) in [(5, 1, 10, 2), (9, 3, 10, 0), (14, 7, 14, 0)] {
         let mut cursors = new_cursors(10);
