@@ -274,7 +274,11 @@ async fn a_repair_cannot_move_a_timer_whose_charge_is_waiting() {
 
 #[tokio::test]
 async fn a_repair_uses_the_response_to_a_charge_whose_record_failed_afterward() {
-    let receiver = Receiver::start(|request, _| booked(&request.body)).await;
+    let receiver = Receiver::start(|request, _| match &*request.target {
+        "GET /quote" => Reply::status(200),
+        _ => booked(&request.body),
+    })
+    .await;
     let broker = start(&receiver, "--config faulty=yes --max-attempts 2 --backoff fixed:1ms").await;
     pay_one(&broker, "1 100 throws").await;
     pay_one(&broker, "2 200").await;
@@ -291,12 +295,11 @@ async fn a_repair_uses_the_response_to_a_charge_whose_record_failed_afterward() 
     deploy(&broker, receiver.address, "--config fee=5").await;
     broker.run("replay payer --from earliest").await.rejected(3, "differs for 2 records");
 
-    // A version with a call that was never made cannot be repaired.
-    deploy(&broker, receiver.address, "--config quotes=yes").await;
-    let rejected = broker.run("replay payer --from earliest --apply --yes").await;
-    assert!(rejected.stderr.contains("quote"), "{rejected}");
-    let (_, start) = rejected.stderr.split_once("`--from ").unwrap();
-    let (start, _) = start.split_once('`').unwrap();
-    broker.run(&format!("replay payer --from {start} --apply --yes")).await.ok();
+    // A safe call that was never made is sent only with consent. The charges after it are not sent again.
+    deploy(&broker, receiver.address, "--config quotes=yes --config fee=0").await;
+    broker.run("replay payer --from earliest --apply --yes").await.rejected(1, "pass --refetch");
     assert_eq!(receiver.received(2).await.len(), 2);
+    broker.run("replay payer --from earliest --apply --yes --refetch").await.ok();
+    let sent = receiver.received(4).await;
+    assert!(sent[2..].iter().map(|request| &request.target).eq(["GET /quote"; 2]), "{sent:?}");
 }

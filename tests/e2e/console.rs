@@ -265,7 +265,7 @@ async fn a_repair_is_previewed_and_confirmed_with_its_choices() {
 
     assert_eq!(submit(&broker, "/replays/1/confirm", "accept=new-last-values").await.status, 303);
     shows("The repair is applied").await;
-    shows("/topics/m.corrections").await;
+    shows("/topics/out.corrections").await;
     assert_eq!(broker.describe("m").await.open_dead_letters, 0);
     broker.run("replay confirm 1 --accept new-failures --yes").await.rejected(2, "other choices");
     let audit = broker.run("audit").await.ok().stdout;

@@ -244,7 +244,7 @@ async fn a_repair_corrects_the_largest_output() {
     broker.deploy("m", World::Consumer, &component, "--config fixed=1").await;
     broker.settled("m").await;
     assert_eq!(broker.repair("m --from earliest").await.counts.outputs_added, 1);
-    assert_values(&broker, "m.corrections", &[&value]).await;
+    assert_values(&broker, "out.corrections", &[&value]).await;
 }
 
 #[tokio::test]

@@ -292,7 +292,7 @@ async fn traces_and_replays_show_the_requests_of_a_module() {
     }
     // A changed request is not sent.
     assert_eq!(
-        broker.corrections("m").await,
+        broker.request_corrections("m").await,
         ["retract", "add"].map(|kind| format!("{kind} 1 http {url}"))
     );
     broker.produce("in", &[format!("2 http {url}")]).await;

@@ -3,7 +3,9 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use logmill_client::{ProducerOptions, ReplayId, ReplayState, World};
+use logmill_client::{
+    ProducerOptions, ReplayId, ReplayMode, ReplayRequest, ReplayState, StartPosition, World,
+};
 use logmill_tests::{Broker, guest, record, scrape, until};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -60,7 +62,7 @@ async fn outputs_delayed_outputs_and_repairs_pass_bindings() {
     broker.run("replay m --from earliest --shadow").await.ok();
     assert_eq!(broker.values("copies").await.len(), 1, "a shadow replay reaches no real topic");
     fail_and_fix(&broker).await;
-    broker.run("binding create c --on m.corrections --out copies").await.ok();
+    broker.run("binding create c --on out.corrections --out copies").await.ok();
     broker.incomplete_repair("m --from earliest --accept missed-outputs").await;
     assert_eq!(broker.values("copies").await, ["1 done", "0 reject"]);
     broker.produce("in", &["2 later 50"]).await;
@@ -72,7 +74,7 @@ async fn a_repair_splits_a_commit_whose_copies_do_not_fit() {
     let broker = with_module().await;
     for number in 1..=5 {
         broker
-            .run(&format!("binding create b{number} --on m.corrections --out c{number}"))
+            .run(&format!("binding create b{number} --on out.corrections --out c{number}"))
             .await
             .ok();
     }
@@ -241,7 +243,7 @@ async fn wait_for_reason(broker: &Broker, replay: ReplayId, text: &str) {
 #[tokio::test]
 async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let broker = with_module().await;
-    broker.run("binding create b --on m.corrections --out copies").await.ok();
+    broker.run("binding create b --on out.corrections --out copies").await.ok();
     broker.produce("copies", &["earlier"]).await;
     fail_and_fix(&broker).await;
     let full = "topic alter copies --retention-bytes 1 --on-full reject --yes";
@@ -255,9 +257,13 @@ async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
     let listed = broker.run("replay ls").await.ok().stdout;
     assert!(listed.contains("binding b is paused"), "{listed}");
     wait_for_status(&broker, &format!("waiting: replay {replay} of m: binding b is paused")).await;
-    for line in ["replay cancel 1", "replay pause 1", "replay m --from earliest --apply --yes"] {
+    for line in ["replay cancel 1", "replay pause 1"] {
         broker.run(line).await.rejected(1, "appl");
     }
+    let again = ReplayRequest::new("m".parse().unwrap(), StartPosition::Earliest);
+    let again = ReplayRequest { mode: ReplayMode::Repair, ..again };
+    let error = broker.admin().await.replay(again).await.unwrap_err();
+    assert!(error.to_string().contains("appl"), "{error}");
     // The lanes do not wait for it.
     broker.produce("in", &["2 none"]).await;
     broker.settled("m").await;
@@ -274,7 +280,7 @@ async fn a_repair_waits_for_its_destinations_and_names_the_cause() {
 #[tokio::test]
 async fn without_a_terminal_a_replay_notes_its_wait_once() {
     let broker = with_module().await;
-    broker.run("binding create b --on m.corrections --out copies").await.ok();
+    broker.run("binding create b --on out.corrections --out copies").await.ok();
     fail_and_fix(&broker).await;
     broker.run("module pause b").await.ok();
     let mut command = PROGRAM.command();

@@ -54,6 +54,7 @@ async fn the_python_client_passes_its_own_tests() {
     let broker = Broker::start(PROGRAM).await;
     let arguments = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--import-mode=importlib"];
     let mut pytest = python(broker.data());
+    pytest.env("STATEFUL_MODULE", logmill_tests::guest("stateful").await);
     CommandResult::run(pytest.args(arguments).env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1"), b"")
         .await
         .ok();

@@ -100,7 +100,10 @@ async fn topics_with_derived_names_need_rights() {
         .await
         .rejected(403, "jobs-eu.dlq");
     let flags = "--on in-eu --dlq dead-eu";
-    suffix.try_deploy("m", World::Consumer, &module, flags).await.rejected(1, "m.corrections");
+    suffix
+        .try_deploy("m", World::Consumer, &module, flags)
+        .await
+        .rejected(1, "m.requests.corrections");
     broker.deploy("m", World::Consumer, &module, flags).await;
     suffix.run("replay m --from earliest --shadow").await.rejected(1, "dead-eu.replay-");
 }

@@ -323,6 +323,7 @@ async fn unread_subscriptions(raw: Arc<RawConnection>) -> Vec<RawStream> {
         filter: None,
         credit: u64::MAX,
         topic_id: None,
+        corrected: None,
     };
     let open = Frame::Open(StreamKind::Subscribe, open.to_bytes().unwrap());
     let mut streams = Vec::new();

@@ -1,16 +1,15 @@
 //! Runs repairs, and reads their corrections.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::BoxFuture;
-use logmill_model::{Correction, Record, StartPosition};
+use logmill_client::{ConsumedRecord, SubscribeOptions};
+use logmill_model::{Correction, CorrectionKind, Record, RequestCorrection, StartPosition};
 use logmill_wire::{
     RepairChoices, RepairSummary, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
     ReplayState,
 };
 use serde_json::Value;
 
-use crate::{Connector, read_all, text, until};
+use crate::{Broker, Connector, read_all, text, until};
 
 impl Connector {
     /// Runs `logmill replay ARGUMENTS --apply --yes`, and returns the changes.
@@ -77,37 +76,90 @@ impl Connector {
         .await
     }
 
-    /// The corrections of a deployment, each as `retract` or `add`, a space and the value or body.
-    /// Content that is no longer retained is `?`.
-    pub async fn corrections(&self, name: &str) -> Vec<String> {
-        let topic = format!("{name}.corrections");
-        if !self.has_topic(&topic).await {
-            return Vec::new();
-        }
-        let records = read_all(&self.client().await, &topic).await;
+    /// The corrections of a topic, each as `add VALUE`, `retract VALUE` or `replace OLD with NEW`. A replacement that changes
+    /// only the place of its record is `move VALUE`. Content that is no longer retained is `?`.
+    pub async fn corrections(&self, topic: &str) -> Vec<String> {
+        let records = self.corrections_records(topic).await;
         records.iter().map(|consumed| describe(&consumed.record)).collect()
     }
 
-    /// The sorted values of a deployment's only destination, with its corrections applied.
-    pub async fn corrected(&self, name: &str, topic: &str) -> Vec<String> {
-        let mut counts = BTreeMap::<String, isize>::new();
-        for value in self.values(topic).await {
-            *counts.entry(value).or_default() += 1;
+    /// The corrections of a deployment's HTTP requests, each as `retract` or `add`, a space and the body.
+    pub async fn request_corrections(&self, name: &str) -> Vec<String> {
+        let mut described = Vec::new();
+        for consumed in self.corrections_records(&format!("{name}.requests")).await {
+            let RequestCorrection { kind, content, .. } =
+                RequestCorrection::from_record(&consumed.record).unwrap();
+            described.push(format!("{kind} {}", content.as_ref().map_or("?", text)));
         }
-        for correction in self.corrections(name).await {
-            let (kind, value) = correction.split_once(' ').unwrap();
-            *counts.entry(value.to_owned()).or_default() +=
-                isize::from(kind == "add") - isize::from(kind == "retract");
+        described
+    }
+
+    async fn corrections_records(&self, corrected: &str) -> Vec<ConsumedRecord> {
+        let topic = format!("{corrected}.corrections");
+        if !self.has_topic(&topic).await {
+            return Vec::new();
         }
-        let repeat = |(value, count): (String, isize)| {
-            assert!(count >= 0, "{name} retracted {value:?} more often than it wrote it");
-            vec![value; count.unsigned_abs()]
+        read_all(&self.client().await, &topic).await
+    }
+
+    /// The corrected view of a topic. The records of each partition are in their order.
+    pub async fn corrected_records(&self, topic: &str) -> Vec<ConsumedRecord> {
+        let options = SubscribeOptions::new(topic.parse().unwrap()).corrected();
+        let mut view = self.client().await.subscribe(options).await.unwrap();
+        let mut records = Vec::new();
+        while let Some(record) = view.next().await {
+            records.push(record.unwrap());
+        }
+        records
+    }
+
+    /// The values in the corrected view of a topic, in the order of each partition.
+    pub async fn corrected_in_order(&self, topic: &str) -> Vec<String> {
+        let records = self.corrected_records(topic).await;
+        records.iter().map(|consumed| text(&consumed.record).to_owned()).collect()
+    }
+
+    /// The sorted values in the corrected view of a topic.
+    pub async fn corrected(&self, topic: &str) -> Vec<String> {
+        let mut values = self.corrected_in_order(topic).await;
+        values.sort();
+        values
+    }
+}
+
+impl Broker {
+    /// Runs a command that repairs a pipeline, and kills the broker and the command once it has begun to repair a stage.
+    pub async fn kill_during_repair(self, line: &str, stage: &str) {
+        let admin = self.admin().await;
+        let last_repair = async || {
+            let replays = admin.replays().await.unwrap().into_iter();
+            replays
+                .filter(|replay| replay.name.as_str() == stage)
+                .max_by_key(|replay| replay.replay)
         };
-        counts.into_iter().flat_map(repeat).collect()
+        let earlier = last_repair().await.map(|replay| replay.replay);
+        // Either the preview or the confirmed part is interrupted.
+        let waits_for_confirmation = earlier.is_some_and(|replay| replay.0.is_multiple_of(2));
+        let has_begun = async || {
+            let replay = last_repair().await.filter(|replay| Some(replay.replay) != earlier)?;
+            (!waits_for_confirmation || replay.choices.is_some() || replay.state.has_ended())
+                .then_some(())
+        };
+        tokio::select! {
+            result = self.run(line) => drop(result.ok()),
+            () = until("the repair has begun", has_begun) => {}
+        }
+        self.kill().await;
     }
 }
 
 fn describe(record: &Record) -> String {
-    let Correction { kind, content, .. } = Correction::from_record(record).unwrap();
-    format!("{kind} {}", content.as_ref().map_or("?", text))
+    let Correction { kind, content, old_value, .. } = Correction::from_record(record).unwrap();
+    let value = content.as_ref().map_or("?", text);
+    let old = old_value.as_deref().map_or_else(|| "?".into(), String::from_utf8_lossy);
+    match kind {
+        CorrectionKind::Replace if old == value => format!("move {value}"),
+        CorrectionKind::Replace => format!("replace {old} with {value}"),
+        CorrectionKind::Add | CorrectionKind::Retract => format!("{kind} {value}"),
+    }
 }

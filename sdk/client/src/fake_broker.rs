@@ -207,7 +207,7 @@ impl Peer {
         let start = Offset(start);
         let end = Offset(end);
         let topic_id = Some(TOPIC_ID);
-        stream.reply(&SubscribeOpened { start, end, topic_id }).await;
+        stream.reply(&SubscribeOpened { start, end, topic_id, snapshot: None }).await;
         (stream, open)
     }
 

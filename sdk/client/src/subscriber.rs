@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use logmill_model::{Offset, ShardId};
-use logmill_wire::{ErrorCode, SubscribeOpen, SubscribeOpened};
+use logmill_wire::{CorrectedRead, ErrorCode, SubscribeOpen, SubscribeOpened};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -96,6 +96,11 @@ impl Subscriber {
         Box::pin(async move {
             let (sender, events) = mpsc::channel(EVENTS_MAX);
             if let Some(group) = &options.group {
+                if options.is_corrected {
+                    let text =
+                        "a group cannot read the corrected view; let it read TOPIC.corrections too";
+                    return Err(Error::Options(text.to_owned()));
+                }
                 if options.partition.is_some() || options.to.is_some() || options.to_time.is_some()
                 {
                     let text = "a group subscription cannot set partition, to or to_time; use until_end to stop";
@@ -120,6 +125,10 @@ impl Subscriber {
                 None => {
                     let topic = client.admin().topic(options.topic.clone()).await?;
                     let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+                    if count > streamed_max(client, &options) && options.is_corrected {
+                        tokio::spawn(read_in_turn(client.clone(), options, count, sender));
+                        return Ok(Self::new(events));
+                    }
                     if count > streamed_max(client, &options) {
                         let reader =
                             RoundRobinReader::open(client, options, sender, &topic).await?;
@@ -322,6 +331,28 @@ impl Drop for Membership {
     }
 }
 
+/// Reads the first `count` partitions to their ends, one after the other.
+async fn read_in_turn(
+    client: Client,
+    options: SubscribeOptions,
+    count: u32,
+    events: mpsc::Sender<Event>,
+) {
+    let read_all = async {
+        for partition in (0..count).take_while(|_| !events.is_closed()) {
+            open_reader(&client, &options, partition, options.credit, events.clone())
+                .await?
+                .read_round()
+                .await?;
+        }
+        Ok(())
+    };
+    if let Err(error) = read_all.await {
+        // Sending fails if the subscriber was dropped.
+        let _ = events.send(Err(error)).await;
+    }
+}
+
 async fn open_reader(
     client: &Client,
     options: &SubscribeOptions,
@@ -336,11 +367,15 @@ async fn open_reader(
         filter: options.filter.clone(),
         credit,
         topic_id: options.topic_id,
+        corrected: options
+            .is_corrected
+            .then(|| CorrectedRead { to: options.to, ..CorrectedRead::default() }),
     };
     let opening = |connection| partition_reader::open(connection, open.clone());
     // A later partition, or one that a group has assigned, is opened in the background and outlasts any outage.
     // The first one of a plain subscription gives up, since the application waits for `subscribe` to return.
-    let is_running = options.topic_id.is_some() || options.group.is_some();
+    // A corrected one also waits for a repair that is writing its corrections.
+    let is_running = options.topic_id.is_some() || options.group.is_some() || options.is_corrected;
     let mut catching_up = Retry::new(client.clone(), ADDED_PARTITION_WAIT);
     let ((stream, opened), owner) = loop {
         let (mut retry, is_transient): (_, fn(&Error) -> bool) = if is_running {
@@ -361,13 +396,15 @@ async fn open_reader(
     };
     // Resumes in the partition's shard, without depending on the first one.
     let retry = Retry::new(owner, options.retry_limit());
-    let SubscribeOpened { start, end, topic_id } = opened;
+    let SubscribeOpened { start, end, topic_id, snapshot } = opened;
+    let corrected = open.corrected.map(|read| CorrectedRead { snapshot, ..read });
     let to = match options.until_end {
+        _ if options.is_corrected => Some(CorrectedRead::END),
         true => Some(options.to.map_or(end, |to| to.min(end))),
         false => options.to,
     };
     Ok(PartitionReader {
-        open: SubscribeOpen { topic_id, ..open },
+        open: SubscribeOpen { topic_id, corrected, ..open },
         stream,
         next: start,
         last_unevaluated: None,

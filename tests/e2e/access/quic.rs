@@ -91,6 +91,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
         worker("module.limits", json!({"deadline_ms": 2000})).audited(),
         worker("module.pause", none()).audited(),
         worker("module.resume", none()).audited(),
+        worker("replay.stages", json!({"from": "earliest"})).shows("acme.worker"),
         worker("replay.start", json!({"from": "earliest", "mode": "shadow"})).audited(),
         bad_request(worker("module.advance", json!({"to": 1, "mode": "force"}))).audited(),
         worker("module.reset", json!({"to": "latest", "mode": "dry_run"})),
@@ -279,6 +280,7 @@ impl Request {
             filter: None,
             credit: 1 << 20,
             topic_id: None,
+            corrected: None,
         };
         Self::new(StreamKind::Subscribe, &open, Bytes::new())
     }

@@ -83,5 +83,5 @@ pub(super) async fn timers_and_retries_become_due(broker: &Broker) {
     for name in ["repaired", "streamer"] {
         broker.assert_needs_no_repair(name).await;
     }
-    assert_eq!(broker.corrected("repaired", "moved.out").await, ["k missing", "k right"]);
+    assert_eq!(broker.corrected("moved.out").await, ["k missing", "k right"]);
 }

@@ -63,7 +63,7 @@ async fn assert_correct_results(run: &Run, broker: &Broker, from: StartPosition)
         assert!(has_finished(&stage) && stage.open_dead_letters == 0, "{stage:?}");
     }
     for query in QUERIES {
-        let values = broker.corrected(query, query).await;
+        let values = broker.corrected(query).await;
         let lines = Vec::from_iter(values.iter().map(|value| json!({"value": value}).to_string()));
         fs::write(run.file(query), lines.join("\n")).unwrap();
     }

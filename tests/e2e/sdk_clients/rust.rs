@@ -223,6 +223,7 @@ fn subscribe_options(request: &Value) -> SubscribeOptions {
     let fields = request.as_object().unwrap().keys();
     fields.fold(SubscribeOptions::new(get(request, "topic")), |options, name| match name.as_str() {
         "untilEnd" => options.until_end(),
+        "corrected" => options.corrected(),
         "group" => options.group(get(request, name)),
         "where" => options.matching(get::<String>(request, name)),
         "filter" => options.filter(get(request, name)),

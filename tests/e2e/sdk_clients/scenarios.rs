@@ -103,6 +103,8 @@ async fn modules(broker: &Broker, driver: &mut Driver) {
     steps! { driver;
         "replay" { "name": "m", "mode": "repair" } => {"state": "done", "records": 3, "differences": 3};
         "state" { "name": "m", "key": "eu/a" } => [2];
+        "subscribe" { "topic": "out", "corrected": true } => null;
+        "read" { "count": 9 } => ["eu/a eu/a 1", "us/b us/b 1", "eu/a eu/a 2"];
     }
 }
 

@@ -68,7 +68,7 @@ async fn replays_and_repairs_cover_all_shards() {
     for shown in ["in/0, key a: 20 → 2", "in/1, key a: 20 → 2"] {
         assert!(repaired.stdout.contains(shown), "{repaired}");
     }
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 1", "a 2", "a 2"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 1", "a 2", "a 2"]);
     broker.assert_needs_no_repair("r").await;
 
     Box::pin(check_dead_letters(broker, &component)).await;
@@ -98,7 +98,7 @@ async fn check_dead_letters(broker: &Broker, component: &Path) {
     assert_eq!(open_dead_letters().await, 0);
     broker.assert_needs_no_repair("r").await;
     until("the corrections of both shards exist", async || {
-        (read_all(&client, "r.corrections").await.len() == 10).then_some(())
+        (read_all(&client, "out.corrections").await.len() == 6).then_some(())
     })
     .await;
 }

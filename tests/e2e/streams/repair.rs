@@ -1,6 +1,8 @@
 //! A repair of a stream module repeats its timers, tables and claims.
 
 mod effects;
+mod late;
+mod pipeline;
 
 use std::collections::BTreeMap;
 
@@ -64,7 +66,7 @@ async fn a_pending_timer_moves_and_one_that_has_fired_is_not_repeated() {
     fixture.send("in", timed("k", 90_000, "nothing")).await;
     assert_eq!(fixture.outputs(3).await[2..], ["k later"]);
     fixture.assert_needs_no_repair("s").await;
-    assert!(fixture.corrections("s").await.is_empty());
+    assert!(fixture.corrections("out").await.is_empty());
 }
 
 #[tokio::test]
@@ -88,7 +90,7 @@ async fn a_fired_timer_that_is_now_due_later_is_retracted_and_armed_again() {
     // In this version, none of the timers is due.
     fixture.deploy_script("--config fixed=1").await;
     assert_eq!(changed_entries(&fixture.repair(ALL).await), [3, 1, 3]);
-    assert_eq!(fixture.corrected("s", "out").await, ["canceled now"]);
+    assert_eq!(fixture.corrected("out").await, ["canceled now"]);
     assert_eq!(fixture.entries("chain").await, ["t=timer u event +1000 count n"]);
     assert_eq!(fixture.describe("s").await.open_dead_letters, 0);
     fixture.assert_needs_no_repair("s").await;
@@ -96,7 +98,7 @@ async fn a_fired_timer_that_is_now_due_later_is_retracted_and_armed_again() {
     fixture.send("in", timed("other", 200_000, "nothing")).await;
     fixture.outputs(9).await;
     let expected = ["canceled now", "chain n=1", "dead n=1", "once n=1", "periodic tick"];
-    assert_eq!(fixture.corrected("s", "out").await, expected);
+    assert_eq!(fixture.corrected("out").await, expected);
     fixture.assert_needs_no_repair("s").await;
 }
 
@@ -380,7 +382,6 @@ async fn state_whose_history_is_gone_is_not_deleted() {
 async fn a_repair_cannot_start_before_a_table_or_a_time_setting_of_its_version() {
     for (flags, reason) in [
         ("--table rates", "before the table rates was added"),
-        ("--grace 1m", "before --grace was raised"),
         ("--event-time header:shifted", "before --event-time was changed"),
     ] {
         let fixture = Fixture::start(&[("in", 1)]).await;

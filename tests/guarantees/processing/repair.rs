@@ -75,7 +75,7 @@ async fn later(broker: Broker, after_ms: u64) -> Broker {
 async fn assert_stops(broker: &Broker, arguments: &str, code: i32, reason: &str) -> String {
     let observe = async || {
         let open = broker.describe("r").await.open_dead_letters;
-        (state(broker).await, broker.values("out").await, broker.corrections("r").await, open)
+        (state(broker).await, broker.values("out").await, broker.corrections("out").await, open)
     };
     let before = Box::pin(observe()).await;
     let result = broker.run(&format!("replay {arguments} --apply --yes")).await;
@@ -106,7 +106,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
         ..RepairCounts::default()
     };
     assert_eq!(broker.preview_repair(ALL).await.counts, counts);
-    assert!(broker.corrections("r").await.is_empty());
+    assert!(broker.corrections("out").await.is_empty());
     assert_eq!(state(&broker).await, "in/0  a  20\nin/1  a  10\n");
 
     // The swap includes a record that arrives after the comparison.
@@ -118,7 +118,7 @@ async fn wrong_counts_are_repaired_without_repeating_outputs() {
     produce(&broker, "0", &["6 count a"]).await;
     assert_eq!(state(&broker).await, "in/0  a  4\nin/1  a  1\n");
     assert_eq!(broker.values("out").await.len(), outputs + 2);
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 1", "a 2", "a 3", "a 4"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 1", "a 2", "a 3", "a 4"]);
     assert_eq!(broker.values("r.dlq").await.len(), 2);
     assert_eq!(broker.describe("r").await.open_dead_letters, 2);
 }
@@ -202,7 +202,7 @@ async fn a_canceled_replaced_or_outdated_repair_is_not_applied() {
         broker.replay_reaches(replay, end).await;
         assert_eq!(state(&broker).await, "in/0  a  10\n");
     }
-    assert!(broker.corrections("r").await.is_empty());
+    assert!(broker.corrections("out").await.is_empty());
 }
 
 #[tokio::test]

@@ -31,6 +31,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(2);
 #[command(after_help = "Example:\n  logmill consume orders --from latest -f\n  \
     logmill consume orders --partition 0 --from 100 --to 200 -o json\n  \
     logmill consume orders --from -15m\n  \
+    logmill consume invoices --corrected\n  \
     logmill consume orders --group mailers -f\n  \
     logmill consume orders --from @2026-07-01T12:00:00Z --to @2026-07-01T14:00:00+02:00")]
 pub(crate) struct Args {
@@ -55,6 +56,13 @@ pub(crate) struct Args {
     /// Keep printing new records
     #[arg(short, long)]
     follow: bool,
+    /// Read the records as repairs have corrected them
+    ///
+    /// Replaced records have their new content, retracted ones are left out, and added ones come
+    /// where they would have been written, with an ID in place of an offset. --where and --filter
+    /// apply to the corrected records. To follow further corrections, read TOPIC.corrections.
+    #[arg(long, conflicts_with_all = ["follow", "group"])]
+    corrected: bool,
     /// Join this consumer group, and resume from its committed offsets
     ///
     /// A record is committed once it is printed. --from applies only to partitions without a
@@ -108,6 +116,9 @@ impl Args {
         if let Some(expression) = &self.expression {
             options = options.matching(expression);
         }
+        if self.corrected {
+            options = options.corrected();
+        }
         if self.follow { options } else { options.until_end() }
     }
 
@@ -146,6 +157,11 @@ impl Args {
 
     async fn print(&self, output: &mut Output, client: &Client) -> Result<()> {
         let mut subscriber = self.open(client, self.from).await?;
+        if self.corrected {
+            self.warn_of_stale_stages(client).await;
+        } else {
+            self.warn_of_corrections(client).await;
+        }
         let mut left = self.max.unwrap_or(u64::MAX);
         let mut interrupted = pin!(interrupted(self.group.is_some()));
         let mut warning = UnevaluatedWarning::new(self.follow);
@@ -187,6 +203,42 @@ impl Args {
         warning.print(&subscriber);
         subscriber.close().await;
         Ok(())
+    }
+
+    /// Warns if a stage before the topic has yet to be repaired, as far as the token may see that.
+    async fn warn_of_stale_stages(&self, client: &Client) {
+        let admin = client.admin();
+        let Ok(Ok(mut stages)) = timeout(BLOCKED_TIME, Box::pin(admin.deployments())).await else {
+            return;
+        };
+        let mut topics = vec![self.topic.clone()];
+        while let Some(topic) = topics.pop() {
+            for writer in stages
+                .extract_if(.., |stage| stage.settings.outputs().any(|output| *output == topic))
+            {
+                if let Some(text) = writer.stale_text() {
+                    terminal::note(&format!(
+                        "warning: {} may still be wrong, since {} is stale: {text}",
+                        self.topic, writer.name
+                    ));
+                }
+                topics.extend(writer.sources);
+            }
+        }
+    }
+
+    /// Warns if the records that are read have corrections. A failure to describe the topic does not fail the command.
+    async fn warn_of_corrections(&self, client: &Client) {
+        let topic = &self.topic;
+        let admin = client.admin();
+        if let Ok(Ok(described)) = timeout(BLOCKED_TIME, Box::pin(admin.topic(topic.clone()))).await
+            && described.corrections > 0
+        {
+            terminal::note(&format!(
+                "warning: {topic} has {}, and is read as it was written; --corrected applies them",
+                counted(described.corrections, "correction")
+            ));
+        }
     }
 
     /// Reports the topic's note while no record arrives.

@@ -261,6 +261,7 @@ impl Demo<'_> {
 
         let repaired = repair::repair(client, name, RIGHT_TEAM).await?;
         let Repaired { records, corrected_outputs, corrections } = &repaired;
+        let corrections = Vec::from_iter(corrections.iter().map(TopicName::as_str)).join(", ");
         self.print(format_args!(
             "Repaired {name}: replayed {records} records, and corrected {corrected_outputs} outputs in {corrections}"
         ))?;

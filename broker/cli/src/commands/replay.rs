@@ -1,6 +1,7 @@
 //! `logmill replay`: reprocesses records and shows or applies what would change.
 
 mod difference;
+mod pipeline;
 mod repair;
 mod samples;
 
@@ -33,9 +34,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// With --apply, it repairs the deployment, as if the active version had run since --from. After a
 /// preview and a confirmation, it replaces the state and timers, closes the dead letters of records
-/// that now succeed, gives compacted outputs their right last values, and writes each other added or
-/// retracted output to the topic NAME.corrections. It sends no HTTP request. It exits with 4 if the
-/// repair is incomplete, and lists what remains.
+/// that now succeed, gives compacted outputs their right last values, and writes each other added,
+/// replaced or retracted output to TOPIC.corrections. Then it repairs each later stage of the
+/// pipeline on the corrected records, and ends with a table of all stages. It exits with 4 if
+/// anything is not correct yet, and names the next step. After an interruption, repeat the command.
 ///
 /// A router or filter records no outcomes, so its replay needs --shadow, or a version for --compare.
 ///
@@ -45,11 +47,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     group = clap::ArgGroup::new("repair")
-        .args(["apply", "accept", "yes"])
+        .args(["apply", "accept", "refetch", "yes"])
         .multiple(true)
         .requires("apply")
         .conflicts_with_all(["topic", "partition", "version", "shadow", "compare"]),
-    after_help = "Example:\n  logmill replay triage --from -1d\n  logmill replay triage --from -1d --version 3 --compare 2\n  logmill replay triage --from @2026-03-01T09:00:00Z --apply"
+    after_help = "Example:\n  logmill replay triage --from -1d\n  logmill replay triage --from -1d --version 3 --compare 2\n  logmill replay triage --from @2026-03-01T09:00:00Z --apply\n  logmill replay totals --from -7d --apply --refetch --admit-late"
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -77,7 +79,10 @@ pub(crate) struct Args {
     /// Maximum number of records per second
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// Repair the deployment with the result
+    /// Handle each late record where it would have been on time [default: only those that the version's --grace covers]
+    #[arg(long)]
+    admit_late: bool,
+    /// Repair the deployment with the result, and then its later stages
     #[arg(long)]
     apply: bool,
     /// Write nothing, as by default; with --apply, only preview the repair
@@ -98,7 +103,7 @@ enum Commands {
         /// The replay
         replay: ReplayId,
     },
-    /// Preview and confirm a repair that was started earlier, and wait until it is applied
+    /// Preview and confirm a repair that was started earlier, and then repair its later stages
     #[command(after_help = "Example:\n  logmill replay confirm 3 --accept new-failures")]
     Confirm {
         /// The repair
@@ -148,12 +153,15 @@ impl Args {
             },
             compare: self.compare,
             rate: self.rate,
-            accept: self.choices.accepted_at_start(),
+            accept: BTreeSet::new(),
+            admit_late: self.admit_late,
+            refetch: false,
+            is_later_stage: false,
             downstream: BTreeSet::new(),
             part_of: None,
         };
         if self.apply {
-            return repair::start(session, request, (!self.dry_run).then_some(self.choices)).await;
+            return repair::start(session, request, self.choices, self.dry_run).await;
         }
         let admin = session.admin().await?;
         let replay = admin.replay(request).await?.replay;
@@ -322,7 +330,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
             Some(RecordSource { topic, partition, offset }) => {
                 format!("{topic}/{partition}@{offset}")
             }
-            None => "a new timer".to_owned(),
+            None => "a timer".to_owned(),
         };
         row![change.before, change.after, change.outputs, change.records, example]
     });

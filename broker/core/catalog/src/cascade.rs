@@ -73,7 +73,7 @@ pub(crate) fn plan(
             cascade.ending =
                 if is_discarded { Ending::Discarded { is_admin: false } } else { ending };
             cascade.add_deployment(name)?;
-            let own = settings.timers().into_iter().chain(catalog.corrections_of(name));
+            let own = settings.timers().into_iter().chain(catalog.request_corrections_of(name));
             for topic in own.filter(|topic| catalog.topic(topic).is_some()) {
                 cascade.add_topic(topic, Unbind::None)?;
             }
@@ -202,6 +202,9 @@ impl<'a> Cascade<'a> {
                 return Err(Error::TopicInUse { topic: name.clone(), deployment: user.clone() });
             }
             owned.push(user.clone());
+        }
+        if let Some((corrections, _)) = self.catalog.corrections_of(name) {
+            self.add_topic(&corrections, Unbind::None)?;
         }
         self.removal.topics.insert(name.clone());
         owned.iter().try_for_each(|name| self.add_deployment(name))

@@ -322,9 +322,28 @@ impl Catalog {
         self.users(topic, Role::Timers).next().map(|(name, _)| name.clone())
     }
 
-    /// The topic of a consumer's corrections, once it exists.
-    pub fn corrections_of(&self, name: &DeploymentName) -> Option<&TopicName> {
-        self.deployment(name)?.corrections.as_ref()
+    /// The topic for the corrections of a consumer's HTTP requests, once it exists.
+    pub fn request_corrections_of(&self, name: &DeploymentName) -> Option<&TopicName> {
+        self.deployment(name)?.request_corrections.as_ref()
+    }
+
+    /// The topic for the corrections of a topic's records, once it exists.
+    pub fn corrections_of(&self, topic: &TopicName) -> Option<(TopicName, &TopicRecord)> {
+        let name = topic.corrections_topic()?;
+        let corrections = self.topic(&name)?;
+        (corrections.corrects == Some(self.topic(topic)?.id)).then_some((name, corrections))
+    }
+
+    /// The partition for the corrections of a partition's records, once it exists.
+    pub fn corrections_partition(&self, partition: PartitionId) -> Option<PartitionId> {
+        let (_, corrections) = self.corrections_of(self.topic_name(partition.topic)?)?;
+        Some(PartitionId::new(corrections.id, partition.index))
+    }
+
+    /// The topic whose corrections are in this one.
+    pub fn topic_corrected_in(&self, corrections: &TopicName) -> Option<TopicName> {
+        self.topic(corrections)?.corrects?;
+        corrections.corrected_topic()
     }
 
     /// Checks that clients and deployments may write to a topic and delete it.
@@ -332,7 +351,7 @@ impl Catalog {
     /// # Errors
     /// [`Error::TimersTopic`], [`Error::CorrectionsTopic`].
     pub fn require_ordinary(&self, topic: &TopicName) -> Result<(), Error> {
-        if self.has_user(topic, Role::Corrections) {
+        if topic.as_str().ends_with(TopicName::CORRECTIONS_SUFFIX) {
             return Err(Error::CorrectionsTopic(topic.clone()));
         }
         self.require_no_timers(topic)

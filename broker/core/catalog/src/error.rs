@@ -29,9 +29,9 @@ pub enum Error {
         "topic {0} holds the timers of a stream module; only the broker writes and changes it, and deletes it with the module"
     )]
     TimersTopic(TopicName),
-    /// The topic is that of a consumer's corrections.
+    /// The topic holds corrections.
     #[error(
-        "topic {0} holds the corrections of a module; only the broker writes it, and deletes it with the module"
+        "topic {0} holds corrections; only the broker writes it, and deletes it with the topic or module that it belongs to"
     )]
     CorrectionsTopic(TopicName),
     /// The deployment does not exist.

@@ -239,12 +239,11 @@ impl Planner<'_> {
             Mode::Apply { .. } => !command.is_confirmed(),
             Mode::Force => false,
         };
-        if let Err(error) = self.run(command) {
+        if let Err(error) = self.run(command).and_then(|()| self.align_corrections()) {
             (self.catalog, self.next_id) = saved;
             self.expected.extend(defined);
             return Err(error);
         }
-        self.assign_corrections();
         Ok(std::mem::take(&mut self.step))
     }
 

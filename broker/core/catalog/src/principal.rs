@@ -73,8 +73,18 @@ impl Principal {
     ///
     /// Producing to the topic of a subscriber also needs `deploy` on it. The pattern of a publisher may cover
     /// that topic, whose name is a secret and whose records the broker signs.
+    ///
+    /// The rights on `TOPIC.corrections` are those on `TOPIC`. A pattern that matches only the longer name grants nothing.
     #[must_use]
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
+        if kind == ResourceKind::Topic
+            && let Some(corrected) = name.strip_suffix(TopicName::CORRECTIONS_SUFFIX)
+        {
+            // The corrections of a module's requests belong to no topic. `authorize_state_topics` tells the two kinds apart.
+            let may_be_of_requests = corrected.ends_with(".requests");
+            return self.allows_name(right, kind, corrected)
+                || (may_be_of_requests && Rights::allows_name(self, right, kind, name));
+        }
         let is_granted = Rights::allows_name(self, right, kind, name);
         if matches!(kind, ResourceKind::Topic | ResourceKind::Deployment)
             && PrivateName::parse(name).is_some()
@@ -360,7 +370,7 @@ impl Principal {
         }
     }
 
-    /// Returns the module whose timers or corrections a topic holds. For the latter, checks for `consume` on every topic
+    /// Returns the module whose timers or request corrections a topic holds. For the latter, checks for `consume` on every topic
     /// that they reveal.
     fn check_state_topic(
         &self,
@@ -368,7 +378,7 @@ impl Principal {
         topic: &TopicName,
         missing: &mut MissingGrants,
     ) -> Option<DeploymentName> {
-        let Some((owner, active)) = catalog.users(topic, Role::Corrections).next() else {
+        let Some((owner, active)) = catalog.users(topic, Role::RequestCorrections).next() else {
             return catalog.timers_owner(topic);
         };
         let mut revealed = catalog.deployment(owner)?.revealed.clone();
@@ -391,6 +401,12 @@ impl Principal {
         topics: impl IntoIterator<Item = &'a TopicName>,
     ) -> Result<(), Error> {
         for topic in topics {
+            if let Some(corrected) = catalog.topic_corrected_in(topic) {
+                if !self.allows(Right::Deploy, &corrected) {
+                    self.require(Right::Consume, [&corrected])?;
+                }
+                self.authorize_exclusive(catalog, [&corrected])?;
+            }
             let mut missing = MissingGrants::default();
             let Some(owner) = self.check_state_topic(catalog, topic, &mut missing) else {
                 continue;

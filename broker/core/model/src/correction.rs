@@ -1,61 +1,274 @@
-//! The records of `NAME.corrections`: outputs and HTTP requests that were missing or wrong.
+//! Corrections: the records in which a repair states that an output or HTTP request was missing or wrong.
 //!
-//! A correction has the key, value, headers and create time of its output, after headers whose names begin with
-//! `correction-`. A header of the output that could be mistaken for one of these, or that would act on the correction,
+//! The log is never rewritten. The corrections of `TOPIC` are in the same partition of `TOPIC.corrections`, and each names
+//! the record that it is about by an *ID*. A record that is in the log has its offset as its ID, and one that a repair has
+//! added has an [ID that no offset reaches](Correction::added_id). **The latest correction of an ID wins.**
+//!
+//! A correction has the key, value, headers and create time of its record, after headers whose names begin with
+//! `correction-`. A header of the record that could be mistaken for one of these, or that would act on the correction,
 //! is renamed to `correction-original-NAME`.
 
 use std::fmt;
+use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{ENTRY_KEY_BYTES_MAX, PRODUCED_HEADERS_MAX};
-use crate::{Header, Offset, Record, Timestamp, format_key, named_enum};
+use crate::limits::{ENTRY_KEY_BYTES_MAX, PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
+use crate::{BatchBuilder, Header, Offset, Record, Timestamp, format_key, named_enum};
 
 const PREFIX: &str = "correction-";
 const ORIGINAL: &str = "correction-original-";
 const KIND: &str = "correction-kind";
-const DESTINATION: &str = "correction-destination";
 const REPAIR: &str = "correction-repair";
+const CONTENT: &str = "correction-content";
+
+const ID: &str = "correction-id";
+const TIME: &str = "correction-time";
+const SINCE: &str = "correction-since";
+const PLACE: &str = "correction-place";
+const HOPS: &str = "correction-hops";
+const OLD_VALUE: &str = "correction-old-value";
 const DELIVER_AT: &str = "correction-deliver-at";
-const TOPIC: &str = "correction-source-topic";
-const PARTITION: &str = "correction-source-partition";
-const OFFSET: &str = "correction-source-offset";
-const KEY: &str = "correction-source-key";
+
+const SOURCE_TOPIC: &str = "correction-source-topic";
+const SOURCE_PARTITION: &str = "correction-source-partition";
+const SOURCE_OFFSET: &str = "correction-source-offset";
+const SOURCE_KEY: &str = "correction-source-key";
 const TIMER: &str = "correction-timer";
 const TIMER_DUE: &str = "correction-timer-due";
-/// `complete`, [`MISSING`], or `truncated` if some headers did not fit.
-const CONTENT: &str = "correction-content";
-const MISSING: &str = "missing";
+
+/// The lowest ID of an added record. All IDs are below 2^53, so a JSON number holds them exactly.
+const FIRST_ADDED_ID: u64 = 1 << 52;
 
 named_enum! {
-    /// What a correction says about its output.
+    /// What a correction says about its record.
     CorrectionKind as "correction kind" {
-        /// It should have been written.
+        /// The record was missing.
         Add = "add",
-        /// It should not have been written.
+        /// The record has another content, or belongs in another place.
+        Replace = "replace",
+        /// The record should not have been written.
         Retract = "retract",
     }
 }
 
-/// An output or HTTP request that was missing or wrong.
-#[derive(Debug, Clone, PartialEq, Eq)]
+named_enum! {
+    /// How much of its record a correction has.
+    ContentStatus as "content status" {
+        /// All of it.
+        Complete = "complete",
+        /// All but some headers, for which there was no room.
+        Truncated = "truncated",
+        /// Nothing, because retention had removed the record.
+        Missing = "missing",
+    }
+}
+
+named_enum! {
+    /// Why the place of a corrected record in its topic is unknown.
+    Unplaceable as "reason" {
+        /// The record is a delayed output that was already due.
+        Delayed = "delayed",
+        /// The topic has a dedupe window, so the correction may change which other records are duplicates.
+        Deduplicated = "deduplicated",
+        /// The topic has got more partitions since the record should have been written.
+        Repartitioned = "repartitioned",
+        /// The correction lacks headers of its record.
+        Truncated = "truncated",
+        /// The retracted record was not found. Retention has removed it, or a restore has changed what identifies it.
+        Unidentified = "unidentified",
+    }
+}
+
+impl Unplaceable {
+    /// Completes the sentence "The topic has a correction that cannot be applied, because …".
+    pub fn explanation(self) -> &'static str {
+        match self {
+            Self::Delayed => "it is of a delayed output that was already due",
+            Self::Deduplicated => "the topic has a dedupe window",
+            Self::Repartitioned => "partitions were added after its record was due",
+            Self::Unidentified => "its record was not found",
+            Self::Truncated => "its record has too many headers",
+        }
+    }
+}
+
+/// Where a corrected record belongs in its partition.
+///
+/// Text: `original`, `BEFORE/N.N.N`, or the name of an [`Unplaceable`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    /// At its offset. A retraction has this place too.
+    Original,
+    /// Between two records of the log.
+    Inserted {
+        /// The offset of the following record of the log, or the end of the partition at that time.
+        before: Offset,
+        /// Orders the records that are inserted before one offset and have the same [time](Correction::time).
+        order: [u64; 3],
+    },
+    /// Nowhere that is known.
+    Unknown(Unplaceable),
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Original => f.write_str("original"),
+            Self::Inserted { before, order: [first, second, third] } => {
+                write!(f, "{before}/{first}.{second}.{third}")
+            }
+            Self::Unknown(why) => why.fmt(f),
+        }
+    }
+}
+
+impl Place {
+    fn parse(text: &str) -> Option<Self> {
+        if text == "original" {
+            return Some(Self::Original);
+        }
+        let Some((before, order)) = text.split_once('/') else {
+            return text.parse().ok().map(Self::Unknown);
+        };
+        let mut numbers = order.split('.').map(|number| number.parse().ok());
+        let order = [numbers.next()??, numbers.next()??, numbers.next()??];
+        Some(Self::Inserted { before: Offset(before.parse().ok()?), order })
+    }
+}
+
+/// A record of `TOPIC.corrections`: an output that was missing, wrong or in the wrong place.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Correction {
-    /// Whether it is added or retracted.
+    /// Whether the record is added, replaced or retracted.
     pub kind: CorrectionKind,
-    /// The name of its topic, or [`HttpOutput::TOPIC`](crate::HttpOutput::TOPIC).
-    pub destination: String,
-    /// The record or timer that it belongs to.
+    /// Identifies the record within its partition: its offset, or an [added ID](Self::added_id).
+    pub id: Offset,
+    /// The ID of the repair.
+    pub repair: u64,
+    /// When the record was appended, or should have been.
+    pub time: Timestamp,
+    /// The earliest append time from which the correction changes the partition. It precedes `time` if the record has moved
+    /// to a later place.
+    pub since: Timestamp,
+    /// Where the record belongs.
+    pub place: Place,
+    /// The number of modules that the record has passed through.
+    pub hops: u8,
+    /// The due time of a delayed output.
+    pub deliver_at: Option<Timestamp>,
+    /// The right record, or for a retraction the wrong one. `None` if retention had removed that.
+    pub content: Option<Record>,
+    /// The value that a replacement replaces. `None` if that was null, or if both values do not fit into one record.
+    pub old_value: Option<Bytes>,
+}
+
+impl Correction {
+    /// The ID of an added record, from a hash that identifies it.
+    pub fn added_id(hash: u64) -> Offset {
+        Offset(FIRST_ADDED_ID | (hash % FIRST_ADDED_ID))
+    }
+
+    /// Whether an ID is that of an added record, and not an offset.
+    pub fn is_added_id(id: Offset) -> bool {
+        (FIRST_ADDED_ID..2 * FIRST_ADDED_ID).contains(&id.0)
+    }
+
+    /// Encodes it, without the headers that the broker has added to its content. The record leaves room for the
+    /// headers of a dead letter.
+    pub fn to_record(&self) -> Record {
+        let content_bytes = self.content.as_ref().map_or(0, BatchBuilder::encoded_bytes);
+        let old_value =
+            self.old_value.clone().filter(|old| content_bytes + old.len() <= RECORD_BYTES_MAX);
+        let since = (self.since != self.time).then_some(self.since);
+        let own = [
+            (KIND, text(self.kind)),
+            (ID, text(self.id)),
+            (REPAIR, text(self.repair)),
+            (TIME, text(self.time)),
+            (SINCE, since.and_then(text)),
+            (PLACE, text(self.place)),
+            (HOPS, text(self.hops)),
+            (DELIVER_AT, self.deliver_at.and_then(text)),
+            (OLD_VALUE, old_value),
+        ];
+        wrap(own, self.content.as_ref())
+    }
+
+    /// Decodes a record of `TOPIC.corrections`. Returns `None` if it is not a correction.
+    pub fn from_record(record: &Record) -> Option<Self> {
+        let time = Timestamp(parse(record, TIME)?);
+        let status: ContentStatus = parse(record, CONTENT)?;
+        let place = match status {
+            ContentStatus::Truncated => Place::Unknown(Unplaceable::Truncated),
+            _ => Place::parse(std::str::from_utf8(record.header(PLACE)?).ok()?)?,
+        };
+        Some(Self {
+            kind: parse(record, KIND)?,
+            id: Offset(parse(record, ID)?),
+            repair: parse(record, REPAIR)?,
+            time,
+            since: parse(record, SINCE).map_or(time, Timestamp),
+            place,
+            hops: parse(record, HOPS)?,
+            deliver_at: parse(record, DELIVER_AT).map(Timestamp),
+            content: (status != ContentStatus::Missing).then(|| unwrap(record)),
+            old_value: record.header(OLD_VALUE).cloned(),
+        })
+    }
+}
+
+/// A record of `NAME.requests.corrections`: an HTTP request that was missing or wrong. A changed request is one of each.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestCorrection {
+    /// [`CorrectionKind::Add`] or [`CorrectionKind::Retract`].
+    pub kind: CorrectionKind,
+    /// The record or timer that the request belongs to.
     pub cause: CorrectionCause,
     /// The ID of the repair.
     pub repair: u64,
-    /// The due time of a delayed output.
-    pub deliver_at: Option<Timestamp>,
-    /// None if it is no longer retained.
+    /// The request; `None` if it is no longer retained.
     pub content: Option<Record>,
 }
 
-/// The record or timer whose output is corrected.
+impl RequestCorrection {
+    /// Encodes it as [`Correction::to_record`] does.
+    pub fn to_record(&self) -> Record {
+        let CorrectionCause { topic, partition, offset, key, timer } = &self.cause;
+        let own = [
+            (KIND, text(self.kind)),
+            (REPAIR, text(self.repair)),
+            (SOURCE_TOPIC, text(topic)),
+            (SOURCE_PARTITION, text(partition)),
+            (SOURCE_OFFSET, offset.and_then(text)),
+            (SOURCE_KEY, key.clone().filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX)),
+            (TIMER, timer.as_ref().and_then(|(name, _)| text(name))),
+            (TIMER_DUE, timer.as_ref().and_then(|(_, due)| text(due))),
+        ];
+        wrap(own, self.content.as_ref())
+    }
+
+    /// Decodes a record of `NAME.requests.corrections`. Returns `None` if it is not the correction of a request.
+    pub fn from_record(record: &Record) -> Option<Self> {
+        let status: ContentStatus = parse(record, CONTENT)?;
+        let cause = CorrectionCause {
+            topic: parse(record, SOURCE_TOPIC)?,
+            partition: parse(record, SOURCE_PARTITION)?,
+            offset: parse(record, SOURCE_OFFSET).map(Offset),
+            key: record.header(SOURCE_KEY).cloned(),
+            timer: parse(record, TIMER).zip(parse(record, TIMER_DUE).map(Timestamp)),
+        };
+        Some(Self {
+            kind: parse(record, KIND)?,
+            cause,
+            repair: parse(record, REPAIR)?,
+            content: (status != ContentStatus::Missing).then(|| unwrap(record)),
+        })
+    }
+}
+
+/// The record or timer whose outcome a repair changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorrectionCause {
     /// The source or timers topic.
@@ -84,84 +297,97 @@ impl fmt::Display for CorrectionCause {
     }
 }
 
-impl Correction {
-    /// Encodes it, without the headers that the broker has added to its content. The record leaves room for the
-    /// headers of a dead letter.
-    pub fn to_record(&self) -> Record {
-        let CorrectionCause { topic, partition, offset, key, timer } = &self.cause;
-        let text = |value: &dyn fmt::Display| Bytes::from(value.to_string());
-        let own = [
-            (KIND, Some(text(&self.kind))),
-            (DESTINATION, Some(text(&self.destination))),
-            (REPAIR, Some(text(&self.repair))),
-            (DELIVER_AT, self.deliver_at.map(|due| text(&due))),
-            (TOPIC, Some(text(topic))),
-            (PARTITION, Some(text(partition))),
-            (OFFSET, offset.map(|offset| text(&offset))),
-            (KEY, key.clone().filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX)),
-            (TIMER, timer.as_ref().map(|(name, _)| text(name))),
-            (TIMER_DUE, timer.as_ref().map(|(_, due)| text(due))),
-        ];
-        let own = own.into_iter().filter_map(|(name, value)| Some(Header::new(name, value?)));
-        let mut headers = Vec::from_iter(own);
-        let state = headers.len();
-        headers
-            .push(Header::new(CONTENT, if self.content.is_some() { "complete" } else { MISSING }));
-        let content = self.content.clone().unwrap_or_default();
-        for mut header in content.headers.into_iter().filter(|header| !header.is_reserved()) {
-            // Some protocols ignore the case of names.
-            let name = header.name.to_ascii_lowercase();
-            if name.starts_with(PREFIX)
-                || Header::CONTROLS.contains(&&*name)
-                || header.is_protocol_metadata()
-            {
-                header.name.insert_str(0, ORIGINAL);
-            }
-            if headers.len() < PRODUCED_HEADERS_MAX
-                && u16::try_from(header.borrowed().stored_name_bytes()).is_ok()
-            {
-                headers.push(header);
-            } else {
-                headers[state].value = "truncated".into();
-            }
-        }
-        Record { headers, ..content }
-    }
+#[expect(clippy::unnecessary_wraps, reason = "the values of optional headers are listed with it")]
+fn text(value: impl fmt::Display) -> Option<Bytes> {
+    Some(value.to_string().into())
+}
 
-    /// Decodes a record of a corrections topic; None if it is not a correction.
-    pub fn from_record(record: &Record) -> Option<Self> {
-        let text = |name| std::str::from_utf8(record.header(name)?).ok();
-        let number = |name| text(name)?.parse::<u64>().ok();
-        let headers =
-            record.headers.iter().filter_map(|header| match header.name.strip_prefix(ORIGINAL) {
-                Some(name) => Some(Header { name: name.to_owned(), ..header.clone() }),
-                None => (!header.name.starts_with(PREFIX)).then(|| header.clone()),
-            });
-        Some(Self {
-            kind: text(KIND)?.parse().ok()?,
-            destination: text(DESTINATION)?.to_owned(),
-            cause: CorrectionCause {
-                topic: text(TOPIC)?.to_owned(),
-                partition: text(PARTITION)?.parse().ok()?,
-                offset: number(OFFSET).map(Offset),
-                key: record.header(KEY).cloned(),
-                timer: text(TIMER).map(str::to_owned).zip(number(TIMER_DUE).map(Timestamp)),
-            },
-            repair: number(REPAIR)?,
-            deliver_at: number(DELIVER_AT).map(Timestamp),
-            content: (text(CONTENT)? != MISSING)
-                .then(|| Record { headers: headers.collect(), ..record.clone() }),
-        })
+fn parse<T: FromStr>(record: &Record, header: &str) -> Option<T> {
+    std::str::from_utf8(record.header(header)?).ok()?.parse().ok()
+}
+
+/// Puts the `own` headers of a correction that have a value in front of its content.
+fn wrap<const N: usize>(own: [(&str, Option<Bytes>); N], content: Option<&Record>) -> Record {
+    let present = own.into_iter().filter_map(|(name, value)| Some(Header::new(name, value?)));
+    let mut headers = Vec::from_iter(present);
+    let status_index = headers.len();
+    let status = if content.is_some() { ContentStatus::Complete } else { ContentStatus::Missing };
+    headers.push(Header::new(CONTENT, status.as_str()));
+
+    let content = content.cloned().unwrap_or_default();
+    for mut header in content.headers.into_iter().filter(|header| !header.is_reserved()) {
+        // Some protocols ignore the case of names.
+        let name = header.name.to_ascii_lowercase();
+        if name.starts_with(PREFIX)
+            || Header::CONTROLS.contains(&&*name)
+            || header.is_protocol_metadata()
+        {
+            header.name.insert_str(0, ORIGINAL);
+        }
+        if headers.len() < PRODUCED_HEADERS_MAX
+            && u16::try_from(header.borrowed().stored_name_bytes()).is_ok()
+        {
+            headers.push(header);
+        } else {
+            headers[status_index].value = ContentStatus::Truncated.as_str().into();
+        }
     }
+    Record { headers, ..content }
+}
+
+/// The content of a correction's record, with its original headers.
+fn unwrap(record: &Record) -> Record {
+    let mut headers = Vec::new();
+    for header in &record.headers {
+        if let Some(name) = header.name.strip_prefix(ORIGINAL) {
+            headers.push(Header { name: name.to_owned(), ..header.clone() });
+        } else if !header.name.starts_with(PREFIX) {
+            headers.push(header.clone());
+        }
+    }
+    let Record { key, value, create_ts, .. } = record;
+    Record { key: key.clone(), value: value.clone(), headers, create_ts: *create_ts }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::{BROKER_HEADER_BYTES_MAX, RECORD_BYTES_MAX};
+    use crate::limits::BROKER_HEADER_BYTES_MAX;
     use crate::{Idempotency, RecordBatch, expiry};
 
-    fn retraction(content: Option<Record>) -> Correction {
+    fn replacement(content: Option<Record>) -> Correction {
+        Correction {
+            kind: CorrectionKind::Replace,
+            id: Offset(7),
+            repair: 3,
+            time: Timestamp(20),
+            since: Timestamp(10),
+            place: Place::Inserted { before: Offset(5), order: [1, u64::MAX, 0] },
+            hops: 2,
+            deliver_at: None,
+            content,
+            old_value: Some("old".into()),
+        }
+    }
+
+    #[test]
+    fn missing_content_differs_from_an_empty_record() {
+        for correction in [None, Some(Record::default())].map(replacement) {
+            assert_eq!(Correction::from_record(&correction.to_record()), Some(correction));
+        }
+        assert_eq!(Correction::from_record(&Record::default()), None);
+    }
+
+    #[test]
+    fn every_place_survives_its_header() {
+        for place in [Place::Original, Place::Unknown(Unplaceable::Delayed)] {
+            let correction = Correction { place, ..replacement(Some(Record::default())) };
+            assert_eq!(Correction::from_record(&correction.to_record()), Some(correction));
+        }
+    }
+
+    #[test]
+    fn the_correction_of_a_request_names_its_cause() {
         let cause = CorrectionCause {
             topic: "totals.timers".to_owned(),
             partition: 2,
@@ -169,22 +395,17 @@ mod tests {
             key: Some(Bytes::from_static(b"\xff")),
             timer: Some(("close".to_owned(), Timestamp(9))),
         };
-        Correction {
-            kind: CorrectionKind::Retract,
-            destination: "totals".to_owned(),
-            cause,
-            repair: 3,
-            deliver_at: None,
-            content,
-        }
+        let correction =
+            RequestCorrection { kind: CorrectionKind::Retract, cause, repair: 3, content: None };
+        assert_eq!(RequestCorrection::from_record(&correction.to_record()), Some(correction));
     }
 
     #[test]
-    fn missing_content_differs_from_an_empty_record() {
-        for correction in [None, Some(Record::default())].map(retraction) {
-            assert_eq!(Correction::from_record(&correction.to_record()), Some(correction));
+    fn an_added_id_is_no_offset_and_fits_a_json_number() {
+        for id in [0, u64::MAX].map(Correction::added_id) {
+            assert!(Correction::is_added_id(id) && id.0 < 1 << 53);
         }
-        assert_eq!(Correction::from_record(&Record::default()), None);
+        assert!(!Correction::is_added_id(Offset(1 << 51)));
     }
 
     #[test]
@@ -193,9 +414,9 @@ mod tests {
             [KIND, DELIVER_AT, "correction-original-x", "ttl", Idempotency::HEADER, "plain"];
         let headers = names.map(|name| Header::new(name, "1")).to_vec();
         let mut content = Record { headers, create_ts: Timestamp(5), ..Record::default() };
-        let expected = retraction(Some(content.clone()));
+        let expected = replacement(Some(content.clone()));
         content.headers.push(Header::new("logmill-origin", "1"));
-        let record = retraction(Some(content)).to_record();
+        let record = replacement(Some(content)).to_record();
         assert_eq!(expiry(None, Timestamp(1), &record), None);
         assert_eq!(record.header(Idempotency::HEADER), None);
         assert_eq!(record.header("plain").unwrap(), "1");
@@ -203,16 +424,19 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_output_fits() {
+    fn the_largest_output_fits_but_is_never_applied_without_its_headers() {
         let mut headers = vec![Header::new("ttl", "1"); PRODUCED_HEADERS_MAX];
         headers[0].name = format!("{PREFIX:x<65535}");
         let value = Some(Bytes::from(vec![0; RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX]));
-        let mut correction =
-            retraction(Some(Record { value: value.clone(), headers, ..Record::default() }));
-        correction.cause.key = value;
-        let record = correction.to_record();
+        let content = Record { value: value.clone(), headers, ..Record::default() };
+        let record = Correction { old_value: value, ..replacement(Some(content)) }.to_record();
         assert_eq!(record.headers.len(), PRODUCED_HEADERS_MAX);
-        assert_eq!(record.header(CONTENT).unwrap(), "truncated");
         RecordBatch::from_records([&record]).unwrap();
+
+        let decoded = Correction::from_record(&record).unwrap();
+        assert_eq!(
+            (decoded.place, decoded.old_value),
+            (Place::Unknown(Unplaceable::Truncated), None)
+        );
     }
 }

@@ -79,6 +79,27 @@ pub struct Envelope {
 }
 
 impl Envelope {
+    /// The envelope of records that no commit has appended, such as those that a repair has added. It describes an empty
+    /// batch until [`for_batch`](Self::for_batch) is called.
+    pub fn without_batch(base_offset: Offset, append_ts: Timestamp) -> Self {
+        Self {
+            base_offset,
+            append_ts,
+            csn: Csn::ZERO,
+            producer: None,
+            last_delta: 0,
+            records: 0,
+            bytes: 0,
+            crc: 0,
+            rewritten: true,
+            awaits_routing: false,
+            watermark: None,
+            compression: Compression::None,
+            hops: 0,
+            transaction: None,
+        }
+    }
+
     /// The offset after the batch.
     #[inline]
     pub fn end_offset(&self) -> Offset {

@@ -77,7 +77,10 @@ pub use budget::BudgetKind;
 pub use chunk_map::{ChunkMap, ChunkSet};
 pub use compression::Compression;
 pub use conditions::{FilterPolicyScope, RecordConditions, RecordFilter, RecordSelection};
-pub use correction::{Correction, CorrectionCause, CorrectionKind};
+pub use correction::{
+    ContentStatus, Correction, CorrectionCause, CorrectionKind, Place, RequestCorrection,
+    Unplaceable,
+};
 pub use corrupt::{CATALOG_LOSS, CATALOG_REPAIR_EFFECT, CorruptOffsets, CorruptionDescription};
 pub use dead_letter::{DeadLetter, RecordOrigin, RecordSource};
 pub use deaths::{DeadRecord, Death, DeathHistory, DeathReason, RouteEnd};
@@ -130,7 +133,7 @@ pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };
 pub use rate::{Rate, TokenBucket};
-pub use read::{ReadRecord, ReadRecords};
+pub use read::{CorrectedPage, ReadRecord, ReadRecords};
 pub use record::{Record, RecordParts, RecordRef, RecordView};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};

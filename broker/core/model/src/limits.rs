@@ -103,4 +103,5 @@ const _: () = assert!(RECORD_BYTES_MAX + BROKER_HEADER_BYTES_MAX < BATCH_BYTES_M
 const _: () = assert!(2 * ENTRY_KEY_BYTES_MAX + STATE_KEY_BYTES_MAX < METADATA_BYTES_MAX);
 const _: () = assert!(STATE_VALUE_BYTES_MAX <= VALUE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX * 2 < COMMIT_BYTES_MAX);
-const _: () = assert!(DEPLOYMENT_NAME_BYTES_MAX + ".corrections".len() <= TOPIC_NAME_BYTES_MAX);
+const _: () =
+    assert!(DEPLOYMENT_NAME_BYTES_MAX + ".requests.corrections".len() <= TOPIC_NAME_BYTES_MAX);

@@ -160,9 +160,24 @@ impl DeploymentName {
         TopicName(format!("{}.timers", self.0).into())
     }
 
-    /// The name of the topic for the corrections of its repairs: `NAME.corrections`.
-    pub fn corrections_topic(&self) -> TopicName {
-        TopicName(format!("{}.corrections", self.0).into())
+    /// The topic for the corrections of its HTTP requests: `NAME.requests.corrections`.
+    pub fn request_corrections_topic(&self) -> TopicName {
+        TopicName(format!("{}.requests{}", self.0, TopicName::CORRECTIONS_SUFFIX).into())
+    }
+}
+
+impl TopicName {
+    /// The end of the names that are reserved for corrections.
+    pub const CORRECTIONS_SUFFIX: &str = ".corrections";
+
+    /// The topic for the corrections of its records: `TOPIC.corrections`. `None` if that name would be too long.
+    pub fn corrections_topic(&self) -> Option<Self> {
+        format!("{}{}", self.0, Self::CORRECTIONS_SUFFIX).parse().ok()
+    }
+
+    /// `TOPIC`, if this name is `TOPIC.corrections`.
+    pub fn corrected_topic(&self) -> Option<Self> {
+        self.0.strip_suffix(Self::CORRECTIONS_SUFFIX)?.parse().ok()
     }
 }
 

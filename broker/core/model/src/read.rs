@@ -17,6 +17,15 @@ pub struct ReadRecords {
     pub end: Offset,
 }
 
+/// Some records of a partition's corrected view.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct CorrectedPage {
+    /// The records, in the order of the view. One that a repair has added has its ID as its offset.
+    pub records: Vec<ReadRecord>,
+    /// Whether the view may have further records.
+    pub has_more: bool,
+}
+
 /// A record of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReadRecord {

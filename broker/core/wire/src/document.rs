@@ -141,8 +141,15 @@ fn openings() -> Vec<(&'static str, Frame)> {
     let from = StartPosition::Offset(Offset(42));
     let partition = 2;
     let credit = 65536;
-    let subscribe =
-        SubscribeOpen { topic: topic(), partition, from, filter: None, credit, topic_id: None };
+    let subscribe = SubscribeOpen {
+        topic: topic(),
+        partition,
+        from,
+        filter: None,
+        credit,
+        topic_id: None,
+        corrected: None,
+    };
     let edit = DeadLetterEdit { name: "d".parse().unwrap(), partition: 0, offset: Offset(7) };
     vec![
         ("hello", open(StreamKind::Hello, &hello)),
@@ -163,7 +170,8 @@ fn examples() -> Vec<(&'static str, Frame)> {
     let rejected =
         Fault::new(ErrorCode::RouterRejected, "no route").for_request(1).at_record(Some(0));
     let unknown = Fault::new(ErrorCode::UnknownTopic, "unknown topic t");
-    let opened = SubscribeOpened { start: Offset(42), end: Offset(43), topic_id: Some(7) };
+    let opened =
+        SubscribeOpened { start: Offset(42), end: Offset(43), topic_id: Some(7), snapshot: None };
     let duplicate = DuplicateRecord { index: 1, partition: 0, offset: Offset(9) };
     let mut examples = openings();
     examples.extend([

@@ -37,7 +37,10 @@ pub use frame::{Ack, Append, AppendBatch, Data, Fault, Frame, Produce, Progress,
 pub use frame_buffer::FrameBuffer;
 pub use frame_type::{FrameType, StreamKind};
 pub use hello::{BrokerName, Hello, Limits, Welcome};
-pub use open::{ProduceOpen, ProduceOpened, SubscribeOpen, SubscribeOpened, Upload};
+pub use open::{
+    CorrectedRead, CorrectedSnapshot, ProduceOpen, ProduceOpened, SubscribeOpen, SubscribeOpened,
+    Upload,
+};
 pub use operation::{Control, Effect, Operation, Sharded};
 pub use ops::{Request, Response};
 pub use types::*;

@@ -45,6 +45,42 @@ pub struct SubscribeOpen {
     /// To resume a subscription: the ID of the topic read so far. The broker rejects a topic with
     /// another ID.
     pub topic_id: Option<u64>,
+    /// Set to read the corrected view of the partition instead of its log.
+    pub corrected: Option<CorrectedRead>,
+}
+
+/// The extent of a read of a partition's corrected view.
+///
+/// The read ends at the end that the partition had when it began. Records that a repair has added or moved come in batches of
+/// their own, whose base offset is their ID, so offsets do not ascend. The broker sends no record outside the requested range,
+/// and ends with a progress frame at [`CorrectedRead::END`].
+#[skip_serializing_none]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CorrectedRead {
+    /// The offset before which it ends at the latest.
+    pub to: Option<Offset>,
+    /// To resume a read: the snapshot from the broker's first reply.
+    pub snapshot: Option<CorrectedSnapshot>,
+    /// With `snapshot`, the last offset of the last batch that was received, if any was.
+    pub after: Option<Offset>,
+}
+
+impl CorrectedRead {
+    /// The position after all records of a corrected read.
+    pub const END: Offset = Offset(u64::MAX);
+}
+
+/// Fixes the records of a corrected read, so that a later repair does not change them while it continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CorrectedSnapshot {
+    /// The first offset to read.
+    pub start: Offset,
+    /// Added and moved records from before this time are left out.
+    pub since: logmill_model::Timestamp,
+    /// The stable end of the partition.
+    pub end: Offset,
+    /// The end of the partition's corrections.
+    pub corrections_end: Offset,
 }
 
 /// The reply to a [`SubscribeOpen`].
@@ -57,6 +93,9 @@ pub struct SubscribeOpened {
     /// The topic's ID, unique across names, time and brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<u64>,
+    /// Set for a corrected read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<CorrectedSnapshot>,
 }
 
 /// Opens an upload stream. The bytes of a module, or the value of a dead letter or delayed record, follow the frame

@@ -227,6 +227,13 @@ operations! {
     /// Starts a replay.
     "replay.start" ReplayStart(pub ReplayRequest) -> ReplayDescription, Admin,
         unless |op| op.0.mode == ReplayMode::DryRun => Write;
+    /// Lists the stages that a repair of a deployment reaches, in the order in which they are repaired.
+    "replay.stages" ReplayStages {
+        /// The deployment.
+        pub name: DeploymentName,
+        /// The start of its repair.
+        pub from: logmill_model::StartPosition,
+    } -> Vec<crate::PipelineStage>, Read;
     /// Lists the replays.
     "replay.ls" ReplayLs -> Vec<ReplayDescription>, Read;
     /// Describes a replay.
@@ -551,6 +558,8 @@ responses! {
     Replay(ReplayDescription) in Box,
     /// All replays, oldest first.
     Replays(Vec<ReplayDescription>),
+    /// The stages of a pipeline, in the order of their repair.
+    Stages(Vec<crate::PipelineStage>),
     /// A page of module state, with the position of the next one.
     #[serde(rename = "state_page")]
     StatePage(crate::StatePage),

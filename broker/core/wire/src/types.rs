@@ -50,11 +50,12 @@ pub use queue::{
 };
 pub use record_json::{BytesJson, RecordJson, record_from_json};
 pub use replay::{
-    DifferenceKind, Downstream, KeptExamples, OutputPair, OutputsChange, ReaderKind, RepairChoices,
-    RepairCounts, RepairImpact, RepairRemainder, RepairSummary, ReplayBaseline, ReplayChange,
-    ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode, ReplayOutcome,
-    ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState, ReplayTimer,
-    ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StateDifference, StillFailing,
+    DifferenceKind, Downstream, KeptExamples, OutputPair, OutputsChange, PipelineStage, ReaderKind,
+    RepairChoices, RepairCounts, RepairImpact, RepairRemainder, RepairSummary, ReplayBaseline,
+    ReplayChange, ReplayCounts, ReplayDescription, ReplayDifference, ReplayId, ReplayMode,
+    ReplayOutcome, ReplayOutput, ReplayPartition, ReplayRemoval, ReplayRequest, ReplayState,
+    ReplayTimer, ReplayVerdict, ReplayVerdicts, SkipReason, SkippedRecords, StageInput,
+    StageObstacle, StateDifference, StillFailing,
 };
 pub use reset::{MovedLane, ResetRequest};
 pub use schedule::{

@@ -343,7 +343,7 @@ impl Engine {
     ) -> Result<ReplayDescription, Error> {
         if request.mode == ReplayMode::Repair {
             self.0.db.with_definitions(|all| {
-                corrections::missing_topic(all, principal, &request.name)
+                corrections::missing_topics(all, principal, &request.name)
             })?;
         }
         let create = |topics: Vec<TopicCreate>| async move {
@@ -359,11 +359,11 @@ impl Engine {
         Ok(self.replays().create(principal, request, create).await?)
     }
 
-    /// Confirms this shard's part of a repair. The controller shard creates the topic of its corrections, and the
-    /// others wait for that.
+    /// Confirms this shard's part of a repair. The controller shard creates the topics for its corrections, and the
+    /// others wait for those.
     ///
     /// # Errors
-    /// [`CatalogError::Forbidden`]; [`CatalogError::InvalidChange`] if another topic has that name;
+    /// [`CatalogError::Forbidden`]; [`CatalogError::InvalidChange`] if such a topic cannot have its name;
     /// [`HistoryError::ReplayRejected`]; [`StateError::NoController`].
     pub async fn confirm_repair(
         &self,
@@ -384,11 +384,16 @@ impl Engine {
             let catalog = db.views.catalog();
             let Some(name) = catalog.deployment_name(repair.deployment) else { break };
             principal.authorize_reads(&catalog, &repair.version.version.settings)?;
-            let Some(topic) = corrections::missing_topic(&catalog, principal, name)? else { break };
+            let missing = corrections::missing_topics(&catalog, principal, name)?;
+            if missing.is_empty() {
+                break;
+            }
             if db.is_controller() {
-                self.executor()
-                    .apply_one(principal, Command::DeclareTopic(topic.into()), Mode::Force)
-                    .await?;
+                for topic in missing {
+                    // The token has been authorized for the repair, which may also correct the outputs of former versions.
+                    let create = Command::DeclareTopic(topic.into());
+                    self.executor().apply_one(&Principal::Operator, create, Mode::Force).await?;
+                }
             } else if !matches!(timeout(REPLICATION_WAIT, changes.changed()).await, Ok(Ok(()))) {
                 return Err(StateError::NoController.into());
             }

@@ -23,6 +23,7 @@ use logmill_model::{
 };
 use logmill_runtime::limits::TABLE_DELAY;
 use logmill_state::database::Database;
+use logmill_state::database::corrections::CorrectionsDelivery;
 use logmill_state::database::peers::{
     CommitQuery, Definitions, Forward, LaneReport, Links, PeerHandler, PeerRequest, PeerResponse,
     Received, Replication, ShardLinks, TableChunk, TraceRequest, TransactionRef,
@@ -224,6 +225,10 @@ impl PeerHandler for Shards {
 
     async fn replays(&self) -> Result<ReplayParts, Error> {
         Ok(self.db.views.replays().parts())
+    }
+
+    async fn corrections_delivery(&self, topic: TopicName) -> Result<CorrectionsDelivery, Error> {
+        Ok(self.db.corrections_delivery(&topic))
     }
 
     async fn hold(&self, backup: u64) -> Result<(), Error> {

@@ -120,8 +120,12 @@ impl Topics {
         Ok(self.db.describe(name, &topic))
     }
 
-    /// Whether a missing topic is created when a client uses it. Exchanges and SNS topics never are.
+    /// Whether a missing topic is created when a client uses it. Exchanges and SNS topics never are. The corrections of an
+    /// existing topic always are, so that a reader can subscribe to them before the first repair.
     pub(crate) fn is_created_on_demand(&self, name: &TopicName) -> bool {
+        if let Some(corrected) = name.corrected_topic() {
+            return self.db.views.catalog().topic(&corrected).is_some();
+        }
         self.topics_on_demand && !ForeignName::needs_declaration(name)
     }
 
@@ -142,7 +146,9 @@ impl Topics {
 
     /// Creates a topic on first use. If a concurrent request has created it, describes that one.
     async fn create_with_defaults(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        match self.create(name, self.default_partitions, TopicPolicy::default()).await {
+        // A topic for corrections gets the partitions of the corrected one.
+        let partitions = if name.corrected_topic().is_some() { 1 } else { self.default_partitions };
+        match self.create(name, partitions, TopicPolicy::default()).await {
             Err(Error::Catalog(CatalogError::TopicExists(_))) => self.describe(name),
             created => created,
         }

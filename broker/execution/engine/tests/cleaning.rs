@@ -72,8 +72,13 @@ async fn wait(engine: &Engine, happened: impl Fn(&CleanerStats) -> bool) -> Clea
 
 /// The last value of each key according to a reader from the start, and the number of records.
 async fn read(engine: &Engine) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
-    let wanted =
-        Subscribe { topic: topic(), partition: 0, from: StartPosition::Earliest, filter: None };
+    let wanted = Subscribe {
+        topic: topic(),
+        partition: 0,
+        from: StartPosition::Earliest,
+        filter: None,
+        corrected: None,
+    };
     let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
     let end = engine.topics().describe(&topic()).unwrap().partitions[0].end;
     let mut state = BTreeMap::new();

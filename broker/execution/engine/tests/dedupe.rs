@@ -66,8 +66,13 @@ fn duplicate(index: u32, partition: u32, offset: u64) -> DuplicateRecord {
 }
 
 pub(crate) async fn values(engine: &Engine, topic: &TopicName, partition: u32) -> Vec<String> {
-    let wanted =
-        Subscribe { topic: topic.clone(), partition, from: StartPosition::Earliest, filter: None };
+    let wanted = Subscribe {
+        topic: topic.clone(),
+        partition,
+        from: StartPosition::Earliest,
+        filter: None,
+        corrected: None,
+    };
     let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
     let end = engine.topics().describe(topic).unwrap().partitions[partition as usize].end;
     let mut values = Vec::new();

@@ -227,7 +227,8 @@ async fn copies_get_the_constant_headers_of_the_first_path_to_them() {
     ] {
         assert_eq!(bench.engine.topics().describe(&name(topic)).unwrap().records(), 1, "{topic}");
         let from = StartPosition::Earliest;
-        let wanted = Subscribe { topic: name(topic), partition: 0, from, filter: None };
+        let wanted =
+            Subscribe { topic: name(topic), partition: 0, from, filter: None, corrected: None };
         let mut subscription = bench.engine.topics().subscribe(wanted).await.unwrap();
         let batches = subscription.next(1 << 20).await.unwrap().batches;
         let records = batches[0].batch.decompressed().unwrap();

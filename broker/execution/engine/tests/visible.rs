@@ -48,8 +48,13 @@ fn describe(engine: &Engine, shown: &SharedShown) {
 
 /// Reads a partition until reading fails.
 async fn follow(engine: Engine, partition: u32, shown: SharedShown) {
-    let wanted =
-        Subscribe { topic: topic(), partition, from: StartPosition::Earliest, filter: None };
+    let wanted = Subscribe {
+        topic: topic(),
+        partition,
+        from: StartPosition::Earliest,
+        filter: None,
+        corrected: None,
+    };
     let Ok(mut subscription) = engine.topics().subscribe(wanted).await else { return };
     while let Ok(chunk) = subscription.next(3000).await {
         let mut shown = shown.lock();
@@ -126,6 +131,7 @@ async fn check(storage: &FaultyStorage, modules: &TempDir, shown: &Shown) -> Res
                 partition: partition.partition,
                 from: StartPosition::Earliest,
                 filter: None,
+                corrected: None,
             };
             let mut subscription = engine.topics().subscribe(wanted).await.unwrap();
             while subscription.position() < partition.end {

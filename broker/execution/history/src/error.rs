@@ -34,6 +34,9 @@ pub enum Error {
     /// never reaches a client.
     #[error("the deployment has changed during the replay")]
     Outdated,
+    /// A partition has corrections that cannot be applied.
+    #[error("{0}")]
+    Uncorrectable(String),
     /// A parameter is outside its range.
     #[error("{0}")]
     InvalidParameter(String),
@@ -115,6 +118,7 @@ impl From<Error> for Fault {
             | Error::HistoryGone { .. }
             | Error::StartTooEarly { .. }
             | Error::Outdated
+            | Error::Uncorrectable(_)
             | Error::InvalidParameter(_) => ErrorCode::BadRequest,
         };
         Self::new(code, text)

@@ -1,14 +1,17 @@
 //! Reads and repeats what the lanes of one shard have done.
 //!
 //! Each commit of a lane records its decisions. A [`trace`] shows them for one record, and a [`replay`] runs a
-//! module on them again and compares the outcomes. A repair is a replay whose result is applied.
+//! module on them again and compares the outcomes. A repair is a replay whose result is applied. The
+//! [`corrected`] view of a topic shows its records as repairs have corrected them.
 
 #![forbid(unsafe_code)]
 
 pub mod backward;
+pub mod corrected;
 mod error;
 pub mod limits;
 pub mod replay;
+mod spill;
 pub mod state_value;
 pub mod trace;
 

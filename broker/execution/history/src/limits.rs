@@ -35,6 +35,13 @@ pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
 /// The time for that, and again for looking up the writers of its records.
 pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// Bytes of corrections that are read at once.
+pub(crate) const CORRECTIONS_READ_BYTES: usize = 1 << 20;
+/// The indexes of corrections that are kept for further reads. Each is in the state cache, which moves it to disk if necessary.
+pub(crate) const CORRECTION_INDEXES_KEPT: usize = 16;
+/// The indexes of corrections that are built at the same time.
+pub(crate) const CORRECTION_INDEX_BUILDS_MAX: usize = 2;
+
 /// Bytes that a replay reads ahead in each partition.
 pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
 /// Bytes of changes that a replay collects before it applies them to its copy of the state.
@@ -68,6 +75,18 @@ pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
 /// A repair stops the lanes for its final round as soon as a round has had at most this many records, and has
 /// logged at most one page per lane.
 pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
+/// How long a repair waits for a lane that has yet to read corrected records, and makes no progress.
+pub(crate) const REPAIR_BACKLOG_WAIT: Duration = Duration::from_secs(30);
+/// How long a confirmed repair waits for the HTTP calls of the records and timers whose content it changes.
+pub(crate) const REPAIR_CALLS_WAIT: Duration = Duration::from_secs(15);
+/// How long a repair waits for one of its own HTTP calls while the lanes are stopped.
+pub(crate) const REPAIR_STOPPED_CALL_WAIT: Duration = Duration::from_secs(30);
+/// How long a repair reuses the responses that an earlier one has got without being committed, in milliseconds.
+pub(crate) const REPAIR_RESPONSE_AGE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+/// How far the clocks of two shards are assumed to differ when a correction is applied, in milliseconds.
+pub(crate) const CORRECTION_SKEW_MS: u64 = 1000;
+/// The added, moved and late records that may wait behind parked records in one replayed lane.
+pub(crate) const INSERTIONS_HELD_MAX: usize = 1_000_000;
 /// Bytes that are kept of each state value in the examples of a repair's preview.
 pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;
 

@@ -7,11 +7,13 @@
 //! | Step | Module | Result |
 //! |---|---|---|
 //! | Resolve | `request`, `plan` | The versions, and the offsets in each lane |
-//! | Analyze | `analysis` | What became of each failed record, and what earlier repairs have changed |
-//! | Order | `events` | The attempts, table rows and clocks of a lane, as they were recorded |
+//! | Analyze | `inputs`, `analysis` | The corrections of the sources, the late records, what became of each failed record, and what earlier repairs have changed |
+//! | Order | `events` | The attempts, table rows and clocks of a lane as they were recorded, with added and late records between them |
 //! | Run | `runner` | The outcomes of one version, on a private copy of the state |
-//! | Compare | `lane` | Counts and examples, and for a repair its `amendments` |
+//! | Compare | `lane` | Counts and examples, and for a repair its `amendments` and `output_changes` |
 //! | Apply | `repair` | The new state and `last_values`, closed dead letters, withheld requests and corrections |
+//!
+//! A client repairs the later stages of a `pipeline` in the same way, one after the other.
 //!
 //! Routers and filters have no recorded history. After the first step, `stateless` replays them.
 //!
@@ -25,28 +27,33 @@ mod claims;
 mod clocks;
 mod compare;
 mod control;
+mod destinations;
 mod downstream;
 mod driver;
 mod events;
 mod findings;
 mod history;
+mod inputs;
 mod job;
 mod lane;
 mod last_values;
 pub mod module_test;
+mod output_changes;
 mod outputs;
 mod pages;
 mod parked;
 mod pending_commit;
+mod pipeline;
+mod place;
 mod placement;
 mod plan;
 mod records;
+mod refetch;
 mod remaining;
 mod repair;
 mod request;
 mod restart;
 mod runner;
-mod spill;
 mod stateless;
 mod version;
 
@@ -64,6 +71,7 @@ use logmill_wire::{HistoryHold, ReplayId, ReplayState, WaitingReplay};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
+use crate::corrected::CorrectionIndexes;
 use crate::{Error, StateError};
 use job::Job;
 use records::ReplayRecords;
@@ -75,6 +83,8 @@ pub struct Replays {
     supervisor: Arc<Supervisor>,
     /// Whether a replay creates its shadow topics.
     create_topics: bool,
+    /// Shared with the corrected reads of clients.
+    indexes: Arc<CorrectionIndexes>,
     running: Mutex<BTreeMap<ReplayId, Running>>,
     /// Locked while a replay is started, paused, resumed, confirmed or canceled.
     control: Arc<tokio::sync::Mutex<()>>,
@@ -96,9 +106,15 @@ impl Replays {
             db,
             supervisor,
             create_topics,
+            indexes: Arc::default(),
             running: Mutex::default(),
             control: Arc::default(),
         }
+    }
+
+    /// The indexes of this shard's corrections.
+    pub fn correction_indexes(&self) -> &Arc<CorrectionIndexes> {
+        &self.indexes
     }
 
     /// Resumes the replays that were running when the broker stopped.

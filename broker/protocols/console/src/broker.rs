@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use logmill_model::{
-    DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchPage,
-    ShardId, StartPosition, Timestamp, TopicName,
+    CorrectedPage, DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search,
+    SearchPage, ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{Control, DeadLetterEdit, Request, Response, Sharded};
 
@@ -41,6 +41,17 @@ pub trait Broker: Send + Sync {
         from: StartPosition,
         max: usize,
     ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>>;
+
+    /// Reads up to `max` records of a partition's corrected view, which starts at `from`. With `after`, it continues behind
+    /// the record with that offset or ID.
+    fn read_corrected<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> BoxFuture<'a, Result<CorrectedPage, ErrorResponse>>;
 
     /// Returns the next page of a search in a topic.
     fn search<'a>(

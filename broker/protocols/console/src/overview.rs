@@ -176,6 +176,7 @@ pub(crate) fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",
         ProblemKind::Stalled
+        | ProblemKind::Stale
         | ProblemKind::DeadLetters
         | ProblemKind::NoWorker
         | ProblemKind::Memory

@@ -10,9 +10,9 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use logmill_model::{
-    Counts, DeadLetter, DeliverySpec, DeploymentName, FailureReason, Idempotency, ModuleDigest,
-    Offset, Order, ReadRecord, ReadRecords, Record, RecordSource, Search, SearchFailure,
-    SearchMatch, SearchPage, ShardId, StartPosition, Timestamp, TopicName,
+    CorrectedPage, Counts, DeadLetter, DeliverySpec, DeploymentName, FailureReason, Idempotency,
+    ModuleDigest, Offset, Order, ReadRecord, ReadRecords, Record, RecordSource, Search,
+    SearchFailure, SearchMatch, SearchPage, ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_wire::{
     BrokerStatus, DeadLetterEdit, Impact, ImpactKind, RepairCounts, Request, Response,
@@ -289,6 +289,21 @@ impl Broker for FakeBroker {
         })
     }
 
+    fn read_corrected<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        partition: u32,
+        from: StartPosition,
+        _after: Option<Offset>,
+        max: usize,
+    ) -> BoxFuture<'a, Result<CorrectedPage, ErrorResponse>> {
+        Box::pin(async move {
+            let mut records = self.read(topic, partition, from, max).await?.records;
+            records[1].offset = logmill_model::Correction::added_id(7);
+            Ok(CorrectedPage { records, has_more: true })
+        })
+    }
+
     fn search<'a>(
         &'a self,
         _topic: &'a TopicName,
@@ -403,6 +418,7 @@ const PAGES: [&str; 24] = [
     "/topics",
     "/topics/in",
     "/topics/in?from=earliest",
+    "/topics/in?corrected=yes",
     "/topics/in/search?key=%3Cscript%3E",
     "/topics/in/search?where=%3Cscript%3E",
     "/state",

@@ -69,6 +69,7 @@ async fn a_shutdown_completes_requests_in_flight_and_closes_connections() {
         filter: None,
         credit: 1 << 20,
         topic_id: None,
+        corrected: None,
     };
     let mut subscriber = client.open_with(StreamKind::Subscribe, &open).await;
     subscriber.reply::<SubscribeOpened>().await.unwrap();

@@ -24,7 +24,15 @@ async fn produce(client: &Client, batches: &[RecordBatch]) {
 
 pub(super) fn from(from: StartPosition, credit: u64) -> SubscribeOpen {
     let topic = "t".parse().unwrap();
-    SubscribeOpen { topic, partition: 0, from, filter: None, credit, topic_id: None }
+    SubscribeOpen {
+        topic,
+        partition: 0,
+        from,
+        filter: None,
+        credit,
+        topic_id: None,
+        corrected: None,
+    }
 }
 
 pub(super) async fn subscribe(client: &Client, open: SubscribeOpen) -> (Stream, SubscribeOpened) {

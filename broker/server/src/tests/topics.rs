@@ -61,7 +61,15 @@ async fn produce(client: &Client, batches: u64) {
 }
 
 fn from(from: StartPosition, credit: u64) -> SubscribeOpen {
-    SubscribeOpen { topic: topic(), partition: 0, from, filter: None, credit, topic_id: None }
+    SubscribeOpen {
+        topic: topic(),
+        partition: 0,
+        from,
+        filter: None,
+        credit,
+        topic_id: None,
+        corrected: None,
+    }
 }
 
 async fn data(stream: &mut Stream) -> Data {

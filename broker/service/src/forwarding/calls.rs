@@ -12,8 +12,8 @@ use bytes::Bytes;
 use logmill_engine::{Observed, Polled};
 use logmill_model::limits::COMMIT_BYTES_MAX;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, RecordSource, Search, SearchPage,
-    ShardId, StartPosition, TopicName,
+    CorrectedPage, DeploymentName, DeploymentSpec, Offset, ReadRecords, Record, RecordSource,
+    Search, SearchPage, ShardId, StartPosition, TopicName,
 };
 use logmill_wire::{
     Change, DeadLetterEdit, DeadLettersMarked, ErrorCode, Fault, Message, Mode, ModuleLogLine,
@@ -123,6 +123,8 @@ calls! {
     Queues: queues() -> Vec<(DeploymentName, DeploymentSpec)> = Ok(caller.local_queues());
     Read: read(topic: TopicName, partition: u32, from: StartPosition, max: usize) -> ReadRecords =
         caller.read_here(&topic, partition, from, max).await;
+    ReadCorrected: read_corrected(topic: TopicName, partition: u32, from: StartPosition, after: Option<Offset>, max: usize)
+        -> CorrectedPage = caller.read_corrected_here(&topic, partition, from, after, max).await;
     Search: search(topic: TopicName, search: Search) -> SearchPage = caller.search_here(&topic, &search).await;
     Produce: produce(topic: TopicName, record: Record) -> RecordSource = caller.produce_here(&topic, &record).await;
     /// Appends batches in one commit. The sender has charged the quota.

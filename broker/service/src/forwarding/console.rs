@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use logmill_model::{
-    BatchBuilder, DeploymentName, Offset, ReadRecord, ReadRecords, Record, RecordSource, Search,
-    SearchPage, ShardId, StartPosition, TopicName,
+    BatchBuilder, CorrectedPage, DeploymentName, Envelope, Offset, ReadRecord, ReadRecords, Record,
+    RecordBatch, RecordSource, Search, SearchPage, ShardId, StartPosition, TopicName,
 };
-use logmill_wire::{DeadLetterEdit, ErrorCode, Fault, Request, Response};
+use logmill_wire::{CorrectedRead, DeadLetterEdit, ErrorCode, Fault, Request, Response};
 use parking_lot::Mutex;
 
 use super::calls::Call;
@@ -16,7 +16,7 @@ use crate::Result;
 use crate::batches::{Batches, Published};
 use crate::caller::Caller;
 use crate::handles::scan::Scan;
-use crate::limits::LISTING_WAIT;
+use crate::limits::{CHUNK_BYTES_MIN, HTTP_RESPONSE_BYTES_MAX, LISTING_WAIT};
 use crate::service::Service;
 
 /// Encodes this broker's recent metrics, with the chart of a deployment.
@@ -74,6 +74,57 @@ impl Caller {
         scan.read(&reader, partition, &mut memory, take).await?;
         let Scan { next, start, end, .. } = scan;
         Ok(ReadRecords { records, next, start, end })
+    }
+
+    /// Reads up to `max` records of a partition's corrected view, which starts at `from`. With `after`, it continues behind
+    /// the record with that offset or ID.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call) and [`TopicReader::subscribe`](crate::TopicReader::subscribe).
+    pub async fn read_corrected(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> Result<CorrectedPage> {
+        self.call_owner(Call::read_corrected(topic.clone(), partition, from, after, max)).await
+    }
+
+    pub(super) async fn read_corrected_here(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> Result<CorrectedPage> {
+        let read = CorrectedRead { after, ..CorrectedRead::default() };
+        let mut view =
+            self.reader(topic)?.subscribe(partition, from, None, Some(read), None).await?;
+        let mut memory = self.peer().responses.permit();
+        let mut page = CorrectedPage { records: Vec::new(), has_more: true };
+        let mut bytes = 0;
+        while page.has_more {
+            memory.grow_for_read(bytes + CHUNK_BYTES_MIN).await;
+            let chunk = view.next(CHUNK_BYTES_MIN).await?;
+            for stored in &chunk.batches {
+                let Envelope { base_offset, append_ts, .. } = stored.envelope;
+                for (delta, record) in stored.batch.decompressed()?.to_records() {
+                    if page.records.len() == max || bytes >= HTTP_RESPONSE_BYTES_MAX {
+                        return Ok(page);
+                    }
+                    let size = BatchBuilder::encoded_bytes(&record);
+                    self.record_sent(1, size);
+                    bytes += size;
+                    let offset = RecordBatch::offset_at(base_offset, delta);
+                    page.records.push(ReadRecord { offset, append_ts, record });
+                }
+            }
+            page.has_more = chunk.next != CorrectedRead::END;
+        }
+        Ok(page)
     }
 
     /// Returns the next page of a search in a topic.

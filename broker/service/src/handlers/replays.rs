@@ -100,6 +100,18 @@ impl Handler for ops::ReplayStart {
     }
 }
 
+impl Handler for ops::ReplayStages {
+    const SCOPE: Scope = Scope::Controller;
+
+    fn permission(&self) -> Permission<'_> {
+        Permission::Deployment(&self.name)
+    }
+
+    async fn run(self, cx: &Context) -> Result<Self::Response> {
+        Ok(cx.engine().replays().stages(cx.principal(), &self.name, self.from)?)
+    }
+}
+
 /// Adds the reason why a replay waits.
 fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     if replay.state.is_working() {

@@ -8,7 +8,7 @@ use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
     KafkaCodec, Offset, RecordFilter, Right, Search, SearchPage, StartPosition, TopicName,
 };
-use logmill_wire::{ErrorCode, Fault};
+use logmill_wire::{CorrectedRead, CorrectedSnapshot, ErrorCode, Fault};
 use tokio::sync::watch;
 
 use crate::caller::{Caller, Context};
@@ -235,6 +235,7 @@ impl TopicReader {
         partition: u32,
         from: StartPosition,
         filter: Option<RecordFilter>,
+        corrected: Option<CorrectedRead>,
         resumes: Option<u64>,
     ) -> Result<Subscription> {
         if let Some(RecordFilter::Deployment(name)) = &filter
@@ -253,7 +254,7 @@ impl TopicReader {
             );
             return Err(Fault::new(ErrorCode::TopicReplaced, text));
         }
-        let subscribe = Subscribe { topic: topic.clone(), partition, from, filter };
+        let subscribe = Subscribe { topic: topic.clone(), partition, from, filter, corrected };
         let inner = cx.engine().topics().subscribe(subscribe).await?;
         cx.engine().topics().authorize_read(cx.principal(), [&topic])?;
         Ok(Subscription { cx, inner, topic_id })
@@ -279,9 +280,14 @@ impl Subscription {
         self.inner.end()
     }
 
-    /// Returns to an earlier position.
-    pub fn rewind(&mut self, to: Offset) {
-        self.inner.rewind(to);
+    /// What a client needs to resume a corrected subscription; `None` for any other.
+    pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
+        self.inner.snapshot()
+    }
+
+    /// Returns to the position before the last chunk.
+    pub fn rewind(&mut self) {
+        self.inner.rewind();
     }
 
     /// Waits for the next batches, about `bytes_max` bytes.

@@ -142,7 +142,7 @@ impl Parts {
         merge_replays(Self { caller: self.caller.clone(), shards }.all(cancel).await?)
     }
 
-    /// Confirms the controller shard's part, which creates the corrections topic, and then the others.
+    /// Confirms the controller shard's part, which creates the topics for the corrections, and then the others.
     /// Parts that are confirmed or done stay as they are, so an interrupted confirmation can be repeated.
     pub(super) async fn confirm_repair(
         &self,

@@ -3,6 +3,7 @@
 
 pub mod backlog;
 pub mod contents;
+pub mod corrections;
 mod definitions;
 pub mod directory;
 mod discards;

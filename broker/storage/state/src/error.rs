@@ -78,6 +78,9 @@ pub enum Error {
         "earlier outputs are not forwarded yet, or are behind an open transaction; try again later"
     )]
     OutputsPending,
+    /// A committed repair has yet to deliver corrections of a topic.
+    #[error("a repair is still writing the corrections of {0}; try again later")]
+    CorrectionsPending(TopicName),
     /// A deployment's state did not become readable in time.
     #[error("the state of {0} is being loaded or rebuilt; try again later")]
     StateNotReady(DeploymentName),
@@ -261,6 +264,7 @@ impl Error {
                 | Self::ShardUnavailable { .. }
                 | Self::ReadInterrupted
                 | Self::OutputsPending
+                | Self::CorrectionsPending(_)
                 | Self::StateNotReady(_)
                 | Self::TopicFull { .. }
                 | Self::QueueFull { .. }
@@ -322,6 +326,7 @@ impl From<Error> for Fault {
             Error::OffsetOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
             Error::TopicFull { .. } | Error::QueueFull { .. } => ErrorCode::TopicFull,
             Error::OutputsPending
+            | Error::CorrectionsPending(_)
             | Error::StateNotReady(_)
             | Error::StateUnavailable(_)
             | Error::ReadInterrupted

@@ -82,9 +82,9 @@ pub use audit::AuditRecord;
 pub use calls::{CallHistory, CallPart, CallStage, CallState, StoredCall, StoredInput, StoredRows};
 pub use copies::{CopyPlan, CopyRun, DeferredBatch, Originals};
 pub use cursor::{
-    Arrival, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts, HistoryStart, Lease,
-    LeasePart, LeasedRecord, Lessee, OpenSet, ParkedCalls, ParkedRecord, Pass, RecordPosition,
-    Requeued, StreamProgress, WatermarkAdvance,
+    Arrival, CorrectionsProgress, CursorRecord, CursorsRecord, EndedLeases, FailedAttempts,
+    HistoryStart, Lease, LeasePart, LeasedRecord, Lessee, OpenSet, ParkedCalls, ParkedRecord, Pass,
+    RecordPosition, Requeued, StreamProgress, WatermarkAdvance,
 };
 pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
 pub use decisions::{
@@ -102,9 +102,9 @@ pub use producers::{CheckpointRecord, ProducerRecord, ProducersRecord, Sequences
 pub use record_write::RecordWrite;
 pub use repairs::{REPAIR_PAGE, SwapStep};
 pub use replays::{
-    RecordedOrder, RepairHold, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayOutputs,
-    ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplayRange, ReplayRecord, ReplayedVersion,
-    ReplaysRecord, RestartPoint,
+    RecordedOrder, RepairHold, RepairPhase, RepairRecord, ReplayInput, ReplayLane, ReplayOptions,
+    ReplayOutputs, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplayRange, ReplayRecord,
+    ReplayedVersion, ReplaysRecord, RestartPoint,
 };
 pub use schedules::{CronRecord, ScheduleLocation, ScheduleRecord, SchedulesRecord};
 pub use state::{DueTime, StateKey, StateRecord, StoredEntry};

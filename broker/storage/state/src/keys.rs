@@ -2,7 +2,7 @@
 //!
 //! Each of these *owners* has a [`KeyWindow`] in memory, into which only the sequencer inserts. A key is taken
 //! while less than the window has passed since its entry. **No key is forgotten early:** at the limit of the
-//! [budget](crate::budget), new keys are rejected or wait.
+//! [budget](crate::budget), new keys are rejected or wait. Only a repair may [release](StoredKey::release) a claim.
 //!
 //! A key becomes durable with its *source*: the topic's record, or the lane's append to `_claims`. Reading a
 //! day of those would take hours, so the sequencer also saves the keys to `_keys`, in large pages. Recovery reads
@@ -175,6 +175,18 @@ impl KeyWindow {
             found.extend(group.iter().map(|key| Some(table.get(*key, now)?.record)));
         }
         found
+    }
+
+    /// The keys in the order of their insertion, including some that have expired or were released. The window is locked for
+    /// only one chunk at a time, so the keys that are added meanwhile may be missing.
+    pub fn scan(&self) -> impl Iterator<Item = StoredKey> {
+        let mut next = None;
+        let chunks = std::iter::from_fn(move || {
+            let (keys, after) = self.state.lock().table.list.chunk(next)?;
+            next = Some(after);
+            Some(keys)
+        });
+        chunks.flatten()
     }
 
     /// Makes the next lookups of these keys faster. With millions of keys, each waits for main memory.

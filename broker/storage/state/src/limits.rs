@@ -112,3 +112,6 @@ pub const TRANSACTION_PARTITIONS_MAX: usize = logmill_model::limits::APPENDS_MAX
 /// How many of the most recently deleted topics the sequencer remembers. A commit with a copy for an older one is
 /// rejected.
 pub(crate) const DELETED_TOPICS_MAX: usize = 4096;
+
+/// How long a correction is kept after size limits or queues have removed its record, counted from the correction's append.
+pub(crate) const CORRECTIONS_KEPT_MS_MIN: u64 = 7 * 24 * 60 * 60 * 1000;

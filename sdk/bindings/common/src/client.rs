@@ -201,6 +201,7 @@ fn topic(topic: TopicDescription) -> Value {
         name: topic.name.as_str(),
         partitions: Value::list(partitions),
         dedupe_window_ms: topic.policy.dedupe_window_ms,
+        corrections: topic.corrections,
     }
 }
 

@@ -76,6 +76,12 @@ export interface SubscribeOptions extends Abortable {
   end?: number | Date;
   /** It does not wait for new records. */
   untilEnd?: boolean;
+  /**
+   * Reads the existing records as repairs have corrected them: replaced ones have their new content, and
+   * retracted ones are left out. An added record comes where it would have been written, and has an ID of
+   * at least 2^52 in place of an offset.
+   */
+  corrected?: boolean;
   /** A CEL expression, such as `value.amount > 100`. */
   where?: string;
   /** The name of a filter module. */
@@ -124,6 +130,10 @@ export interface ReplayOptions extends Abortable {
   rate?: number;
   /** With `missed-outputs`, a repair also repairs the failed records whose outputs a reader would miss. */
   accept?: readonly string[];
+  /** Each late record is handled where it would have been on time. */
+  admitLate?: boolean;
+  /** A repair sends the safe HTTP calls that are new or have changed. */
+  refetch?: boolean;
 }
 
 export interface RepairOptions extends Abortable {

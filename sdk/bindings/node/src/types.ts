@@ -85,6 +85,8 @@ export interface Topic {
   /** For each, the offset of the first retained record, and the one that the next record gets. */
   readonly partitions: readonly { readonly start: number; readonly end: number }[];
   readonly dedupeWindowMs: number | undefined;
+  /** The number of corrections that repairs have written for its records. */
+  readonly corrections: number;
 }
 
 export interface Deployed {
@@ -179,4 +181,9 @@ export interface Replay {
   readonly impacts: readonly string[];
   /** What a repair leaves for you to do. A repair with any ends as `incomplete`. */
   readonly incomplete: readonly string[];
+  /**
+   * The modules that have read the topics which a repair corrects. Each needs a repair of its own, from the
+   * same time. `logmill replay --apply` does that for a whole pipeline.
+   */
+  readonly laterStages: readonly string[];
 }

@@ -3,7 +3,7 @@
 import warnings
 from typing import TYPE_CHECKING
 
-from ._types import Omitted, Record
+from ._types import Omitted, Record, Topic
 
 if TYPE_CHECKING:
     import pyarrow
@@ -15,6 +15,15 @@ _BATCH_BYTES = 32 << 20
 def warn_if_incomplete(omitted: Omitted) -> None:
     if omitted.removed or omitted.unevaluated:
         warnings.warn(f"the batches lack records: {omitted}", RuntimeWarning, stacklevel=3)
+
+
+def warn_if_uncorrected(topic: Topic) -> None:
+    if topic.corrections:
+        text = (
+            f"{topic.name} has {topic.corrections} corrections, and is read as it was written; "
+            "pass corrected=True to apply them"
+        )
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
 
 
 class Batcher:

@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import _calls
-from ._arrow import Batcher, warn_if_incomplete
+from ._arrow import Batcher, warn_if_incomplete, warn_if_uncorrected
 from ._calls import Base, Call
 from ._native import Handle
 from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
@@ -218,6 +218,7 @@ class Client(Base):
         start: Start = "earliest",
         end: int | datetime | None = None,
         where: str | None = None,
+        corrected: bool = False,
         text: bool = False,
         batch_rows: int = 65_536,
     ) -> "pyarrow.RecordBatchReader":
@@ -226,11 +227,20 @@ class Client(Base):
 
         The columns are `partition`, `offset`, `key`, `value`, `headers`, `create_time` and
         `append_time`. With `text`, keys and values are strings, and invalid UTF-8 is an error.
+        Without `corrected`, it warns if repairs have corrected the topic.
         """
         batcher = Batcher(text, batch_rows)
         records = self.subscribe(
-            topic, partition=partition, start=start, end=end, until_end=True, where=where
+            topic,
+            partition=partition,
+            start=start,
+            end=end,
+            until_end=True,
+            corrected=corrected,
+            where=where,
         )
+        if not corrected:
+            warn_if_uncorrected(self.topic(topic))
 
         def batches() -> "Iterator[pyarrow.RecordBatch]":
             with records:

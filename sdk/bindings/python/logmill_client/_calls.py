@@ -122,6 +122,7 @@ def subscribe(
     start: Start = "earliest",
     end: int | datetime | None = None,
     until_end: bool = False,
+    corrected: bool = False,
     where: str | None = None,
     filter: str | None = None,
     retry_for: timedelta | None = None,
@@ -130,6 +131,10 @@ def subscribe(
     new records. `where` is a CEL expression such as `value.amount > 100`, and `filter` names a
     filter module. After a lost connection, it tries to resume for `retry_for`: by default
     forever, or for 2 min with `until_end`.
+
+    With `corrected`, it reads the existing records as repairs have corrected them: replaced ones
+    have their new content, and retracted ones are left out. An added record comes where it would
+    have been written, and has an ID of at least 2**52 in place of an offset.
 
     The members of a `group` divide the partitions, and resume at its committed offsets. A record
     counts as processed once you request the next, or call `commit`. Offsets are committed every
@@ -145,6 +150,7 @@ def subscribe(
         start=_position(start),
         end=_position(end),
         untilEnd=until_end,
+        corrected=corrected,
         where=where,
         filter=filter,
         retryForMs=retry_for,
@@ -247,12 +253,17 @@ def replay(
     version: int | None = None,
     rate: int | None = None,
     accept: Iterable[str] = (),
+    admit_late: bool = False,
+    refetch: bool = False,
 ) -> Call[Replay]:
     """Starts to run a module's records through it again, at up to `rate` records per second.
 
     A `dry-run` only compares the outcomes, and a `shadow` writes them to separate topics. A
     `repair` changes nothing until it is confirmed. With `missed-outputs` in `accept`, it also
     repairs the failed records whose outputs a reader would miss.
+
+    With `admit_late`, each late record is handled where it would have been on time. With `refetch`,
+    a repair sends the safe HTTP calls that are new or have changed.
     """
     operation = _request(
         self._handle,
@@ -264,6 +275,8 @@ def replay(
         version=version,
         rate=rate,
         accept=list(accept),
+        admitLate=admit_late,
+        refetch=refetch,
     )
     return operation, _to_replay
 

@@ -114,6 +114,8 @@ class Topic:
     name: str
     partitions: tuple[PartitionRange, ...]
     dedupe_window_ms: int | None
+    corrections: int
+    """The number of corrections that repairs have written for its records."""
 
 
 @dataclass(frozen=True)
@@ -234,3 +236,6 @@ class Replay:
     """The names of the risks that confirming a repair must accept, such as `new-failures`."""
     incomplete: tuple[str, ...]
     """What a repair leaves for you to do. A repair with any ends as `incomplete`."""
+    later_stages: tuple[str, ...]
+    """The modules that have read the topics which a repair corrects. Each needs a repair of its
+    own, from the same time. `logmill replay --apply` does that for a whole pipeline."""

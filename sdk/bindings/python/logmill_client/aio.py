@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import _calls
-from ._arrow import Batcher, warn_if_incomplete
+from ._arrow import Batcher, warn_if_incomplete, warn_if_uncorrected
 from ._calls import Base, Call
 from ._native import Handle, Operation, Wakeups
 from ._types import Ack, DeadLetter, Job, Record, Start, StateValue
@@ -267,14 +267,23 @@ class Client(Base):
         start: Start = "earliest",
         end: int | datetime | None = None,
         where: str | None = None,
+        corrected: bool = False,
         text: bool = False,
         batch_rows: int = 65_536,
     ) -> "AsyncIterator[pyarrow.RecordBatch]":
         """Yields the batches of `logmill_client.Client.read_arrow`."""
         batcher = Batcher(text, batch_rows)
         async with await self.subscribe(
-            topic, partition=partition, start=start, end=end, until_end=True, where=where
+            topic,
+            partition=partition,
+            start=start,
+            end=end,
+            until_end=True,
+            corrected=corrected,
+            where=where,
         ) as records:
+            if not corrected:
+                warn_if_uncorrected(await self.topic(topic))
             async for record in records:
                 if batcher.add(record):
                     yield batcher.take()[0]

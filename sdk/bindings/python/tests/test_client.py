@@ -285,3 +285,22 @@ def test_a_range_is_read_as_arrow_batches(client: Client, topic: str, producer: 
     records = client.read_arrow(topic, text=True)
     total = duckdb.from_arrow(records).aggregate("sum((value ->> 'n')::int), count(*)")
     assert total.fetchall() == [(45, 11)]
+
+
+def test_arrow_reads_the_corrected_view_and_otherwise_warns(client: Client) -> None:
+    with open(os.environ["STATEFUL_MODULE"], "rb") as file:
+        digest = client.upload(file.read())
+    client.create_topic("counts.in")
+    client.deploy("counts", digest, on=["counts.in"], out=["counts.out"], config={"step": "2"})
+    client.producer("counts.in").send("0 count a")
+    with client.subscribe("counts.out") as outputs:
+        next(outputs)
+
+    client.deploy("counts", digest, config={"step": "1"})
+    repair = client.wait_for_replay(client.replay("counts", mode="repair").id)
+    client.wait_for_replay(client.confirm_repair(repair.id).id)
+    corrected = client.read_arrow("counts.out", corrected=True, text=True).read_all()
+    assert corrected["value"].to_pylist() == ["a 1"]
+    with pytest.warns(RuntimeWarning, match="corrected=True"):
+        written = client.read_arrow("counts.out", text=True).read_all()
+    assert written["value"].to_pylist() == ["a 2"]

@@ -9,6 +9,19 @@ use logmill_wire::{
 use crate::{Admin, Error};
 
 impl Admin {
+    /// Lists the stages that a repair of a deployment from this position reaches, in the order in which they must be repaired.
+    /// Each later one needs a repair with [`ReplayRequest::is_later_stage`], once those before it have finished.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if there is no such deployment.
+    pub async fn repair_stages(
+        &self,
+        name: logmill_model::DeploymentName,
+        from: logmill_model::StartPosition,
+    ) -> Result<Vec<logmill_wire::PipelineStage>, Error> {
+        self.call(ops::ReplayStages { name, from }).await
+    }
+
     /// Traces a record.
     ///
     /// # Errors

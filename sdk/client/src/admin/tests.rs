@@ -48,6 +48,7 @@ fn topic() -> TopicDescription {
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        corrections: 0,
     }
 }
 

@@ -20,6 +20,7 @@ pub struct SubscribeOptions {
     pub(super) to: Option<Offset>,
     pub(super) to_time: Option<Timestamp>,
     pub(super) until_end: bool,
+    pub(super) is_corrected: bool,
     pub(super) filter: Option<RecordFilter>,
     pub(super) credit: u64,
     pub(super) retry_for: Option<Duration>,
@@ -39,6 +40,7 @@ impl SubscribeOptions {
             to: None,
             to_time: None,
             until_end: false,
+            is_corrected: false,
             filter: None,
             credit: CREDIT_BYTES,
             retry_for: None,
@@ -85,6 +87,16 @@ impl SubscribeOptions {
     /// Stops at each partition's durable end as of the opening of the subscription.
     pub fn until_end(self) -> Self {
         Self { until_end: true, ..self }
+    }
+
+    /// Reads the topic's *corrected view*: its records as repairs have corrected them. Implies [`until_end`](Self::until_end),
+    /// and cannot be combined with a group. A filter applies to the corrected records.
+    ///
+    /// A replaced record has its offset and its new content, and a retracted one is left out. An added record comes where it
+    /// would have been written, and has an ID of at least 2^52 in place of an offset. A moved one keeps its offset, so offsets
+    /// need not ascend. While a repair writes corrections, the subscription waits; see [`retry_for`](Self::retry_for).
+    pub fn corrected(self) -> Self {
+        Self { is_corrected: true, until_end: true, ..self }
     }
 
     /// Reads only records that match this filter.

@@ -198,8 +198,15 @@ impl PartitionReader {
             self.to = Some(self.next);
             return Ok(());
         }
-        let wanted = self.next.0..self.to.map_or(u64::MAX, |to| to.0);
-        self.next = self.next.max(envelope.end_offset());
+        let mut wanted = self.next.0..self.to.map_or(u64::MAX, |to| to.0);
+        match &mut self.open.corrected {
+            // The offsets do not ascend, so the broker has left out the unwanted records.
+            Some(read) => {
+                read.after = Some(envelope.last_offset());
+                wanted.start = 0;
+            }
+            None => self.next = self.next.max(envelope.end_offset()),
+        }
         self.deliver(Content::Batch { partition, envelope, batch, wanted }, cost).await;
         Ok(())
     }
@@ -208,7 +215,7 @@ impl PartitionReader {
         let cost = records.body_bytes() as u64;
         let Unevaluated { append_ts, mut offsets, first_error } = records;
         offsets.retain(|offset| {
-            Some(*offset) > self.last_unevaluated
+            (Some(*offset) > self.last_unevaluated || self.open.corrected.is_some())
                 && self.to.is_none_or(|to| *offset < to)
                 && self.to_time.is_none_or(|time| append_ts < time)
         });

@@ -63,6 +63,7 @@ async fn records_have_their_positions() {
         filter: Some(RecordFilter::Deployment("f".parse().unwrap())),
         credit: 10_000,
         topic_id: None,
+        corrected: None,
     };
     assert_eq!(open, expected);
     stream.send(&Frame::Data(data(40, &values(40..42)))).await;
@@ -284,6 +285,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        corrections: 0,
     };
     stream.reply(&Response::from(topic)).await;
     stream.writer.finish();

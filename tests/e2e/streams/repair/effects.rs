@@ -1,7 +1,7 @@
 //! The outputs and requests of repaired windows and timers.
 
-use logmill_client::{Record, World};
-use logmill_tests::{Receiver, Reply, guest, record};
+use logmill_client::Record;
+use logmill_tests::{Receiver, Reply, record};
 
 use super::ALL;
 use crate::e2e::streams::fixture::{Fixture, MINUTE_MS, TIMED, timed};
@@ -59,7 +59,7 @@ async fn records_that_were_late_when_redriven_count_in_their_closed_windows() {
 
     assert_eq!(fixture.repair(ALL).await.counts.dead_letters_closed, 2);
     assert_eq!(fixture.outputs(2).await, ["wrong 0:1", "right 3000:1"]);
-    assert_eq!(fixture.corrected("s", "out").await, ["missing 0:1", "right 3000:1", "wrong 0:2"]);
+    assert_eq!(fixture.corrected("out").await, ["missing 0:1", "right 3000:1", "wrong 0:2"]);
     assert_eq!(fixture.dead_letters(6).await.0, ["rejected: window 1000"]);
     fixture.assert_needs_no_repair("s").await;
     fixture.run("replay s --from earliest").await.ok();
@@ -67,7 +67,7 @@ async fn records_that_were_late_when_redriven_count_in_their_closed_windows() {
     // The faulty version undoes it all, including the timer that only the repair has fired.
     fixture.run("module rollback s").await.ok();
     fixture.repair("s --from earliest --accept new-failures").await;
-    assert_eq!(fixture.corrected("s", "out").await, ["right 3000:1", "wrong 0:1"]);
+    assert_eq!(fixture.corrected("out").await, ["right 3000:1", "wrong 0:1"]);
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn the_outputs_of_new_timers_are_corrections() {
     let fixture = fixed_after("", records).await;
     assert_eq!(fixture.repair(ALL).await.counts.outputs_added, 3);
     assert_eq!(fixture.values("out").await.len(), 2);
-    assert_eq!(fixture.corrected("s", "out").await, ["earlier new", "later new", "only new"]);
+    assert_eq!(fixture.corrected("out").await, ["earlier new", "later new", "only new"]);
     fixture.assert_needs_no_repair("s").await;
 }
 
@@ -89,7 +89,7 @@ async fn only_the_outputs_that_differ_are_corrected() {
     let script = "new say added; say kept; old say kept; old say gone; clock; random; times";
     let fixture = fixed_after("", [timed("k", 100, script)]).await;
     fixture.repair(ALL).await;
-    assert_eq!(fixture.corrections("s").await, ["retract k kept", "retract k gone", "add k added"]);
+    assert_eq!(fixture.corrections("out").await, ["retract k gone", "replace k kept with k added"]);
 }
 
 #[tokio::test]
@@ -193,7 +193,7 @@ async fn timers_older_than_the_state_history_are_repaired_from_the_beginning() {
     fixture.deploy_script("--config fixed=1").await;
     fixture.repair(ALL).await;
     assert_eq!(fixture.entries("k").await, ["n=6"]);
-    assert_eq!(fixture.corrections("s").await, ["retract k n=1", "add k n=6"]);
+    assert_eq!(fixture.corrections("out").await, ["replace k n=1 with k n=6"]);
 }
 
 #[tokio::test]
@@ -246,25 +246,4 @@ async fn a_request_that_a_reset_has_sent_is_not_sent_again_without_consent() {
     assert_eq!(summary.counts.requests_conflicting, summary.counts.requests_added);
     fixture.run("dlq redrive s --reason unsent").await.ok();
     assert_eq!(sent(&fixture, &receiver).await, ["failed", "record", "timer"]);
-}
-
-#[tokio::test]
-async fn a_later_stage_reads_corrections_with_the_outputs() {
-    let fixture = Fixture::start(&[("in", 1), ("mid", 1)]).await;
-    let (component, flags) = (guest("stream").await, format!("--on in --out mid {TIMED}"));
-    fixture.deploy("up", World::Consumer, &component, &flags).await;
-    fixture.run("topic create up.corrections --partitions 1").await.ok();
-    fixture.deploy_script("--on mid up.corrections --event-time upstream").await;
-    let scripts =
-        [(100, "forward k window 1000"), (200, "old reject; forward k window 1000"), (5000, "")];
-    fixture.send_all("in", scripts.map(|(time_ms, script)| timed("k", time_ms, script))).await;
-    assert_eq!(fixture.outputs(1).await, ["k 0:1"]);
-
-    fixture.deploy("up", World::Consumer, &component, "--config fixed=1").await;
-    fixture.incomplete_repair("up --from earliest").await;
-    let flags =
-        "--on mid up.corrections --out out --from earliest --event-time create-time --grace 30d";
-    fixture.deploy("copy", World::Consumer, &component, flags).await;
-    fixture.run("module advance-watermark copy --to 5000 --yes").await.ok();
-    assert_eq!(fixture.outputs(2).await[1], "k 0:2");
 }

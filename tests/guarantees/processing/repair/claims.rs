@@ -48,7 +48,7 @@ async fn a_failed_record_is_a_duplicate_of_a_later_one_in_any_lane() {
         fixed_after(&[&failed[..], &[("3 done", "0", "a"), ("4 done", "1", "b")]].concat()).await;
     let counts = broker.repair(ALL).await.counts;
     assert_eq!((counts.dead_letters_closed, counts.claims, counts.outputs_added), (3, 0, 0));
-    assert_eq!(broker.corrected("r", "out").await, ["3 done", "4 done"]);
+    assert_eq!(broker.corrected("out").await, ["3 done", "4 done"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
     broker.assert_needs_no_repair("r").await;
 }
@@ -61,7 +61,7 @@ async fn one_of_two_failed_records_claims_their_key_durably() {
     produce_keyed(&broker, &[("1 done", "0", "a")]).await;
     let broker = Broker::start_on(PROGRAM, &broker.kill().await).await;
     produce_keyed(&broker, &[("2 done", "1", "a")]).await;
-    assert_eq!(broker.corrected("r", "out").await, ["0 reject"]);
+    assert_eq!(broker.corrected("out").await, ["0 reject"]);
     broker.assert_needs_no_repair("r").await;
 }
 
@@ -79,7 +79,7 @@ async fn the_window_counts_from_the_original_time_of_a_failed_record() {
     assert_eq!((summary.counts.dead_letters_closed, summary.remaining.probable_duplicates), (2, 1));
     // The repair's claim of `c` has expired.
     produce_keyed(&broker, &[("5 done", "0", "b"), ("6 done", "0", "c")]).await;
-    assert_eq!(broker.corrected("r", "out").await, ["1 done", "3 reject", "4 done", "6 done"]);
+    assert_eq!(broker.corrected("out").await, ["1 done", "3 reject", "4 done", "6 done"]);
     broker.assert_stays_incomplete("r").await;
 }
 
@@ -90,7 +90,7 @@ async fn a_failed_payment_that_is_sent_again_after_the_window_counts_once() {
     // Both claims have left the window, so only the decisions have them.
     let broker = later(broker, 24 * HOUR_MS).await;
     assert_eq!(broker.incomplete_repair(ALL).await.remaining.probable_duplicates, 1);
-    assert_eq!(broker.corrected("r", "out").await, ["1 done"]);
+    assert_eq!(broker.corrected("out").await, ["1 done"]);
 
     let plain = broker.run("dlq redrive r").await.ok();
     assert!(plain.stdout.contains("--accept probable-duplicates"), "{plain}");
@@ -106,7 +106,7 @@ async fn a_payment_that_is_sent_again_after_the_preview_and_after_the_window_cou
     produce_keyed(&broker, &[("1 done", "1", "a")]).await;
     broker.confirm_repair(replay).await;
     broker.replay_reaches(replay, ReplayState::Incomplete).await;
-    assert_eq!(broker.corrected("r", "out").await, ["1 done"]);
+    assert_eq!(broker.corrected("out").await, ["1 done"]);
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn a_payment_that_has_failed_twice_with_more_than_the_window_between_count
     deploy_fix(&broker).await;
     let summary = broker.incomplete_repair(ALL).await;
     assert_eq!((summary.counts.dead_letters_closed, summary.remaining.probable_duplicates), (1, 1));
-    assert_eq!(broker.corrected("r", "out").await, ["0 reject"]);
+    assert_eq!(broker.corrected("out").await, ["0 reject"]);
     broker.assert_stays_incomplete("r").await;
 }
 
@@ -153,8 +153,8 @@ async fn a_key_that_a_lane_claims_after_the_preview_takes_effect_once() {
     produce_keyed(&broker, &[("2 done", "1", "a")]).await;
     broker.confirm_repair(replay).await;
     broker.replay_reaches(replay, ReplayState::Done).await;
-    assert_eq!(broker.corrected("r", "out").await, ["1 reject", "2 done"]);
-    assert_eq!(broker.corrections("r").await, ["add 1 reject"]);
+    assert_eq!(broker.corrected("out").await, ["1 reject", "2 done"]);
+    assert_eq!(broker.corrections("out").await, ["add 1 reject"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
 }
 

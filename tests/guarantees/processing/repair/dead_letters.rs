@@ -36,7 +36,7 @@ async fn an_edited_dead_letter_counts_at_its_position_and_a_purged_one_is_skippe
     deploy(&broker, "--config step=1").await;
     assert_eq!(skipped(broker.repair(ALL).await), [(SkipReason::Purged, 1)]);
     assert_eq!(state(&broker).await, "in/0  edited  1\n");
-    assert_eq!(broker.corrected("r", "out").await, ["edited 1", "edited 1"]);
+    assert_eq!(broker.corrected("out").await, ["edited 1", "edited 1"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
     broker.assert_needs_no_repair("r").await;
 }
@@ -52,7 +52,7 @@ async fn an_edit_and_a_purge_after_the_preview_are_honored() {
     broker.run("dlq purge r --offset 1 --yes").await.ok();
     broker.confirm_repair(replay).await;
     broker.replay_reaches(replay, ReplayState::Done).await;
-    assert_eq!(broker.corrected("r", "out").await, ["edited 1"]);
+    assert_eq!(broker.corrected("out").await, ["edited 1"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
 }
 
@@ -73,7 +73,7 @@ async fn a_record_counts_once_if_it_is_redriven_before_during_or_after_a_repair(
     produce(&broker, "0", &["3 count a"]).await;
     assert_eq!(state(&broker).await, "in/0  a  4\n");
     assert_eq!(broker.values("out").await.len(), 3);
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2", "a 3", "a 4"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2", "a 3", "a 4"]);
     broker.assert_needs_no_repair("r").await;
 }
 
@@ -88,7 +88,7 @@ async fn a_record_whose_redrive_is_pending_is_left_to_its_lane() {
     assert_eq!(skipped(broker.incomplete_repair(ALL).await), [(SkipReason::Unsettled, 1)]);
     broker.run("module resume r").await.ok();
     broker.described("r", |found| found.counts.done == 2).await;
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2"]);
 }
 
 #[tokio::test]
@@ -143,14 +143,14 @@ async fn a_new_failure_stops_a_repair_unless_it_is_accepted() {
     assert_eq!(summary.counts.new_failures, 2);
     assert!(summary.first_failure.unwrap().contains("over the maximum"));
     assert_eq!(state(&broker).await, "in/0  a  10\nin/0  b  10\n");
-    assert_eq!(broker.corrections("r").await, ["retract a 20", "retract a 30"]);
+    assert_eq!(broker.corrections("out").await, ["retract a 20", "retract a 30"]);
     assert_eq!(broker.values("r.dlq").await, ["1 count a", "2 count a"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 2);
     broker.assert_needs_no_repair("r").await;
 
     deploy(&broker, "--config step=10 --config max=99").await;
     assert_eq!(broker.repair(ALL).await.counts.dead_letters_closed, 2);
-    assert_eq!(broker.corrections("r").await[2..], ["add a 20", "add a 30"]);
+    assert_eq!(broker.corrections("out").await[2..], ["add a 20", "add a 30"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
 }
 
@@ -191,7 +191,7 @@ async fn a_new_failure_after_the_preview_stops_a_repair() {
     let failed = broker.replay_reaches(replay, ReplayState::Failed).await;
     assert!(failed.reason.unwrap().contains("--accept new-failures"));
     produce(&broker, "0", &["2 get a"]).await;
-    assert_eq!(broker.corrected("r", "out").await, ["a 10", "a 30", "a 30"]);
+    assert_eq!(broker.corrected("out").await, ["a 10", "a 30", "a 30"]);
 }
 
 #[tokio::test]
@@ -213,5 +213,5 @@ async fn a_purge_or_an_edit_is_not_undone_when_its_dead_letter_is_gone() {
     broker.starts_at("r.dlq", 4).await;
     assert_stops(&broker, ALL, 1, "the earliest possible start").await;
     assert_eq!(skipped(broker.repair("r --from 1").await), [(SkipReason::Removed, 1)]);
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "edited 1"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "edited 1"]);
 }

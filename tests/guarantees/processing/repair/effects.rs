@@ -1,8 +1,7 @@
 //! Which outputs a repair reports as corrections, and which it can still cancel or replace.
 
 use logmill_client::World;
-use logmill_model::Correction;
-use logmill_tests::{Broker, guest, read_all, until};
+use logmill_tests::{Broker, guest, until};
 use logmill_wire::RepairCounts;
 
 use super::{ALL, HOUR_MS, deploy, half_an_hour_later, later, produce, start};
@@ -25,11 +24,8 @@ async fn missing_and_wrong_outputs_become_corrections() {
     let counts = broker.repair(ALL).await.counts;
     assert_eq!((counts.outputs_added, counts.dead_letters_closed), (2, 1));
     assert_eq!(broker.values("out").await, ["a 10", "echo"]);
-    assert_eq!(broker.corrections("r").await, ["retract a 10", "add a 1", "add a 2"]);
-    let records = read_all(&broker.client().await, "r.corrections").await;
-    let corrections = records.iter().map(|found| Correction::from_record(&found.record).unwrap());
-    let routes = corrections.map(|found| format!("{} to {}", found.cause, found.destination));
-    assert_eq!(Vec::from_iter(routes), ["in/0@0 to out", "in/0@0 to out", "in/0@1 to out"]);
+    assert_eq!(broker.corrections("out").await, ["replace a 10 with a 1", "add a 2"]);
+    assert_eq!(broker.corrected_in_order("out").await, ["a 1", "a 2", "echo"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
 }
 
@@ -42,8 +38,9 @@ async fn a_second_repair_corrects_the_results_of_the_first() {
     produce(&broker, "0", &["3 count a"]).await;
     deploy(&broker, "--config step=5 --remove-config max").await;
     broker.repair(ALL).await;
-    let second = ["retract a 1", "add a 5", "retract a 2", "add a 10", "retract a 3", "add a 15"];
-    assert_eq!(broker.corrections("r").await[3..], second);
+    let second = ["replace a 1 with a 5", "replace a 2 with a 10", "replace a 3 with a 15"];
+    assert_eq!(broker.corrections("out").await[2..], second);
+    assert_eq!(broker.corrected_in_order("out").await, ["a 5", "a 10", "echo", "a 15"]);
     assert_eq!(broker.values("out").await.len(), 3);
     broker.assert_needs_no_repair("r").await;
 }
@@ -54,7 +51,8 @@ async fn a_retraction_says_that_its_content_is_gone() {
     broker.run("topic alter out --retention-time 1ms --yes").await.ok();
     broker.starts_at("out", 2).await;
     assert_eq!(broker.repair("r --from earliest").await.counts.without_content, 1);
-    assert_eq!(broker.corrections("r").await, ["retract ?", "add a 1", "add a 2"]);
+    assert_eq!(broker.corrections("out").await, ["retract ?", "add a 1", "add a 2"]);
+    broker.run("consume out --corrected").await.ok();
     broker.assert_needs_no_repair("r").await;
 }
 
@@ -75,8 +73,13 @@ async fn a_pending_delayed_output_is_replaced_and_a_delivered_one_is_corrected()
     }
     let broker = later(broker, 2 * HOUR_MS).await;
     assert_eq!(wait_for_outputs(&broker, 2).await, ["1 later 1", "0 later 3600000 y"]);
-    assert_eq!(broker.corrected("r", "out").await, ["0 later 3600000 y", "1 later 1 y"]);
-    assert_eq!(broker.corrections("r").await.len(), 4);
+    let corrections =
+        ["retract 1 later 1", "add 1 later 1 x", "retract 1 later 1 x", "add 1 later 1 y"];
+    assert_eq!(broker.corrections("out").await, corrections);
+    broker
+        .run("consume out --corrected")
+        .await
+        .rejected(1, "a delayed output that was already due");
 }
 
 #[tokio::test]
@@ -91,7 +94,7 @@ async fn a_retracted_delayed_output_is_not_delivered_while_the_corrections_wait(
     // Further corrections must wait for room in the topic to which they are copied.
     broker.run("topic create full --retention-bytes 1 --on-full reject").await.ok();
     broker.produce("full", &["a"]).await;
-    broker.run("binding create copies --on r.corrections --out full").await.ok();
+    broker.run("binding create copies --on out.corrections --out full").await.ok();
 
     broker.produce("in", &["1 later 600000"]).await;
     broker.settled("r").await;

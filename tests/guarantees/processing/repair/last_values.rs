@@ -35,7 +35,7 @@ async fn only_the_keys_that_differ_get_their_last_value() {
     assert_eq!(broker.repair(ALL).await.counts.last_values, 1);
     assert_eq!(broker.values("out").await.len(), 3);
     assert_eq!(last_values(&broker).await, ["ada 20", "bob 10"]);
-    assert!(broker.corrections("r").await.is_empty());
+    assert!(broker.corrections("out").await.is_empty());
     broker.assert_needs_no_repair("r").await;
 
     // A later repair replaces what the first has written.

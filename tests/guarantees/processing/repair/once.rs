@@ -23,8 +23,8 @@ async fn assert_completes(broker: &Broker, replay: ReplayId) {
     broker.replay_reaches(replay, ReplayState::Done).await;
     broker.running("r").await;
     assert_eq!(state(broker).await, NEW);
-    assert_eq!(broker.corrections("r").await.len(), 6);
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2", "b 1", "b 2"]);
+    assert_eq!(broker.corrections("out").await.len(), 4);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2", "b 1", "b 2"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 0);
     broker.assert_needs_no_repair("r").await;
 }
@@ -74,7 +74,7 @@ async fn another_broker_completes_a_repair() {
     let broker = cluster.brokers.remove(&owner).unwrap();
     let replay = prepare(&broker).await;
     // The paused binding holds the repair at its first correction.
-    broker.run("binding create b --on r.corrections --out copies").await.ok();
+    broker.run("binding create b --on out.corrections --out copies").await.ok();
     broker.run("module pause b").await.ok();
     broker.confirm_repair(replay).await;
     until("the state is swapped", async || (state(&broker).await == NEW).then_some(())).await;

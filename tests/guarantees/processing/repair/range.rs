@@ -48,7 +48,7 @@ async fn a_start_within_an_earlier_repair_is_moved_out_of_it() {
     assert!(moved.stdout.contains("moved back, because it was within repair 1"), "{moved}");
 
     broker.repair(ALL).await;
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2", "a 3", "a 4"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2", "a 3", "a 4"]);
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn only_a_start_at_the_beginning_needs_no_state_history() {
     repair_from_named_start(&broker, "1").await;
     broker.repair(ALL).await;
     assert_eq!(state(&broker).await, "in/0  a  3\n");
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2", "a 3"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2", "a 3"]);
 }
 
 #[tokio::test]
@@ -128,10 +128,10 @@ async fn a_module_without_state_is_repaired_in_any_range_that_it_has_settled() {
     broker.deploy("r", World::Consumer, &module, "--config fixed=1 --paused").await;
     broker.produce("in", &["4 done"]).await;
     broker.repair("r --from 2 --to 3").await;
-    assert_eq!(broker.corrected("r", "out").await, ["2 reject"]);
+    assert_eq!(broker.corrected("out").await, ["2 reject"]);
     assert_eq!(broker.describe("r").await.open_dead_letters, 2);
     broker.repair("r --from earliest").await;
-    assert_eq!(broker.corrected("r", "out").await, ["1 reject", "2 reject", "3 reject"]);
+    assert_eq!(broker.corrected("out").await, ["1 reject", "2 reject", "3 reject"]);
 }
 
 /// Makes the cleaner compact the state that has left the history, by filling and then deleting several files.
@@ -175,7 +175,7 @@ async fn an_old_deployment_is_repaired_from_its_oldest_start_and_later_from_with
     broker.repair("r --from -110h").await;
     assert_eq!(state(&broker).await, "in/0  a  59\n");
     assert_eq!(broker.repair("r --from -110h").await.counts, RepairCounts::default());
-    let corrected = broker.corrected("r", "out").await;
+    let corrected = broker.corrected("out").await;
     assert_eq!(corrected[5..], ["a 51", "a 52", "a 53", "a 54", "a 55", "a 57", "a 59"]);
 }
 
@@ -204,8 +204,8 @@ async fn an_unfinished_repair_holds_its_history_through_an_outage() {
     broker.replay_reaches(replay, ReplayState::Done).await;
     assert_eq!(state(&broker).await, "in/0  a  12\n");
     assert_eq!(
-        broker.corrections("r").await,
-        ["retract a 20", "add a 11", "retract a 30", "add a 12"]
+        broker.corrections("out").await,
+        ["replace a 20 with a 11", "replace a 30 with a 12"]
     );
     assert!(!broker.run("status").await.ok().stdout.contains("holds the history"));
 }

@@ -50,41 +50,19 @@ async fn a_reader_behind_later_stages_counts_and_corrections_can_be_accepted_ins
     broker.run("queue create shipping --on last").await.ok();
     assert_eq!(broker.preview_repair(ALL).await.remaining.withheld_for_readers, 1);
 
-    let summary = broker.incomplete_repair("r --from earliest --accept missed-outputs").await;
+    let summary = broker.repair("r --from earliest --accept missed-outputs").await;
     assert_eq!(summary.counts.dead_letters_closed, 1);
-    assert_eq!(broker.corrected("r", "out").await, ["a 1", "a 2"]);
+    assert_eq!(broker.corrected("out").await, ["a 1", "a 2"]);
 }
 
 #[tokio::test]
-async fn a_later_stage_that_has_read_wrong_outputs_is_named_until_it_is_right() {
-    let broker = with_failed_order().await;
-    broker
-        .deploy(
-            "next",
-            World::Consumer,
-            &guest("stateful").await,
-            "--on out --out last --from earliest",
-        )
-        .await;
-    broker.described("next", |found| found.counts.done == 1).await;
-
-    for _ in 0..2 {
-        let repaired = broker.run("replay r --from earliest --apply --yes").await;
-        let is_named =
-            repaired.stdout.contains("incomplete: the later stage module next has read out");
-        assert!(repaired.code == Some(4) && is_named, "{repaired}");
-    }
-    let summary = broker.assert_stays_incomplete("next").await;
-    assert_eq!(summary.corrected_sources, ["out".parse().unwrap()].into());
-}
-
-#[tokio::test]
-async fn a_later_stage_is_named_if_it_reads_an_output_that_the_fix_has_removed() {
+async fn a_later_stage_is_repaired_if_it_reads_an_output_that_the_fix_has_removed() {
     let broker = with_failed_order().await;
     let flags = "--on out --out last --from earliest";
     broker.deploy("next", World::Consumer, &guest("stateful").await, flags).await;
     deploy(&broker, "--out other --yes").await;
-    let summary = broker.incomplete_repair(ALL).await;
+    let summary = broker.repair(ALL).await;
+    assert!(broker.corrected("last").await.is_empty());
     assert_eq!(summary.readers.first().unwrap().name.as_deref(), Some("next"));
 }
 
@@ -147,5 +125,10 @@ async fn a_redriven_record_draws_the_same_random_numbers_at_its_original_positio
     broker.deploy("r", World::Consumer, &module, "--config fixed=1").await;
     broker.run("dlq redrive r").await.ok();
     broker.described("r", |found| found.counts.done == 1).await;
+    // Only the place of its output changes.
+    assert_eq!(
+        broker.repair(ALL).await.counts,
+        RepairCounts { outputs_moved: 1, ..RepairCounts::default() }
+    );
     broker.assert_needs_no_repair("r").await;
 }

@@ -45,7 +45,7 @@ const PAYMENTS: &str = "payments";
 const BALANCES: &str = "balances";
 const ENTRIES: &str = "entries";
 const DEAD_LETTERS: &str = "ledger.dlq";
-const CORRECTIONS: &str = "ledger.corrections";
+const CORRECTIONS: &str = "entries.corrections";
 
 const DAY_MS: u64 = 24 * 3_600_000;
 const STATE_HISTORY_MS: u64 = 7 * DAY_MS;
@@ -151,7 +151,7 @@ impl<'a> Run<'a> {
         };
         driver.deploy(request).await?;
         // The first repair would create it, but the checks read it earlier.
-        driver.create(CORRECTIONS, 2, Spread(1)).await?;
+        driver.create(CORRECTIONS, 1, Spread(0)).await?;
         driver.wait_for_replicas().await?;
         Ok(Self { driver, events, bank, ledger, digest, next_id: 0, may_have_outage: false })
     }

@@ -320,7 +320,8 @@ impl<'a> Run<'a> {
             _ => ReplayState::Incomplete,
         };
         ensure!(described.state == expected, "a confirmed repair completes", "{described:?}");
-        self.corrections += counts.outputs_added + counts.outputs_retracted;
+        self.corrections +=
+            counts.outputs_added + counts.outputs_retracted + 2 * counts.outputs_moved;
         for (event, count) in [
             ("retracted", counts.outputs_retracted),
             ("closed", counts.dead_letters_closed),
@@ -384,28 +385,32 @@ impl<'a> Run<'a> {
     }
 
     async fn compare_outputs(&self) -> Checked {
-        let mut excess = BTreeMap::<_, i64>::new();
-        let mut add = |record: &Record, number| {
-            let Content { key, value, count, .. } = record.into();
-            *excess.entry((key, value, count)).or_default() += number;
+        let by_key = async |name| -> Checked<_> {
+            let mut all = BTreeMap::<_, Vec<_>>::new();
+            for (_, record) in self.driver.read_corrected(name).await? {
+                let Content { key, value, count, .. } = (&record).into();
+                all.entry(key).or_default().push((value, count));
+            }
+            Ok(all)
         };
-        for (name, number) in [(REPAIRED, 1), (TWIN, -1)] {
-            self.driver.records_if_any(name).await?.iter().for_each(|record| add(record, number));
+        let (found, correct) = (by_key(REPAIRED).await?, by_key(TWIN).await?);
+        for key in found.keys().chain(correct.keys()) {
+            let (found, correct) = (found.get(key), correct.get(key));
+            ensure!(
+                found == correct,
+                "the corrected view has the outputs of a correct run, in the order of each key",
+                "{key}: {found:?} instead of {correct:?}"
+            );
         }
-        let corrections = self.driver.records_if_any(CORRECTIONS).await?;
-        for record in &corrections {
-            let Correction { kind, content, .. } = Correction::from_record(record).unwrap();
+
+        // The summary counts a replacement as one output that is added and one that is retracted.
+        let mut written = 0;
+        for record in self.driver.records_if_any(CORRECTIONS).await? {
+            let Correction { kind, content, .. } = Correction::from_record(&record).unwrap();
             ensure!(content.is_some(), "a correction has its retained content", "{record:?}");
-            let number = if kind == CorrectionKind::Retract { -1 } else { 1 };
-            add(&content.unwrap(), number);
+            written += if kind == CorrectionKind::Replace { 2 } else { 1 };
         }
-        excess.retain(|_, number| *number != 0);
-        ensure!(
-            excess.is_empty(),
-            "outputs with corrections are those of a correct run",
-            "{excess:?}"
-        );
-        let (found, reported) = (corrections.len() as u64, self.corrections);
+        let (found, reported) = (written, self.corrections);
         ensure!(found == reported, "each correction is written once", "{found} of {reported}");
         Ok(())
     }

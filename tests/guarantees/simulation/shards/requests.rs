@@ -1,10 +1,12 @@
 //! The requests that the scenarios share. Definitions go to the controller shard, and do not wait for the others.
 
-use logmill_engine::{Engine, Produce};
-use logmill_model::{ModuleDigest, Record, RecordBatch, ShardId, TopicPolicy};
+use logmill_engine::{Engine, Produce, Subscribe};
+use logmill_model::{
+    ModuleDigest, Offset, Record, RecordBatch, ShardId, StartPosition, TopicPolicy,
+};
 use logmill_service::{Caller, Handler};
-use logmill_wire::DeployRequest;
 use logmill_wire::ops::TopicCreate;
+use logmill_wire::{CorrectedRead, DeployRequest};
 
 use super::model::Found;
 use super::{Driver, deployment, read, read_records, topic};
@@ -167,6 +169,19 @@ impl Driver {
         Ok(all)
     }
 
+    /// The corrected view of a topic. The records of each partition are in their order, and have their offsets or IDs.
+    pub(super) async fn read_corrected(&self, name: &str) -> Checked<Vec<(Offset, Record)>> {
+        let mut all = Vec::new();
+        for run in self.runs.iter().flatten() {
+            let Ok(found) = run.engine.topics().record(&topic(name)) else { continue };
+            for partition in found.local_partitions() {
+                let reading = read_corrected_partition(&run.engine, name, partition.index);
+                all.extend(self.response(Box::pin(reading)).await??);
+            }
+        }
+        Ok(all)
+    }
+
     /// The sorted IDs of a topic's records. An output has the ID of its input.
     pub(super) async fn read_ids(&self, name: &str) -> Checked<Vec<String>> {
         let records = self.read_topic(name).await?.into_iter().flat_map(|found| found.records);
@@ -199,5 +214,35 @@ impl Driver {
             self.check_forwarded()
         };
         self.eventually(check).await
+    }
+}
+
+async fn read_corrected_partition(
+    engine: &Engine,
+    name: &str,
+    partition: u32,
+) -> Checked<Vec<(Offset, Record)>> {
+    // So few bytes that a read stops and continues everywhere.
+    const CHUNK_BYTES: usize = 200;
+    let corrected = Some(CorrectedRead::default());
+    let request = Subscribe {
+        topic: topic(name),
+        partition,
+        from: StartPosition::Earliest,
+        filter: None,
+        corrected,
+    };
+    let mut view = engine.topics().subscribe(request).await?;
+    let mut records = Vec::new();
+    loop {
+        let chunk = view.next(CHUNK_BYTES).await?;
+        for stored in &chunk.batches {
+            for (delta, record) in stored.batch.decompressed().unwrap().to_records() {
+                records.push((RecordBatch::offset_at(stored.envelope.base_offset, delta), record));
+            }
+        }
+        if chunk.next == CorrectedRead::END {
+            return Ok(records);
+        }
     }
 }

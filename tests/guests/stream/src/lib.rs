@@ -28,6 +28,8 @@
 //! | `fail N`, `trap N` | returns an error, or panics, in the first `N` attempts |
 //! | `claim KEY` | drops the record or timer if `KEY` was claimed before |
 //! | `http URL` | posts the key there |
+//! | `fetch URL`, `charge URL` | calls the URL with GET or with POST, and outputs the response |
+//! | `left TEXT`, `right TEXT` | as the whole script: passes the text to an as-of join, which outputs `LEFT=RIGHT` |
 //! | `reject` | dead-letters the record or timer |
 //! | `old STEP`, `new STEP` | runs the step only without, or only with, the config `fixed` |
 //!
@@ -37,9 +39,15 @@
 use std::str::SplitWhitespace;
 
 use logmill_module::prelude::*;
-use logmill_module::stream::{Due, Duration, StreamModule, TimeDomain, Timer, keyed, tables};
+use logmill_module::stream::{
+    AsOfJoin, Due, Duration, StreamModule, TimeDomain, Timer, keyed, tables,
+};
 
 const GATE_RETRY: Duration = Duration::from_millis(20);
+const AS_OF: AsOfJoin<String, String> = AsOfJoin::new("as-of", |pair| {
+    let value = format!("{} {}={}", String::from_utf8_lossy(pair.key), pair.left, pair.right);
+    Ok(Some(Output::new().key(pair.key).value(value)))
+});
 
 struct Scripted {
     tag: String,
@@ -72,6 +80,11 @@ impl StreamModule for Scripted {
     }
 
     fn handle(&mut self, message: Message) -> Result<Verdict> {
+        match message.text().unwrap_or_default().split_once(' ') {
+            Some(("left", text)) => return AS_OF.left(&message, text.to_owned()),
+            Some(("right", text)) => return AS_OF.right(&message, text.to_owned()),
+            _ => {}
+        }
         let key = message.key_text().unwrap_or("-");
         let call = Call {
             key,
@@ -86,6 +99,9 @@ impl StreamModule for Scripted {
     }
 
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
+        if AS_OF.owns(&timer) {
+            return AS_OF.resume(&timer);
+        }
         let call = Call {
             key: std::str::from_utf8(&timer.key)?,
             attempt: timer.attempt,
@@ -185,6 +201,8 @@ impl Call<'_> {
                 return Ok(is_seen.then(|| Verdict::drop("seen")));
             }
             "reject" => return Ok(Some(Verdict::dead_letter("scripted"))),
+            "fetch" => self.say(http::get(words.text()?).fetch("fetch")?.text()?),
+            "charge" => self.say(http::post(words.text()?).fetch("charge")?.text()?),
             "http" => http::post(words.text()?).body(self.key).send(),
             _ => {}
         }

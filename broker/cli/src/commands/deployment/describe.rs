@@ -78,7 +78,8 @@ pub(crate) fn show(output: &mut Output, deployment: &DeploymentDescription) -> R
     let DeploymentDescription { name, active_version: version, .. } = deployment;
     let kind = deployment.kind();
     output.show_block(deployment, format_args!("{name}, a {kind}, version {version}, {state}"))?;
-    for (name, value) in settings(deployment) {
+    let stale = deployment.stale_text().map(|text| ("stale", text));
+    for (name, value) in settings(deployment).into_iter().chain(stale) {
         if !value.is_empty() {
             output.text(format_args!("  {name:<13} {value}"))?;
         }

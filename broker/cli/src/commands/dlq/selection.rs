@@ -186,6 +186,7 @@ mod tests {
             kafka_settings: Default::default(),
             labels: Default::default(),
             exchange: None,
+            corrections: 0,
         }
     }
 

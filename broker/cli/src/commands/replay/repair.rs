@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use itertools::Itertools as _;
 use logmill_client::{Admin, Error, ErrorCode};
+use logmill_model::{DeploymentName, StartPosition};
 use logmill_wire::{
     RepairChoices, RepairImpact, RepairSummary, ReplayDescription, ReplayId, ReplayMode,
     ReplayRequest, ReplayState, StateDifference, StateJson,
 };
 use serde_json::{Value, json};
 
+use super::pipeline::Pipeline;
 use super::{EXAMPLES_SHOWN, check, follow, show};
 use crate::confirm::{ConfirmFlag, impact_parser};
 use crate::record_json::DifferenceJson;
@@ -25,13 +28,16 @@ pub(super) struct ChoiceFlags {
     /// Accept an impact that the preview explains; --yes alone accepts none
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = impact_parser(&RepairImpact::OF_REPAIR))]
     accept: Vec<RepairImpact>,
+    /// Send the safe HTTP calls that are new or have changed, and use today's answers; --yes alone sends none
+    #[arg(long)]
+    refetch: bool,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
 
 impl ChoiceFlags {
     /// The accepted impacts that change a repair's result, and that its start must therefore have.
-    pub(super) fn accepted_at_start(&self) -> BTreeSet<RepairImpact> {
+    fn accepted_at_start(&self) -> BTreeSet<RepairImpact> {
         self.accept
             .iter()
             .copied()
@@ -67,36 +73,32 @@ impl ChoiceFlags {
     }
 }
 
-/// Starts a repair, and ends it after its preview unless it is confirmed. Without flags, it is only previewed.
+/// Repairs a deployment and its later stages. With `is_preview`, only shows what the first repair would change.
 pub(super) async fn start(
     session: &mut Session,
     request: ReplayRequest,
-    flags: Option<ChoiceFlags>,
+    flags: ChoiceFlags,
+    is_preview: bool,
 ) -> Result<()> {
     let admin = session.follower().await?.admin();
-    let mut replay = admin.replay(request).await?;
-    let id = replay.replay;
-    until_interrupted(id, async {
-        let result = complete(&admin, &mut session.output, &mut replay, flags).await;
-        // One that has failed may be ready in other shards. What is not ended here expires.
-        let end = match replay.state {
-            ReplayState::Ready => Some(ReplayState::Previewed),
-            ReplayState::Failed => Some(ReplayState::Canceled),
-            _ => None,
-        };
-        if let Some(end) = end
-            && replay.choices.is_none()
-            && let Ok(ended) = admin.set_replay(id, end).await
-        {
-            replay.state = ended.state;
-        }
-        let printed = session.output.json(&description_json(&replay));
-        result.and(printed)
+    let pipeline = Pipeline::plan(&admin, &request.name, request.from).await?;
+    pipeline.announce(&mut session.output)?;
+    let mut repairer = Repairer {
+        admin: &admin,
+        output: &mut session.output,
+        flags,
+        is_preview,
+        rate: request.rate,
+        last: None,
+    };
+    until_interrupted(async {
+        let first = repairer.repair(request).await;
+        repairer.finish(first, pipeline).await
     })
     .await
 }
 
-/// Continues with a repair that was started earlier. It stays ready unless it is confirmed.
+/// Continues with a repair that was started earlier, and with its later stages. It stays ready unless it is confirmed.
 pub(super) async fn resume(
     admin: &Admin,
     output: &mut Output,
@@ -105,66 +107,210 @@ pub(super) async fn resume(
 ) -> Result<()> {
     let mut replay = admin.describe_replay(id, false).await?;
     ensure!(replay.mode == ReplayMode::Repair, "replay {id} is not a repair");
-    let result = until_interrupted(id, complete(admin, output, &mut replay, Some(flags))).await;
-    let printed = output.json(&description_json(&replay));
-    result.and(printed)
+    let pipeline = Pipeline::plan(admin, &replay.name, StartPosition::Earliest).await?;
+    pipeline.announce(output)?;
+    let mut repairer = Repairer { admin, output, flags, is_preview: false, rate: None, last: None };
+    until_interrupted(async {
+        let completed = repairer.complete(&mut replay).await;
+        repairer.last = Some(replay.clone());
+        repairer.finish(completed.map(|()| replay), pipeline).await
+    })
+    .await
 }
 
-async fn until_interrupted(id: ReplayId, work: impl Future<Output = Result<()>>) -> Result<()> {
+async fn until_interrupted(work: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::select! {
         result = Box::pin(work) => result,
         _ = tokio::signal::ctrl_c() => {
-            bail!("interrupted; `logmill replay confirm {id}` continues with the repair")
+            bail!("interrupted; repeat the command to continue. If a repair was confirmed, the broker completes that one meanwhile")
         }
     }
 }
 
-/// Takes a repair from any state to its end, and keeps `replay` up to date.
-async fn complete(
-    admin: &Admin,
-    output: &mut Output,
-    replay: &mut ReplayDescription,
-    flags: Option<ChoiceFlags>,
-) -> Result<()> {
-    *replay = settle(admin, replay.replay, None).await?;
-    if replay.state != ReplayState::Ready {
-        check(replay)?;
-    }
-    if let Some(flags) = &flags
-        && replay.choices.is_some()
-    {
-        // Flags that contradict an earlier confirmation are rejected.
-        flags.choose(replay)?;
-    }
-    if !output.is_json() {
-        show(output, replay, EXAMPLES_SHOWN)?;
-    } else if terminal::is_interactive() {
-        replay.repair_lines().iter().for_each(|line| terminal::note(&terminal::escaped(line)));
-    }
-    if replay.state == ReplayState::Ready {
-        let flags = flags.ok_or(Failure::NegativeShown)?;
-        output.flush()?;
-        // A thread of its own keeps a prompt from blocking Ctrl-C, and the exit after it.
-        let (sender, chosen) = tokio::sync::oneshot::channel();
-        let preview = replay.clone();
-        std::thread::spawn(move || sender.send(flags.choose(&preview)));
-        let shown = replay.repair_lines();
-        *replay = settle(admin, replay.replay, Some(chosen.await??)).await?;
-        check(replay)?;
-        for line in replay.repair_lines().iter().filter(|line| !shown.contains(line)) {
-            output.text(format_args!("after catching up, {line}"))?;
+/// Runs the repairs of one command.
+pub(super) struct Repairer<'a> {
+    pub(super) admin: &'a Admin,
+    pub(super) output: &'a mut Output,
+    flags: ChoiceFlags,
+    /// Whether a repair ends after its preview.
+    is_preview: bool,
+    /// The most records per second.
+    rate: Option<u64>,
+    /// The latest description of the last repair, even if that has failed.
+    last: Option<ReplayDescription>,
+}
+
+impl Repairer<'_> {
+    /// Starts a repair with the command's flags, and takes it to its end. Returns it if it has finished, completely or not.
+    pub(super) async fn repair(&mut self, request: ReplayRequest) -> Result<ReplayDescription> {
+        self.finish_interrupted(&request.name).await?;
+        let mut request = ReplayRequest {
+            accept: self.flags.accepted_at_start(),
+            refetch: self.flags.refetch && !self.is_preview,
+            rate: self.rate,
+            ..request
+        };
+        loop {
+            // A second start replaces a first one whose response was lost.
+            let mut replay = retry(async || self.admin.replay(request.clone()).await).await?;
+            let result = self.complete(&mut replay).await;
+            self.end_unconfirmed(&mut replay).await;
+            self.last = Some(replay.clone());
+
+            let summary =
+                replay.repair.as_ref().filter(|summary| !summary.unanswered_calls.is_empty());
+            let Some(calls) = summary.map(RepairSummary::unanswered_calls_text) else {
+                return result.map(|()| replay);
+            };
+            let needs = format!(
+                "{} makes safe calls that are new or have changed (about {calls})",
+                replay.name
+            );
+            if self.is_preview {
+                return Err(Failure::Negative(format!(
+                    "{needs}; only a repair with --refetch and without --dry-run sends them"
+                ))
+                .into());
+            }
+            if request.refetch || !terminal::is_interactive() || self.flags.confirm.yes {
+                return result.map(|()| replay);
+            }
+            if !ask(format!("{needs}. Send them, and use today's answers?")).await? {
+                return Err(Failure::Declined.into());
+            }
+            request.refetch = true;
         }
     }
-    let name = &replay.name;
-    output.text(match (&replay.choices, replay.corrections_topic()) {
-        (None, _) => format!("the repair has found nothing to change in {name}"),
-        (_, None) => format!("repaired {name}"),
-        (_, Some(topic)) => format!("repaired {name}; the corrections are in {topic}"),
-    })?;
-    if replay.state == ReplayState::Incomplete {
-        return Err(Failure::Incomplete.into());
+
+    /// Completes a confirmed repair of a deployment that an earlier command has left, since no other can start before it ends.
+    async fn finish_interrupted(&mut self, name: &DeploymentName) -> Result<()> {
+        let replays = retry(async || self.admin.replays().await).await?;
+        let interrupted = replays.into_iter().find(|replay| {
+            replay.name == *name && replay.choices.is_some() && !replay.state.has_ended()
+        });
+        if let Some(replay) = interrupted {
+            self.output.text(format_args!(
+                "waiting for repair {} of {name}, which was confirmed earlier",
+                replay.replay
+            ))?;
+            let choices = replay.choices.filter(|_| !self.is_preview);
+            settle(self.admin, replay.replay, choices).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Ends a repair that was not confirmed. One that has failed may be ready in other shards. What is not ended here expires.
+    async fn end_unconfirmed(&self, replay: &mut ReplayDescription) {
+        let end = match replay.state {
+            ReplayState::Ready => ReplayState::Previewed,
+            ReplayState::Failed => ReplayState::Canceled,
+            _ => return,
+        };
+        if replay.choices.is_none()
+            && let Ok(ended) = self.admin.set_replay(replay.replay, end).await
+        {
+            replay.state = ended.state;
+        }
+    }
+
+    /// Takes a repair from any state to its end, and keeps `replay` up to date.
+    async fn complete(&mut self, replay: &mut ReplayDescription) -> Result<()> {
+        let Self { admin, ref mut output, ref flags, is_preview, .. } = *self;
+        *replay = settle(admin, replay.replay, None).await?;
+        if replay.state != ReplayState::Ready {
+            check(replay)?;
+        }
+        if !is_preview && replay.choices.is_some() {
+            // Flags that contradict an earlier confirmation are rejected.
+            flags.choose(replay)?;
+        }
+        // A later stage without corrected input has only its row in the final table.
+        let is_idle = replay.partitions.is_empty()
+            && self.last.is_some()
+            && replay.state == ReplayState::Done;
+        if is_idle {
+            return Ok(());
+        }
+
+        if self.last.is_some() {
+            output.text("")?;
+        }
+        if !output.is_json() {
+            show(output, replay, EXAMPLES_SHOWN)?;
+        } else if terminal::is_interactive() {
+            replay.repair_lines().iter().for_each(|line| terminal::note(&terminal::escaped(line)));
+        }
+        if replay.state == ReplayState::Ready {
+            if is_preview {
+                return Err(Failure::NegativeShown.into());
+            }
+            output.flush()?;
+            let (flags, preview) = (flags.clone(), replay.clone());
+            let choices = prompt(move || flags.choose(&preview)).await?;
+            let shown = replay.repair_lines();
+            *replay = settle(admin, replay.replay, Some(choices)).await?;
+            check(replay)?;
+            for line in replay.repair_lines().iter().filter(|line| !shown.contains(line)) {
+                output.text(format_args!("after catching up, {line}"))?;
+            }
+        }
+
+        let name = &replay.name;
+        let topics = replay.corrections_topics().into_iter().join(", ");
+        output.text(match &replay.choices {
+            None => format!("the repair has found nothing to change in {name}"),
+            Some(_) if topics.is_empty() => format!("repaired {name}"),
+            Some(_) => format!("repaired {name}; the corrections are in {topics}"),
+        })?;
+        output.flush()
+    }
+
+    /// Repairs the later stages if the `first` one has finished, and prints the result of the command.
+    async fn finish(
+        &mut self,
+        first: Result<ReplayDescription>,
+        mut pipeline: Pipeline,
+    ) -> Result<()> {
+        let first = match first {
+            Ok(first) => first,
+            Err(error) => {
+                let is_preview_shown = matches!(error.downcast_ref(), Some(Failure::NegativeShown));
+                if is_preview_shown && pipeline.has_later_stages() {
+                    self.output.text("the later stages can be previewed only once this one is repaired; without --yes, each asks before it is applied")?;
+                }
+                if let Some(last) = &self.last {
+                    self.output.json(&description_json(last))?;
+                }
+                return Err(error);
+            }
+        };
+
+        let mut printed = description_json(&first);
+        let mut is_correct = first.state == ReplayState::Done;
+        if pipeline.has_later_stages() {
+            pipeline.repair_later_stages(self, first).await?;
+            pipeline.show(self.output)?;
+            pipeline.add_to_json(&mut printed);
+            is_correct = pipeline.is_correct();
+        }
+        self.output.json(&printed)?;
+        match (is_correct, pipeline.has_unapplied_preview()) {
+            (true, _) => Ok(()),
+            (false, true) => Err(Failure::NegativeShown.into()),
+            (false, false) => Err(Failure::Incomplete.into()),
+        }
+    }
+}
+
+async fn ask(question: String) -> Result<bool> {
+    prompt(move || terminal::ask(&terminal::escaped(&question))).await
+}
+
+/// Runs a function that waits for the user. A thread of its own keeps it from blocking Ctrl-C, and the exit after that.
+async fn prompt<T: Send + 'static>(wait: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || sender.send(wait()).is_ok());
+    answer.await?
 }
 
 /// Follows a repair through restarts and failovers. With choices, confirms it until no part is ready.
@@ -186,10 +332,20 @@ async fn settle(
         }
         follow(admin, id).await
     };
+    loop {
+        let replay = retry(&attempt).await?;
+        if choices.is_none() || replay.state != ReplayState::Ready {
+            return Ok(replay);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Repeats an idempotent request while its error is transient.
+async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T> {
     let mut has_noted = false;
     loop {
-        match attempt().await {
-            Ok(replay) if choices.is_some() && replay.state == ReplayState::Ready => {}
+        match request().await {
             Err(error) if is_transient(&error) => {
                 if !std::mem::replace(&mut has_noted, true) {
                     terminal::note(&terminal::escaped(&format!("retrying: {error}")));
@@ -208,7 +364,7 @@ fn is_transient(error: &Error) -> bool {
 }
 
 /// The description, with keys and values as other commands print them.
-fn description_json(replay: &ReplayDescription) -> Value {
+pub(super) fn description_json(replay: &ReplayDescription) -> Value {
     let mut object = json!(ReplayDescription { examples: Vec::new(), ..replay.clone() });
     object["examples"] = json!(Vec::from_iter(replay.examples.iter().map(DifferenceJson::from)));
     object["repair"] = json!(replay.repair.as_ref().map(summary_json));

@@ -31,7 +31,8 @@ pub enum Role {
     /// As a source of a binding.
     Binding,
     Timers,
-    Corrections,
+    /// For the corrections of its HTTP requests.
+    RequestCorrections,
     Table,
     Output,
     DeadLetters,
@@ -43,7 +44,7 @@ impl Role {
     const SOURCES: [Self; 3] = [Self::Reader, Self::Router, Self::Binding];
     const TARGETS: [Self; 6] = [
         Self::Timers,
-        Self::Corrections,
+        Self::RequestCorrections,
         Self::Table,
         Self::Output,
         Self::DeadLetters,
@@ -169,7 +170,8 @@ impl Catalog {
         let mut sets = Vec::from_iter(record.world.has_module().then_some(DeploymentSet::Modules));
         if let Some(version) = self.version(name, record.active_version).cloned() {
             let settings = &version.settings;
-            let corrections = record.corrections.clone().map(|topic| (Role::Corrections, topic));
+            let corrections =
+                record.request_corrections.clone().map(|topic| (Role::RequestCorrections, topic));
             for reference in references(settings).into_iter().chain(corrections) {
                 self.index.users.set_in(&reference, name, is_added.then(|| Arc::clone(&version)));
             }
@@ -242,7 +244,7 @@ impl Catalog {
         self.users_in(topic, &Role::SOURCES)
     }
 
-    /// The deployments that have a topic among their [targets](DeploymentSpec::targets), or for their corrections.
+    /// The deployments that have a topic among their [targets](DeploymentSpec::targets), or for their request corrections.
     pub fn targeting<'a>(&'a self, topic: &TopicName) -> impl Iterator<Item = User<'a>> + use<'a> {
         self.users_in(topic, &Role::TARGETS)
     }

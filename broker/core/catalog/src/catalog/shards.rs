@@ -1,7 +1,7 @@
 //! Which shards need which definitions. Pure.
 //!
 //! A shard needs the topics that it stores, writes to or reads as tables, and all deployments that name one of
-//! them. It applies their bindings, and so writes to the destinations of those too.
+//! them. It also needs the corrections of those topics. It applies their bindings, and so writes to the destinations of those too.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +26,7 @@ impl Catalog {
             };
             shards.extend(topic.shards());
             pending.extend(self.alternating_to(&name).cloned());
+            pending.extend(self.topic_corrected_in(&name));
             for (writer, settings) in self.targeting(&name) {
                 match settings.world() {
                     World::Binding => pending.extend_from_slice(&settings.on),
@@ -104,12 +105,18 @@ impl Catalog {
                     let is_target = || {
                         self.targeting(topic).any(|(user, _)| self.acts_in(shard, user, has))
                             || self.alternating_to(topic).any(has)
+                            || self
+                                .topic_corrected_in(topic)
+                                .is_some_and(|corrected| has(&corrected))
                     };
                     if needed.contains(&name) || !(is_used || (self.has(&name) && is_target())) {
                         continue;
                     }
                     pending.extend(
                         self.alternates_of(topic).filter(|to| !has(to)).map(ResourceName::Topic),
+                    );
+                    pending.extend(
+                        self.corrections_of(topic).map(|(name, _)| ResourceName::Topic(name)),
                     );
                     let users = self.readers_of(topic).chain(self.targeting(topic));
                     pending.extend(users.map(|(user, _)| ResourceName::Deployment(user.clone())));
@@ -147,7 +154,7 @@ impl Catalog {
 
     fn topics_named_by(&self, name: &DeploymentName) -> Vec<TopicName> {
         let Some(active) = self.active_version(name) else { return Vec::new() };
-        let corrections = Vec::from_iter(self.corrections_of(name).cloned());
+        let corrections = Vec::from_iter(self.request_corrections_of(name).cloned());
         [active.settings.on.clone(), active.settings.targets(), corrections].concat()
     }
 }

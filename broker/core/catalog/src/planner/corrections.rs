@@ -1,90 +1,155 @@
-//! The topic of a consumer's corrections.
+//! The topics that hold corrections: `TOPIC.corrections` for the records of a topic, and `NAME.requests.corrections` for the
+//! HTTP requests of a consumer.
 //!
-//! A topic named `NAME.corrections` belongs to the consumer `NAME` if it is created with it or after it, in whichever
-//! way. An older one never does, since it may have other writers and readers.
+//! Names that end in `.corrections` are reserved. A repair creates the topics that it needs, but a reader may need one
+//! earlier. So whichever command creates a topic of such a name gets the managed one.
 
-use logmill_model::internal::{DeploymentRecord, ResourceName};
-use logmill_model::{
-    DeploymentName, PlacementRequest, Right, TopicLifetime, TopicName, TopicPolicy, World,
-};
+use logmill_model::internal::{DeploymentRecord, ResourceName, TopicRecord};
+use logmill_model::{DeploymentName, Right, TopicLifetime, TopicName, TopicPolicy, World};
 use logmill_wire::ops::TopicCreate;
 
 use super::Planner;
 use crate::{Catalog, Error, Principal, Role};
 
-/// Authorizes writing the corrections of a deployment, and returns their topic if it is yet to be created. That is
-/// partitioned like the widest output, so that a stream module can read both.
+/// Authorizes writing the corrections of a deployment, and returns those of their topics that are yet to be created.
+/// A compacted output needs one too, for its delayed records and those without a key.
 ///
 /// # Errors
-/// [`Error::Forbidden`]; [`Error::InvalidChange`] if another topic has its name.
-pub fn missing_topic(
+/// [`Error::Forbidden`]; [`Error::InvalidChange`] if such a topic cannot have its name.
+pub fn missing_topics(
     catalog: &Catalog,
     principal: &Principal,
     name: &DeploymentName,
-) -> Result<Option<TopicCreate>, Error> {
-    let topic = name.corrections_topic();
-    principal.require(Right::Deploy, [&topic])?;
-    if catalog.corrections_of(name).is_some() {
-        return Ok(None);
+) -> Result<Vec<TopicCreate>, Error> {
+    let versions = || catalog.stored_versions(name).map(|(_, version)| &version.settings);
+
+    let mut needed = Vec::new();
+    for output in versions().flat_map(|settings| settings.outputs()) {
+        let Some(topic) = catalog.topic(output) else { continue };
+        let corrections = output.corrections_topic().ok_or_else(|| {
+            Error::InvalidChange(format!(
+                "the name of topic {output} is too long to append `.corrections`, so its records cannot be corrected"
+            ))
+        })?;
+        if catalog.has_user(&corrections, Role::RequestCorrections) {
+            return Err(name_conflict(&corrections));
+        }
+        needed.push(TopicCreate::new(corrections, topic.partitions, TopicPolicy::default()));
     }
-    if catalog.topic(&topic).is_some() {
-        return Err(Error::InvalidChange(format!(
-            "topic {topic} already exists, but a repair of {name} needs this name for its corrections; delete the topic"
-        )));
+
+    if versions().any(|settings| !settings.http().hosts.is_empty()) {
+        let topic = name.request_corrections_topic();
+        principal.require(Right::Deploy, [&topic])?;
+        if catalog.topic_corrected_in(&topic).is_some() {
+            return Err(name_conflict(&topic));
+        }
+        needed.push(TopicCreate::new(topic, 1, TopicPolicy::default()));
     }
-    let mut new = TopicCreate::new(topic, 1, TopicPolicy::default());
-    let outputs = catalog.settings(name).into_iter().flat_map(|settings| settings.outputs());
-    if let Some(widest) =
-        outputs.filter_map(|output| catalog.topic(output)).max_by_key(|output| output.partitions)
-    {
-        let placement = widest.layout.placement;
-        new.partitions = widest.partitions;
-        new.placement = PlacementRequest {
-            shard_offset: Some(placement.shard_offset),
-            spread: Some(placement.spread),
-        };
-    }
-    Ok(Some(new))
+
+    needed.retain(|new| catalog.topic(&new.topic).is_none());
+    needed.sort_by(|one, other| one.topic.cmp(&other.topic));
+    needed.dedup_by(|one, other| one.topic == other.topic);
+    Ok(needed)
+}
+
+fn name_conflict(corrections: &TopicName) -> Error {
+    Error::InvalidChange(format!(
+        "both the requests of a module and the records of a topic would have their corrections in {corrections}; use another name for the topic"
+    ))
 }
 
 impl Planner<'_> {
-    /// Gives consumers the new topics for their corrections, if the current command has changed either.
-    pub(super) fn assign_corrections(&mut self) {
-        let owners = self.step.changed.iter().filter_map(|changed| match changed {
-            ResourceName::Topic(topic) => topic.as_str().rsplit_once('.')?.0.parse().ok(),
-            ResourceName::Deployment(name) => Some(name.clone()),
-        });
-        for name in Vec::from_iter(owners) {
-            let topic = name.corrections_topic();
-            if let Some((owner, new)) =
-                self.catalog.deployment(&name).zip(self.catalog.topic(&topic))
-                && owner.world == World::Consumer
-                && new.lifetime == TopicLifetime::Independent
-                && self.before.topic_name(new.id).is_none()
-            {
-                let owner =
-                    DeploymentRecord { corrections: Some(topic), ..DeploymentRecord::clone(owner) };
-                self.put_deployment(&name, owner);
+    /// Completes the corrections topics that the current command has created, and those of the topics that it has changed.
+    pub(super) fn align_corrections(&mut self) -> Result<(), Error> {
+        for changed in Vec::from_iter(self.step.changed.iter().cloned()) {
+            let ResourceName::Topic(name) = changed else { continue };
+            if name.corrected_topic().is_none() {
+                self.follow_corrected_topic(&name)?;
+            } else if self.is_unassigned(&name) {
+                self.adopt_corrections_topic(&name)?;
             }
         }
+        Ok(())
+    }
+
+    /// Whether a corrections topic exists, and belongs to no topic or deployment yet.
+    fn is_unassigned(&self, name: &TopicName) -> bool {
+        let lacks_owner = |topic: &TopicRecord| {
+            topic.corrects.is_none() && !self.catalog.has_user(name, Role::RequestCorrections)
+        };
+        self.catalog.topic(name).is_some_and(|topic| lacks_owner(topic))
+    }
+
+    /// Assigns a new topic with a reserved name to the topic or the consumer that it is named after.
+    fn adopt_corrections_topic(&mut self, name: &TopicName) -> Result<(), Error> {
+        let new = self.topic(name)?;
+        let corrected_name = name.corrected_topic().expect("the name is reserved");
+        if let Some(corrected) = self.catalog.topic(&corrected_name).cloned()
+            && corrected_name.corrected_topic().is_none()
+        {
+            if new.partitions != 1 && new.partitions != corrected.partitions {
+                return Err(Error::InvalidChange(format!(
+                    "topic {name} must have the {} partitions of {corrected_name}",
+                    corrected.partitions
+                )));
+            }
+            let TopicRecord { id, partitions, layout, .. } = *corrected;
+            self.put_topic(name, TopicRecord { corrects: Some(id), partitions, layout, ..new });
+            return Ok(());
+        }
+
+        let owner = corrected_name.as_str().strip_suffix(".requests");
+        let owner = owner.and_then(|owner| owner.parse::<DeploymentName>().ok());
+        if let Some(owner) = owner
+            && let Some(record) = self.catalog.deployment(&owner)
+            && record.world == World::Consumer
+        {
+            let request_corrections = Some(name.clone());
+            let record =
+                DeploymentRecord { request_corrections, ..DeploymentRecord::clone(record) };
+            self.put_deployment(&owner, record);
+            return Ok(());
+        }
+        Err(Error::InvalidChange(format!(
+            "the name {name} is reserved for the corrections of topic {corrected_name}; create that topic first, or choose another name"
+        )))
+    }
+
+    /// Gives a topic's corrections the partitions that it has got.
+    fn follow_corrected_topic(&mut self, name: &TopicName) -> Result<(), Error> {
+        let Some((corrections, record)) = self.catalog.corrections_of(name) else { return Ok(()) };
+        let record = TopicRecord { partitions: self.topic(name)?.partitions, ..record.clone() };
+        self.replace_topic(&corrections, record)
     }
 
     /// Checks that a corrections topic stores each correction, and nothing else.
     pub(super) fn validate_corrections(&self, name: &TopicName) -> Result<(), Error> {
-        let topic =
-            self.catalog.topic(name).filter(|_| self.catalog.has_user(name, Role::Corrections));
-        let Some(topic) = topic else { return Ok(()) };
+        let (Some(topic), Some(_)) = (self.catalog.topic(name), name.corrected_topic()) else {
+            return Ok(());
+        };
+        let corrected =
+            self.catalog.topic_corrected_in(name).and_then(|name| self.catalog.topic(&name));
         let conflicts = [
             (topic.policy.compact, "be compacted"),
             (topic.policy.route_only || topic.exchange.is_some(), "be route-only or an exchange"),
             (topic.policy.dedupe_window_ms.is_some(), "have a dedupe window"),
             (topic.policy.full_at_bytes().is_some(), "reject records"),
             (topic.webhook.is_some(), "receive webhooks"),
+            (topic.lifetime != TopicLifetime::Independent, "belong to a queue"),
+            (
+                corrected.is_some() && topic.policy != TopicPolicy::default(),
+                "have its own settings: it keeps each correction as long as the corrected record",
+            ),
+            (
+                corrected.is_some_and(|corrected| corrected.partitions != topic.partitions),
+                "have other partitions than the topic that it corrects",
+            ),
         ];
-        conflicts.into_iter().find(|(is_set, _)| *is_set).map_or(Ok(()), |(_, what)| {
-            Err(Error::InvalidChange(format!(
-                "topic {name} holds the corrections of a module, and cannot {what}"
-            )))
-        })
+        match conflicts.into_iter().find(|(is_set, _)| *is_set) {
+            Some((_, what)) => Err(Error::InvalidChange(format!(
+                "topic {name} holds corrections, and cannot {what}"
+            ))),
+            None => Ok(()),
+        }
     }
 }

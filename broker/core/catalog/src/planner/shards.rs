@@ -26,6 +26,7 @@ impl Planner<'_> {
         }
         if before.partitions < topic.partitions {
             topic.earlier_partitions.push(before.partitions);
+            topic.grown_ts = Some(self.environment.now);
             self.step.class = Some(CommitClass::Produce);
             for reader in consumers_of(&self.catalog, name) {
                 self.restart(&reader);

@@ -6,7 +6,7 @@ use super::{
     HAS_KEY, HAS_VALUE, HEADER_BYTES, HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordBatch,
     VERSION, malformed,
 };
-use crate::{Compression, Error, RecordView, limits};
+use crate::{Compression, Error, RecordRef, RecordView, limits};
 
 /// Builds a batch record by record.
 #[derive(Debug, Default)]
@@ -68,6 +68,23 @@ impl BatchBuilder {
         self.records += 1;
         self.last_delta = delta;
         Ok(())
+    }
+
+    /// Adds a record of another batch with its offset delta, which must be above that of the previous record. The caller
+    /// limits the size of the batch.
+    #[inline]
+    pub fn copy(&mut self, record: &RecordRef<'_>) {
+        self.push_encoded(record.encoded);
+        self.last_delta = record.offset_delta;
+    }
+
+    /// Like [`copy`](Self::copy), but gives the record this offset delta.
+    pub fn copy_to(&mut self, record: &impl RecordView, offset_delta: u32) {
+        let length = Self::encoded_bytes(record);
+        self.reserve(length);
+        encode(record, offset_delta, length, &mut self.bytes);
+        self.records += 1;
+        self.last_delta = offset_delta;
     }
 
     pub(super) fn push_encoded(&mut self, record: &[u8]) {

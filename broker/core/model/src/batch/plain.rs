@@ -183,6 +183,16 @@ impl EncodedRecord {
         Self(encoded.into())
     }
 
+    /// The encoded bytes.
+    pub fn into_bytes(self) -> Bytes {
+        self.0
+    }
+
+    /// Restores a record from [its bytes](Self::into_bytes). They are not checked, so they must not come from another process.
+    pub fn from_own_bytes(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+
     /// Decodes the record. Its parts share this buffer.
     pub fn to_record(&self) -> Record {
         parse(&self.0).to_record(&self.0)

@@ -40,6 +40,10 @@ pub struct TopicRecord {
     /// The partition counts that it had before, ascending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub earlier_partitions: Vec<u32>,
+    /// When it last got more partitions.
+    pub grown_ts: Option<Timestamp>,
+    /// Set for `TOPIC.corrections`, to the ID of `TOPIC`.
+    pub corrects: Option<TopicId>,
     /// When a queue of its name was last deleted with its messages. A new one skips the records up to this
     /// time, which are exactly those that were committed before the deletion.
     pub queue_deleted_ts: Option<Timestamp>,
@@ -89,6 +93,8 @@ impl TopicRecord {
             webhook: None,
             webhook_key: None,
             earlier_partitions: Vec::new(),
+            grown_ts: None,
+            corrects: None,
             requested_partitions: None,
             queue_deleted_ts: None,
             queue_purged_ts: None,
@@ -201,11 +207,11 @@ pub struct DeploymentRecord {
     /// while a stored version has it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub former_inputs: FormerInputs,
-    /// The topics that the corrections of its versions that are no longer stored [reveal](FormerInputs::add_revealed).
+    /// The topics that the request corrections of its versions that are no longer stored [reveal](FormerInputs::add_revealed).
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub revealed: FormerInputs,
-    /// The topic of a consumer's corrections, once it exists.
-    pub corrections: Option<TopicName>,
+    /// The topic for the corrections of a consumer's HTTP requests, once it exists.
+    pub request_corrections: Option<TopicName>,
     /// In a cluster of several shards: where the lanes of each source begin, and when it became a source.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub starts: BTreeMap<TopicName, (StartPosition, Timestamp)>,
@@ -230,8 +236,8 @@ impl FormerInputs {
         self.extend(settings.on.iter().chain(tables));
     }
 
-    /// Adds the topics whose data the corrections of a consumer's version have, beyond those of its state. HTTP
-    /// requests count as data of the dead-letter topic, which has the failed ones.
+    /// Adds the topics whose data the request corrections of a consumer's version may have, beyond those of its state.
+    /// The requests count as data of the dead-letter topic, which has the failed ones.
     pub fn add_revealed(&mut self, settings: &DeploymentSpec, active: &DeploymentSpec) {
         let Some(consumer) = settings.consumer() else { return };
         let requests = settings.dlq().filter(|_| !consumer.http.is_empty());
@@ -270,7 +276,7 @@ impl DeploymentRecord {
             had_session: false,
             former_inputs: FormerInputs::default(),
             revealed: FormerInputs::default(),
-            corrections: None,
+            request_corrections: None,
             starts: BTreeMap::new(),
         }
     }

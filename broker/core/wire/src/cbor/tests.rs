@@ -108,6 +108,7 @@ fn topic() -> TopicDescription {
         kafka_settings: Default::default(),
         labels: Default::default(),
         exchange: None,
+        corrections: 0,
     }
 }
 
@@ -149,6 +150,7 @@ fn deployment() -> DeploymentDescription {
         open_dead_letters: 6,
         requests: Some(crate::RequestsDescription { waiting: 3, ..Default::default() }),
         owner: None,
+        stale_sources: ["orders".parse().unwrap()].into(),
     }
 }
 
@@ -584,9 +586,15 @@ fn stream_messages_round_trip() {
             filter,
             credit: 1 << 20,
             topic_id: Some(3),
+            corrected: None,
         });
     }
-    round_trip(SubscribeOpened { start: Offset(1), end: Offset(2), topic_id: None });
+    round_trip(SubscribeOpened {
+        start: Offset(1),
+        end: Offset(2),
+        topic_id: None,
+        snapshot: None,
+    });
     round_trip(Upload::for_module(u64::MAX));
     let partition = 3;
     let offset = Offset(42);

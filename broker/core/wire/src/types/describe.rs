@@ -48,6 +48,9 @@ pub struct TopicDescription {
     pub webhook_key: Option<logmill_model::Pointer>,
     /// The project and environment that created it, if any.
     pub owner: Option<Owner>,
+    /// The number of corrections that repairs have written for its records; absent if 0.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub corrections: u64,
 }
 
 /// A partition of a topic.
@@ -140,6 +143,9 @@ pub struct DeploymentDescription {
     /// Number of open records in its dead-letter topic. In a shared topic only its own count, and
     /// those that the broker has not indexed yet.
     pub open_dead_letters: u64,
+    /// The sources of a consumer whose records a repair has corrected after the consumer read them; absent if there are none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stale_sources: BTreeSet<TopicName>,
     /// The number of open sessions of a queue; absent if 0.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub sessions: u64,

@@ -14,6 +14,7 @@ impl TopicDescription {
             }
             return;
         }
+        self.corrections += part.corrections;
         if part.shards.len() > self.shards.len() {
             self.shards.clone_from(&part.shards);
         }
@@ -57,6 +58,7 @@ impl DeploymentDescription {
         self.stream_lanes.sort_by_key(|lane| lane.lane);
         self.counts.add(&part.counts);
         self.open_dead_letters += part.open_dead_letters;
+        self.stale_sources.extend(part.stale_sources.iter().cloned());
         if let Some(more) = &part.requests {
             self.requests.get_or_insert_default().add(more);
         }

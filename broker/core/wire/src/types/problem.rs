@@ -51,6 +51,8 @@ named_enum! {
         /// The watermark of a stream module cannot move, so its event-time timers do not fire. Or records
         /// cannot be forwarded to their shard, or an open transaction blocks readers.
         Stalled = "stalled",
+        /// A repair has corrected the input of a module, which has not been repaired since.
+        Stale = "stale",
         /// Records could not be handled.
         DeadLetters = "dead letters",
         /// A lane or a replay is waiting, and will resume automatically.
@@ -181,6 +183,20 @@ impl BrokerStatus {
     }
 }
 
+impl DeploymentDescription {
+    /// Explains that its [sources](Self::stale_sources) have been corrected, and what to do. `None` if none has.
+    pub fn stale_text(&self) -> Option<String> {
+        if self.stale_sources.is_empty() {
+            return None;
+        }
+        let topics = Vec::from_iter(self.stale_sources.iter().map(ToString::to_string)).join(", ");
+        Some(format!(
+            "its results lack the corrections of {topics}; repeat the `logmill replay --apply` that has corrected that input, or run `logmill replay {} --from POSITION --apply`",
+            self.name
+        ))
+    }
+}
+
 impl BudgetUsage {
     fn problem(&self) -> Problem {
         let Self { budget, holder, used_bytes, .. } = self;
@@ -290,6 +306,7 @@ impl DeploymentDescription {
         {
             problems.push(new(ProblemKind::NoWorker, self.no_worker()));
         }
+        problems.extend(self.stale_text().map(|text| new(ProblemKind::Stale, text)));
         problems.extend(self.failing_requests().map(|text| new(ProblemKind::Waiting, text)));
         problems.extend(self.dropping().map(|text| new(ProblemKind::Dropping, text)));
         problems

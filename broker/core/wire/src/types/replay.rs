@@ -2,6 +2,7 @@
 
 mod output;
 mod pairing;
+mod pipeline;
 mod repair;
 mod samples;
 mod text;
@@ -23,6 +24,7 @@ use crate::{Decision, DeployRequest, TracedVerdict};
 
 pub use output::ReplayOutput;
 pub use pairing::OutputPair;
+pub use pipeline::{PipelineStage, StageInput, StageObstacle};
 pub use repair::{
     Downstream, ReaderKind, RepairChoices, RepairCounts, RepairImpact, RepairRemainder,
     RepairSummary, SkipReason, SkippedRecords, StateDifference, StillFailing,
@@ -114,6 +116,18 @@ pub struct ReplayRequest {
     /// changes the result. The confirmation accepts the others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<RepairImpact>,
+    /// Whether each late record is handled where it would have been on time. Without it, only those are that the version's
+    /// grace covers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub admit_late: bool,
+    /// Whether a repair sends the safe HTTP calls that are new or have changed. They get today's answers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub refetch: bool,
+    /// Whether a repair only brings the deployment up to date with the corrections of its sources. It then starts at the
+    /// earliest one that the deployment lacks, and fails if the active version differs without them too. If the deployment's
+    /// last repair was incomplete, it also repeats the part of that one since `from`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_later_stage: bool,
     /// With `part_of`, the [readers](ReplayDescription::downstream) that the first part has found. Only its shard knows
     /// the consumer groups.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -137,6 +151,9 @@ impl ReplayRequest {
             compare: ReplayBaseline::default(),
             rate: None,
             accept: BTreeSet::new(),
+            admit_late: false,
+            refetch: false,
+            is_later_stage: false,
             downstream: BTreeSet::new(),
             part_of: None,
         }
@@ -225,7 +242,7 @@ pub struct ReplayDescription {
     /// The known readers of the deployment's outputs when the replay was started.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub downstream: BTreeSet<Downstream>,
-    /// The topics that a shadow replay writes to, or the corrections topic of a repair.
+    /// The topics that a shadow replay writes to, or those with the corrections of a repair.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<TopicName>,
     /// The shards of a spread replay whose parts this description lacks.
@@ -423,8 +440,11 @@ pub struct ReplayChange {
 /// An outcome without its outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayVerdict {
-    /// The outcome; None for a timer that has not fired.
+    /// The outcome; None for a timer that has not fired, and for an absent record.
     pub verdict: Option<TracedVerdict>,
+    /// Whether it is of a record that only one side has, because a correction adds or retracts it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_absent: bool,
     /// Why it became a dead letter, or was dropped without a call.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FailureReason>,
@@ -432,18 +452,24 @@ pub struct ReplayVerdict {
 
 impl ReplayVerdict {
     /// The outcome of a timer in the version that does not have it.
-    pub const NOT_FIRED: Self = Self { verdict: None, reason: None };
+    pub const NOT_FIRED: Self = Self { verdict: None, is_absent: false, reason: None };
+    /// The outcome of a record before a correction has added it, or after one has retracted it.
+    pub const ABSENT: Self = Self { verdict: None, is_absent: true, reason: None };
 }
 
 impl From<Decision> for ReplayVerdict {
     fn from(decision: Decision) -> Self {
-        Self { verdict: Some(decision.into()), reason: decision.reason() }
+        Self { verdict: Some(decision.into()), is_absent: false, reason: decision.reason() }
     }
 }
 
 impl fmt::Display for ReplayVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.verdict.map_or("not fired", |verdict| verdict.as_str()))?;
+        f.write_str(match self.verdict {
+            Some(verdict) => verdict.as_str(),
+            None if self.is_absent => "absent",
+            None => "not fired",
+        })?;
         self.reason.map_or(Ok(()), |reason| write!(f, " ({reason})"))
     }
 }

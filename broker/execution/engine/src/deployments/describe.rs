@@ -1,5 +1,6 @@
 //! Describes deployments and their lanes, and reads their logs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use logmill_catalog::Catalog;
@@ -153,6 +154,10 @@ impl Reports {
                 .settings
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
+            stale_sources: match record.world {
+                World::Consumer => self.db.stale_sources(record.id),
+                _ => BTreeSet::new(),
+            },
             sessions: running.as_ref().map_or(0, |running| running.sessions.count()),
             own_topics: own_topics(catalog, name),
             requests: self.describe_requests(record.id, running.as_deref(), format),

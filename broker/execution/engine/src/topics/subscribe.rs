@@ -1,11 +1,12 @@
 //! Subscriptions: read the durable records of one partition from a position on, optionally through a filter or an
-//! expression.
+//! expression. A corrected subscription reads a fixed part of the partition's [corrected view](logmill_history::corrected).
 //! **A subscription buffers nothing for a slow reader**: it reads only on request.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use logmill_history::corrected::{CorrectedPosition, CorrectedReader};
 use logmill_log::StoredBatch;
 use logmill_matching::{Expression, MatchInput};
 use logmill_model::limits::DETAIL_BYTES_MAX;
@@ -18,7 +19,7 @@ use logmill_runtime::modules::active_version::ActiveVersion;
 use logmill_runtime::modules::filter::Filter;
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::{Database, Isolation};
-use logmill_wire::Unevaluated;
+use logmill_wire::{CorrectedRead, CorrectedSnapshot, Unevaluated};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -39,6 +40,8 @@ pub struct Subscribe {
     pub from: StartPosition,
     /// Selects the records.
     pub filter: Option<RecordFilter>,
+    /// Set to read the corrected view.
+    pub corrected: Option<CorrectedRead>,
 }
 
 /// Some batches, and the position after them.
@@ -49,7 +52,7 @@ pub struct Chunk {
     pub batches: Vec<StoredBatch>,
     /// The records that were removed because the expression failed on them, by batch and in order.
     pub unevaluated: Vec<Unevaluated>,
-    /// The offset to continue at.
+    /// The offset to continue at. In a corrected subscription, it is zero until the end is reached.
     pub next: Offset,
     /// The [end](Subscription::end) of the subscription.
     pub end: Offset,
@@ -62,8 +65,20 @@ pub struct Subscription {
     topic: TopicName,
     partition: PartitionId,
     next: Offset,
+    /// The value of `next` before the last chunk.
+    previous: Offset,
+    corrected: Option<CorrectedCursor>,
     ends: watch::Receiver<Offset>,
     selector: Option<Selector>,
+}
+
+/// The progress of a corrected subscription.
+struct CorrectedCursor {
+    reader: CorrectedReader,
+    /// `None` at the end.
+    position: Option<CorrectedPosition>,
+    /// The position before the last chunk.
+    previous: Option<CorrectedPosition>,
 }
 
 /// Selects a subscription's records. Shared with the job that runs it, so that the subscription
@@ -81,10 +96,23 @@ impl Topics {
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::OffsetOutOfRange`],
     /// [`CatalogError::UnknownDeployment`], [`CatalogError::FilterUnusable`], [`CatalogError::BadExpression`].
     pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
-        let Subscribe { topic, partition, from, filter } = request;
+        let Subscribe { topic, partition, from, filter, corrected } = request;
         let db = Arc::clone(&self.db);
         let partition = db.partition(&topic, partition)?;
         let ends = db.views.watch(partition);
+        let mut cursor = None;
+        if let Some(read) = corrected {
+            let indexes = self.executor.reconciler.replays.correction_indexes();
+            let (reader, position) =
+                CorrectedReader::open(&db, indexes, (&topic, partition), from, read).await?;
+            cursor = Some(CorrectedCursor {
+                reader,
+                position: Some(position),
+                previous: Some(position),
+            });
+        }
+        // A corrected subscription has its own position.
+        let from = if cursor.is_some() { StartPosition::Earliest } else { from };
         let next = match db.position(partition, from).await {
             // Only markers and aborted records were removed from there on.
             Err(StateError::OffsetOutOfRange { asked, start, .. })
@@ -109,7 +137,17 @@ impl Topics {
             None => None,
         };
         let supervisor = Arc::clone(&self.supervisor);
-        Ok(Subscription { supervisor, db, topic, partition, next, ends, selector })
+        Ok(Subscription {
+            supervisor,
+            db,
+            topic,
+            partition,
+            next,
+            previous: next,
+            corrected: cursor,
+            ends,
+            selector,
+        })
     }
 }
 
@@ -117,19 +155,31 @@ impl Subscription {
     /// The offset of the next record.
     #[must_use]
     pub fn position(&self) -> Offset {
-        self.next
+        self.snapshot().map_or(self.next, |snapshot| snapshot.start)
+    }
+
+    /// What a client needs to resume a corrected subscription; `None` for any other.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<CorrectedSnapshot> {
+        self.corrected.as_ref().map(|cursor| cursor.reader.snapshot())
     }
 
     /// The durable end now, or the first offset of the oldest open transaction. It is never before the
     /// position, which may have been chosen behind that offset.
     #[must_use]
     pub fn end(&self) -> Offset {
-        self.db.views.stable_end(self.partition).max(self.next)
+        match self.corrected {
+            Some(_) => CorrectedRead::END,
+            None => self.db.views.stable_end(self.partition).max(self.next),
+        }
     }
 
-    /// Moves back to an earlier position of this subscription.
-    pub fn rewind(&mut self, to: Offset) {
-        self.next = to;
+    /// Moves back before the last chunk, so that it is read again.
+    pub fn rewind(&mut self) {
+        self.next = self.previous;
+        if let Some(cursor) = &mut self.corrected {
+            cursor.position = cursor.previous;
+        }
     }
 
     /// Returns the next batches, at least one and about `bytes_max` bytes. Waits at the durable end. A
@@ -139,30 +189,22 @@ impl Subscription {
     /// [`CatalogError::UnknownTopic`] if the topic was deleted; [`RuntimeError::FilterFailed`]; [`StateError::Log`] if the
     /// records cannot be read.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
+        if self.corrected.is_some() {
+            return Box::pin(self.next_corrected(bytes_max)).await;
+        }
         let next = self.next;
+        self.previous = next;
         self.ends
             .wait_for(|end| *end > next)
             .await
             .map_err(|_| CatalogError::UnknownTopic(self.topic.clone()))?;
-        // Open subscriptions follow their filter when it is paused, deleted or redeployed.
-        let active = match &self.selector {
-            Some(Selector::Module(name, _)) => Some(self.supervisor.filter_of(name, &self.topic)?),
-            _ => None,
-        };
+        let active = self.active_filter()?;
         let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
         let (mut batches, _permit) = self
             .db
             .read_limited(reads, Isolation::Committed, self.partition, next, bytes_max)
             .await?;
-        // Native clients know neither transactions nor watermarks.
-        for StoredBatch { envelope, .. } in &mut batches {
-            *envelope = Envelope {
-                producer: envelope.sequenced_by(),
-                transaction: None,
-                watermark: None,
-                ..*envelope
-            };
-        }
+        hide_internal_fields(&mut batches);
         let after = self.db.log.after_accepted(self.partition, next);
         if batches.is_empty() && after > next {
             self.next = after;
@@ -173,17 +215,60 @@ impl Subscription {
         let mut after = last.envelope.end_offset();
         let mut unevaluated = Vec::new();
         if let Some(selector) = self.selector.clone() {
-            (batches, unevaluated, after) = self.select(selector, active.as_ref(), batches).await?;
+            (batches, unevaluated, after) =
+                self.select(selector, active.as_ref(), batches, next).await?;
         }
         self.next = after;
         Ok(Chunk { batches, unevaluated, next: self.next, end: self.end() })
     }
 
+    async fn next_corrected(&mut self, bytes_max: usize) -> Result<Chunk, Error> {
+        let Some(CorrectedCursor { reader, position: Some(position), .. }) = &self.corrected else {
+            return std::future::pending().await;
+        };
+        let previous = Some(*position);
+        let (mut batches, mut after) = reader.read(*position, bytes_max).await?;
+        self.db.partition(&self.topic, self.partition.index)?;
+        hide_internal_fields(&mut batches);
+
+        let mut unevaluated = Vec::new();
+        if let Some(selector) = self.selector.clone()
+            && let Some(end) = batches.last().map(|last| last.envelope.end_offset())
+        {
+            let active = self.active_filter()?;
+            let scanned;
+            (batches, unevaluated, scanned) =
+                self.select(selector, active.as_ref(), batches, Offset::ZERO).await?;
+            if scanned != end {
+                after = Some(reader.position_after(Offset(scanned.0 - 1)).await?);
+            }
+        }
+
+        if let Some(cursor) = &mut self.corrected {
+            cursor.previous = previous;
+            cursor.position = after;
+        }
+        let next = if after.is_some() { Offset::ZERO } else { CorrectedRead::END };
+        Ok(Chunk { batches, unevaluated, next, end: CorrectedRead::END })
+    }
+
+    /// The current version of the filter. Open subscriptions follow it when it is paused, deleted or redeployed.
+    fn active_filter(&self) -> Result<Option<Arc<ActiveVersion>>, Error> {
+        match &self.selector {
+            Some(Selector::Module(name, _)) => {
+                Ok(Some(self.supervisor.filter_of(name, &self.topic)?))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Applies the selector to the records from the offset `from` on.
     async fn select(
         &self,
         selector: Selector,
         active: Option<&Arc<ActiveVersion>>,
         batches: Vec<StoredBatch>,
+        from: Offset,
     ) -> Result<(Vec<StoredBatch>, Vec<Unevaluated>, Offset), Error> {
         let (payer, active) = match &selector {
             Selector::Module(name, _) => (Some(name.clone()), active.cloned()),
@@ -191,7 +276,6 @@ impl Subscription {
         };
         let topic = self.topic.clone();
         let partition = self.partition.index;
-        let from = self.next;
         let job = move || match selector {
             Selector::Module(_, filter) => filter.lock().run(active, |filter| {
                 filter_batches(&batches, from, |stored, records, record, offset| {
@@ -217,11 +301,27 @@ impl Subscription {
     }
 }
 
+/// Native clients know neither transactions nor watermarks.
+fn hide_internal_fields(batches: &mut [StoredBatch]) {
+    for StoredBatch { envelope, .. } in batches {
+        *envelope = Envelope {
+            producer: envelope.sequenced_by(),
+            transaction: None,
+            watermark: None,
+            ..*envelope
+        };
+    }
+}
+
 /// Adds a record to those of its batch on which the expression failed.
 fn add_unevaluated(all: &mut Vec<Unevaluated>, stored: &StoredBatch, offset: Offset, error: &str) {
     let Envelope { base_offset, append_ts, .. } = stored.envelope;
     match all.last_mut() {
-        Some(last) if last.offsets.first() >= Some(&base_offset) => last.offsets.push(offset),
+        Some(last)
+            if last.offsets.first().is_some_and(|first| (base_offset..offset).contains(first)) =>
+        {
+            last.offsets.push(offset)
+        }
         _ => {
             let first_error = error[..error.floor_char_boundary(DETAIL_BYTES_MAX)].to_owned();
             all.push(Unevaluated { append_ts, offsets: vec![offset], first_error });

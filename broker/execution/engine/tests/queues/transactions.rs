@@ -117,6 +117,7 @@ async fn subscriptions_and_traces_have_no_uncommitted_records() {
             partition: 0,
             from,
             filter: None,
+            corrected: None,
         })
     };
     let mut subscription = subscribe(0).await.unwrap();

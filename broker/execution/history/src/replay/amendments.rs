@@ -6,10 +6,12 @@
 
 use itertools::Itertools as _;
 use logmill_model::{
-    CorrectionCause, PartitionId, ScheduleId, Timer, Timestamp, serialize_as_array,
+    CallResponse, CorrectionCause, LaneId, Offset, PartitionId, Place, ScheduleId, Timer,
+    Timestamp, serialize_as_array,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
-use logmill_state::internal::RecordWrite;
+use logmill_state::internal::{RecordPosition, RecordWrite};
+use logmill_state::seed::key_hash;
 use logmill_wire::{Decision, ReplayTimer};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +19,10 @@ use super::claims::ClaimOwner;
 use super::compare::{EffectiveOutcome, Outcome, timer_hash};
 use super::findings::ConflictKey;
 use super::history::RecordedCommit;
+use super::output_changes::{CorrectedOutputs, OutputCorrection};
 use super::outputs::RecordedOutput;
+use super::place::LanePlace;
+use super::refetch::CallKey;
 
 /// Identifies an outcome within a lane's history. Keys sort by the time of their commits.
 ///
@@ -30,6 +35,9 @@ pub(super) struct AmendmentKey([u64; 5]);
 impl AmendmentKey {
     const ATTEMPT: u64 = 0;
     const NEW_TIMER: u64 = 1;
+    /// The first part of the keys that belong to an inserted attempt, and so to no commit. The others are a hash of the
+    /// record's partition and of the lane's pass over it, the kind of outcome, the record's ID, and the hash of a new timer.
+    pub(super) const INSERTED: u64 = u64::MAX;
 
     /// The key of the attempt with this index in a commit.
     pub(super) fn for_attempt(commit: &RecordedCommit, index: usize) -> Self {
@@ -42,20 +50,42 @@ impl AmendmentKey {
         Self([time, hash, kind, index as u64, timer_hash(timer)])
     }
 
+    /// The key of an inserted attempt at a record. `pass_ts` is when the lane began to read its partition, or was last reset.
+    pub(super) fn for_addition(record: RecordPosition, pass_ts: Timestamp) -> Self {
+        let pass = [record.partition.topic.0, record.partition.index.into(), pass_ts.0];
+        Self([Self::INSERTED, hash_of(pass), Self::ATTEMPT, record.offset.0, 0])
+    }
+
+    /// The key of a timer that the lane has not fired, and that fires before the inserted attempt with this key.
+    pub(super) fn for_new_timer_before(self, timer: &Timer) -> Self {
+        let [inserted, pass, _, id, _] = self.0;
+        Self([inserted, pass, Self::NEW_TIMER, id, timer_hash(timer)])
+    }
+
+    /// A number that no outcome of any other lane or deployment has.
+    pub(super) fn identity(&self, lane: LaneId) -> u64 {
+        let LaneId { deployment, source } = lane;
+        hash_of([deployment.0, source.topic.0, source.index.into(), hash_of(self.0)])
+    }
+
     /// The first parts of the keys of all new timers in a commit.
     pub(super) fn new_timers_prefix(commit: &RecordedCommit) -> [u64; 3] {
         [commit.decisions.time.0, commit.hash, Self::NEW_TIMER]
     }
 
-    /// The time that the module saw in the commit.
-    pub(super) fn commit_time(&self) -> Timestamp {
-        Timestamp(self.0[0])
+    /// The time that the module saw in the commit; `None` for a key that belongs to an inserted attempt.
+    pub(super) fn commit_time(&self) -> Option<Timestamp> {
+        (self.0[0] != Self::INSERTED).then_some(Timestamp(self.0[0]))
     }
 
-    /// The key for a [`SpillMap`](super::spill::SpillMap).
+    /// The key for a [`SpillMap`](crate::spill::SpillMap).
     pub(super) fn parts(&self) -> &[u64] {
         &self.0
     }
+}
+
+fn hash_of<const N: usize>(numbers: [u64; N]) -> u64 {
+    key_hash(Some(numbers.map(u64::to_be_bytes).as_flattened()), Offset::ZERO)
 }
 
 /// An item in a repair's pages of amendments. A [`PartitionId`] is the source of a lane.
@@ -69,6 +99,10 @@ pub(super) enum RepairEntry {
     Request(Box<RecordWrite>),
     /// A retracted request that may have arrived: its key, and a description.
     MayHaveArrived(ConflictKey, String),
+    /// A late record that the repair has inserted, and that later replays insert too.
+    Admitted(PartitionId, RecordPosition),
+    /// The response to a safe call that the repair has sent.
+    Response(CallKey, Box<CallResponse>),
 }
 
 /// The new outcome of a record or timer.
@@ -89,35 +123,47 @@ pub(super) struct Amendment {
     pub was_processed_again: bool,
     /// Whether the module got the value of an edited dead letter.
     pub is_edited: bool,
-    /// The previous outputs that the new outcome lacks.
-    pub retracted: Vec<RecordedOutput>,
-    /// The previous outputs that the new outcome has too.
-    pub kept: Vec<RecordedOutput>,
-    /// The outputs that only the new outcome has.
-    pub added: Vec<RecordWrite>,
-    /// The IDs that the delayed outputs in `added` get if they are scheduled, in the same order.
+    /// Where it takes effect, unless that is its last recorded attempt.
+    pub place: Option<LanePlace>,
+    /// Its outputs in the corrected views of their topics.
+    pub outputs: CorrectedOutputs,
+    /// The corrections that lead to those.
+    pub corrections: Vec<OutputCorrection>,
+    /// How its other outputs change: its requests, delayed outputs and last values.
+    pub others: OutputsDiff,
+    /// The IDs that the delayed outputs that it adds get if they are scheduled, in the same order.
     pub schedule_ids: Vec<ScheduleId>,
     /// Set if the new outcome is a dead letter.
     pub dead_letter: Option<Box<RecordWrite>>,
 }
 
 serialize_as_array!(Amendment [
-    key, cause, partition, new_timer, replaced, outcome, had_requests, was_processed_again, is_edited, retracted, kept, added,
+    key, cause, partition, new_timer, replaced, outcome, had_requests, was_processed_again, is_edited, place, outputs, corrections, others,
     schedule_ids, dead_letter
 ]);
 
+impl Amendment {
+    /// Whether it is of a timer that neither the lane nor an earlier repair has fired.
+    pub(super) fn is_of_new_timer(&self) -> bool {
+        self.new_timer.is_some() && self.replaced.is_none()
+    }
+}
+
 impl From<Amendment> for EffectiveOutcome {
     fn from(amendment: Amendment) -> Self {
-        let Amendment { outcome, had_requests, kept, added, schedule_ids, .. } = amendment;
+        let Amendment { outcome, had_requests, place, outputs, others, schedule_ids, .. } =
+            amendment;
+        let OutputsDiff { kept, added, .. } = others;
         let had_requests = had_requests || added.iter().any(RecordWrite::is_request);
 
         let mut schedule_ids = schedule_ids.into_iter();
-        let mut outputs = kept;
+        let CorrectedOutputs { current: mut outputs, retracted } = outputs;
+        outputs.extend(kept);
         for write in added {
             let schedule_id = write.deliver_at.and_then(|_| schedule_ids.next());
             outputs.push(RecordedOutput { schedule_id, ..write.into() });
         }
-        Self { outcome, had_requests, corrected: Some(outputs) }
+        Self { outcome, had_requests, corrected: Some(outputs), retracted, place }
     }
 }
 
@@ -131,6 +177,12 @@ impl From<RecordWrite> for RecordedOutput {
             deliver_at: write.deliver_at,
             is_duplicate: false,
             schedule_id: None,
+            partition: 0,
+            id: None,
+            appended_ts: None,
+            place: Place::Original,
+            time: Timestamp::ZERO,
+            hops: write.hops,
         }
     }
 }
@@ -140,18 +192,26 @@ pub(super) fn output_hash(write: &RecordWrite) -> u32 {
     OutputsHash::default().add(write)
 }
 
-/// How the outputs of a record or timer change.
+/// How the requests, delayed outputs and last values of a record or timer change.
 #[derive(Default)]
 pub(super) struct OutputsDiff {
+    /// The previous outputs that the new outcome has too.
     pub(super) kept: Vec<RecordedOutput>,
+    /// The previous outputs that the new outcome lacks.
     pub(super) retracted: Vec<RecordedOutput>,
+    /// The outputs that only the new outcome has.
     pub(super) added: Vec<RecordWrite>,
 }
+
+serialize_as_array!(OutputsDiff [kept, retracted, added]);
 
 impl OutputsDiff {
     /// Compares outputs as multisets of their hashes, so their order does not matter. An old output that a dedupe window
     /// has dropped is never retracted, since no reader has seen it.
-    pub(super) fn new(old: Vec<RecordedOutput>, new: &[RecordWrite]) -> Self {
+    pub(super) fn new<'a>(
+        old: Vec<RecordedOutput>,
+        new: impl IntoIterator<Item = &'a RecordWrite>,
+    ) -> Self {
         let mut unmatched = old.iter().counts_by(|output| output.hash);
         let mut take_unmatched = |hash: u32| match unmatched.get_mut(&hash) {
             Some(count) if *count > 0 => {
@@ -181,7 +241,7 @@ impl OutputsDiff {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use logmill_model::{Offset, Record, TopicId};
+    use logmill_model::{Record, TopicId};
 
     use super::*;
 
@@ -210,9 +270,10 @@ pub(super) mod tests {
             had_requests: false,
             was_processed_again: false,
             is_edited: false,
-            retracted: diff.retracted,
-            kept: diff.kept,
-            added: diff.added,
+            place: None,
+            outputs: CorrectedOutputs::default(),
+            corrections: Vec::new(),
+            others: diff,
             schedule_ids: Vec::new(),
             dead_letter: None,
         }

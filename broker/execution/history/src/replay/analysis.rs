@@ -5,17 +5,23 @@
 //!
 //! - The [`Window`]: the attempts from the first to the last one in the replay's range.
 //! - The [`FailureHistory`] of each record that became a dead letter.
+//! - The [late records](late) that the replay admits.
 //! - The amendments of earlier repairs, which replace recorded outcomes.
 
 mod failures;
+mod late;
 mod settings;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::iter::once;
 use std::ops::Range;
+use std::sync::Arc;
 
 use logmill_catalog::Catalog;
-use logmill_model::{Csn, DeadLetter, FailureReason, Offset, PartitionId, StreamSpec, Timestamp};
+use logmill_model::{
+    CallResponse, Clocks, Correction, Csn, DeadLetter, EventTime, FailureReason, Offset,
+    PartitionId, StreamSpec, Timestamp,
+};
 use logmill_state::database::Database;
 use logmill_state::internal::{
     RecordPosition, RecordedAttempt, ReplayInput, ReplayLane, ReplayRange,
@@ -25,15 +31,23 @@ use logmill_wire::Decision;
 
 use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry};
-use super::history::{HistoryReader, RecordedCommit, is_dead_letter, takes_effect};
+use super::calls::RecordedHistories;
+use super::history::{HistoryReader, RecordedCommit, StoredRecord, is_dead_letter, takes_effect};
+use super::inputs::{CorrectedInputs, CorrectionLookup, Corrections};
 use super::job::Job;
 use super::pages::read_page;
-use super::spill::{SpillMap, key_of};
+use super::place::LanePlace;
+use super::plan::has_state;
+use super::refetch::{Responses, call_key};
 use super::version::Version;
 use crate::Error;
+use crate::corrected::InsertionKey;
+use crate::spill::{SpillMap, key_of};
 use failures::Settlement;
+use late::LateRecords;
 
 pub(super) use failures::{FailureHistory, LatestDeadLetter};
+pub(super) use late::LateRecord;
 
 /// The place of an attempt in a lane's history. Later attempts compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +61,13 @@ pub(super) struct AttemptPoint {
 pub(super) struct Analysis {
     /// By the lane's source, which is the timers partition for a stream module.
     pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
+    pub(super) inputs: Arc<CorrectedInputs>,
+    /// Whether it has yet to advance for the first time. Only then does it open windows by time and look for late records, since
+    /// a later round cannot insert anything into the history that is already replayed.
+    is_first_round: bool,
+    has_other_versions: bool,
+    /// The first commit of any lane that it has read.
+    first_commit: Option<Csn>,
     /// The last commit that was analyzed.
     pub(super) end: Csn,
     /// The number of redriven records and timers that have had a final outcome up to `end`.
@@ -59,6 +80,8 @@ pub(super) struct Analysis {
     /// In a repair, the error for the last commit that was made without a setting of the active version.
     settings_conflict: Option<Error>,
     history: HistoryReader,
+    /// For each replayed version, the responses that it gets besides those of the attempt that it repeats.
+    responses: Vec<Arc<Responses>>,
     /// The partitions that may have dead letters of the deployment, each with the next offset to read there. That is
     /// `None` before the first read.
     dead_letter_partitions: BTreeMap<PartitionId, Option<Offset>>,
@@ -69,6 +92,17 @@ pub(super) struct Analysis {
 /// What a replay knows about one lane.
 pub(super) struct LaneAnalysis {
     pub(super) plan: ReplayLane,
+    pub(super) inputs: Arc<CorrectedInputs>,
+    pub(super) late: LateRecords,
+    corrections: CorrectionLookup,
+    /// Set from the first moved or late record with HTTP calls on.
+    call_histories: Option<RecordedHistories>,
+    /// The place after the last attempt that was analyzed.
+    place: LanePlace,
+    /// A stream lane's clocks and the start of its history when the analysis began.
+    initial_clocks: Option<(Clocks, Timestamp)>,
+    /// The records that have left the lane without a final outcome, through a reset. Only for a lane that begins by time.
+    abandoned: HashSet<RecordPosition>,
     /// `None` if the lane has made no attempt in the planned ranges.
     pub(super) window: Option<Window>,
     /// For each input of the plan, the lowest offset in its range that had an attempt.
@@ -103,38 +137,71 @@ pub(super) struct Window {
     pub(super) decisions_offset: Offset,
     /// The time of the first commit.
     pub(super) start_ts: Timestamp,
-    /// Whether the lane had state before the first commit.
+    /// The commit before which the lane had the state that the replay begins with, and its time. That is the first commit,
+    /// unless the swap of a repair precedes it within the window.
+    pub(super) state_before: (Csn, Timestamp),
+    /// Whether the lane had state then.
     pub(super) had_state: bool,
+    /// The place before the first commit.
+    pub(super) place: LanePlace,
+    /// A stream lane's clocks before the first commit.
+    pub(super) clocks: Option<Clocks>,
+    /// No attempt of the window is part of this commit or an earlier one.
+    pub(super) previous_commit: Csn,
+    /// For each source, the first record that has had its first attempt in the window.
+    first_attempted: BTreeMap<PartitionId, Offset>,
 }
 
 impl Window {
-    /// An empty window before the attempt with this index in a commit.
-    fn new(commit: &RecordedCommit, index: usize) -> Self {
+    /// An empty window before the attempt with this index in a commit. `place` is the one before the commit.
+    fn new(commit: &RecordedCommit, index: usize, place: LanePlace) -> Self {
         let point = AttemptPoint { csn: commit.csn, index };
         Self {
             start: point,
             end: point,
             decisions_offset: commit.offset,
             start_ts: commit.append_ts,
+            state_before: (commit.csn, commit.append_ts),
             had_state: commit.decisions.had_state,
+            place,
+            clocks: commit.decisions.stream.as_ref().map(|stream| stream.start),
+            previous_commit: Csn::ZERO,
+            first_attempted: BTreeMap::new(),
         }
+    }
+
+    /// The first record of a source that has had its first attempt in the window.
+    pub(super) fn first_attempted(&self, source: PartitionId) -> Option<Offset> {
+        self.first_attempted.get(&source).copied()
     }
 }
 
 impl Analysis {
     /// Reads the earlier repairs, but no decision yet. Also returns the replayed version and then any baseline, which
-    /// know the idempotency keys that those repairs have claimed.
-    pub(super) fn new(job: &Job) -> Result<(Self, Vec<Version>)> {
+    /// know the idempotency keys that those repairs have claimed, and the responses that they have fetched.
+    pub(super) fn new(job: &Job, corrections: Corrections) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
         let since = record.order.since;
+        let inputs = Arc::new(CorrectedInputs::load(job, corrections)?);
+        // A later stage first checks that it does not differ without its new corrections. That must send nothing.
+        let is_check = record.options.is_later_stage && corrections == Corrections::Applied;
         let mut versions = Vec::new();
         for version in once(&record.version).chain(&record.baseline) {
-            versions.push(Version::new(job, version, since)?);
+            versions.push(Version::new(
+                job,
+                version,
+                &inputs,
+                record.options.refetch && !is_check,
+            )?);
+        }
+        if job.is_repair() && !is_check && !record.version.version.settings.http().hosts.is_empty()
+        {
+            versions[0].responses.load_uncommitted(job)?;
         }
 
         let mut lanes = BTreeMap::new();
         for plan in &record.order.lanes {
-            lanes.insert(plan.source, LaneAnalysis::new(job, plan));
+            lanes.insert(plan.source, LaneAnalysis::new(job, plan, &inputs));
         }
 
         // An edit appends a dead letter without a decision, so it can be in any partition of the topic.
@@ -146,12 +213,17 @@ impl Analysis {
         let history = HistoryReader::since(job, since)?;
         let analysis = Self {
             lanes,
+            inputs,
+            is_first_round: true,
+            has_other_versions: false,
+            first_commit: None,
             end: Csn::ZERO,
             redrives: 0,
             arrived_requests: SpillMap::new(db),
             is_from_beginning: job.is_repair() && !may_have_attempts_before(job, since)?,
             settings_conflict: None,
             history,
+            responses: versions.iter().map(|version| Arc::clone(&version.responses)).collect(),
             dead_letter_partitions: partitions.map(|partition| (partition, None)).collect(),
             initial_statuses: DeadLetterIndex::clone(&db.views.dead_letters()),
         };
@@ -181,6 +253,15 @@ impl Analysis {
             }
         }
 
+        if std::mem::take(&mut self.is_first_round) {
+            let previous_commit = self.first_commit.map_or(end, |first| Csn(first.0 - 1));
+            for lane in self.lanes.values_mut().filter(|lane| lane.plan.begins_at.is_some()) {
+                if reads_all {
+                    lane.begin_without_commit(job, end, self.history.next_offset());
+                }
+                lane.prepare_insertions(job, previous_commit)?;
+            }
+        }
         if reads_all {
             for window in self.lanes.values_mut().filter_map(|lane| lane.window.as_mut()) {
                 window.end = AttemptPoint { csn: end, index: usize::MAX };
@@ -193,16 +274,25 @@ impl Analysis {
     }
 
     fn add_commit(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
+        self.first_commit.get_or_insert(commit.csn);
         let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else {
             // This lane has no record in the range.
             self.is_from_beginning &= commit.append_ts >= job.record.created_ts
                 || commit.decisions.attempts().next().is_none();
             return Ok(());
         };
+        lane.place = lane.place.advanced_to(commit.append_ts);
         lane.begin_at_restart_point(commit);
+        lane.begin_by_time(commit);
+        if self.is_first_round {
+            lane.find_late_records(job, commit, &mut self.history)?;
+            lane.keep_responses(job, commit, &self.responses)?;
+        }
 
         let mut has_attempt_in_window = false;
+        let mut attempts = 0;
         for (index, attempt) in commit.decisions.attempts().enumerate() {
+            attempts += 1;
             lane.add_attempt(commit, index, &attempt)?;
             has_attempt_in_window |= lane.window.is_some();
             self.is_from_beginning &=
@@ -218,6 +308,10 @@ impl Analysis {
                 }
             }
         }
+
+        lane.place.attempts += attempts;
+        self.has_other_versions |=
+            lane.window.is_some() && commit.decisions.version != job.record.version.number;
 
         if has_attempt_in_window
             && job.is_repair()
@@ -266,6 +360,11 @@ impl Analysis {
         Ok(())
     }
 
+    /// Whether a lane has made a commit in its window with another version than the replayed one.
+    pub(super) fn has_other_versions(&self) -> bool {
+        self.has_other_versions
+    }
+
     /// Whether a dead letter was redriven, edited or purged since the analysis began.
     pub(super) fn has_new_marks(&self, db: &Database) -> bool {
         let current = db.views.dead_letters();
@@ -302,7 +401,8 @@ impl Analysis {
             RepairEntry::Outcome(lane, mut amendment) => {
                 if let Some(lane) = self.lanes.get(&lane) {
                     // Retracted outputs are no part of the amended outcome, and may be large.
-                    amendment.retracted.clear();
+                    amendment.others.retracted.clear();
+                    amendment.corrections.clear();
                     lane.amendments.insert(amendment.key.parts(), &amendment)?;
                 }
             }
@@ -313,6 +413,16 @@ impl Analysis {
             }
             RepairEntry::MayHaveArrived(conflict_key, request) => {
                 self.arrived_requests.insert(&conflict_key, &request)?;
+            }
+            RepairEntry::Admitted(lane, record) => {
+                if let Some(lane) = self.lanes.get(&lane) {
+                    lane.late.add_earlier(record)?;
+                }
+            }
+            RepairEntry::Response(key, response) => {
+                for version in versions {
+                    version.responses.add_committed(key, CallResponse::clone(&response))?;
+                }
             }
             RepairEntry::Request(_) => {}
         }
@@ -345,17 +455,21 @@ fn settings_conflict(job: &Job, commit: &RecordedCommit) -> Option<String> {
     if commit.decisions.version == active.number {
         return None;
     }
-    let active = active.version.settings.stream()?;
+    settings::conflict(active.version.settings.stream()?, &recorded_stream_settings(job, commit)?)
+}
+
+/// The settings with which a stream module's lane has made a commit.
+fn recorded_stream_settings(job: &Job, commit: &RecordedCommit) -> Option<StreamSpec> {
     let catalog = job.db.views.catalog();
     if let Some(version) = catalog.version(&job.record.name, commit.decisions.version) {
-        return settings::conflict(active, version.settings.stream()?);
+        return version.settings.stream().cloned();
     }
 
     // The version was removed. The commit names its tables, and the oldest stored version is closest to the rest.
     let (_, oldest) = catalog.stored_versions(&job.record.name).next()?;
     let tables =
         commit.decisions.stream.as_ref()?.tables.iter().map(|(name, _)| name.clone()).collect();
-    settings::conflict(active, &StreamSpec { tables, ..oldest.settings.stream()?.clone() })
+    Some(StreamSpec { tables, ..oldest.settings.stream()?.clone() })
 }
 
 /// The lane and the position of the record that a dead letter stands for. `None` if another deployment wrote the dead
@@ -385,8 +499,15 @@ fn failed_record(
 }
 
 impl LaneAnalysis {
-    fn new(job: &Job, plan: &ReplayLane) -> Self {
+    fn new(job: &Job, plan: &ReplayLane, inputs: &Arc<CorrectedInputs>) -> Self {
         let db = &job.db;
+        let stream = job.record.version.version.settings.stream();
+        let grace_ms = stream.map_or(0, |stream| stream.grace_ms);
+        let cursor = if stream.is_some() { db.views.cursor(job.lane(plan.source)) } else { None };
+        let initial_clocks = cursor.map(|cursor| {
+            let clocks = cursor.record.stream.as_ref().map(|progress| progress.clocks);
+            (clocks.unwrap_or_default(), cursor.record.history_ts())
+        });
         let replays = db.views.replays();
         let repaired =
             replays.repairs_of(job.record.deployment).flat_map(|(_, repair)| &repair.ranges);
@@ -394,6 +515,13 @@ impl LaneAnalysis {
             |range: &&ReplayRange| plan.inputs.iter().any(|input| input.source == range.source);
         Self {
             plan: plan.clone(),
+            inputs: Arc::clone(inputs),
+            late: LateRecords::new(db, grace_ms, job.record.options.admit_late),
+            corrections: CorrectionLookup::new(Arc::clone(inputs)),
+            call_histories: None,
+            place: LanePlace::default(),
+            initial_clocks,
+            abandoned: HashSet::new(),
             window: None,
             lowest: vec![None; plan.inputs.len()],
             reached: BTreeMap::new(),
@@ -417,9 +545,223 @@ impl LaneAnalysis {
     fn begin_at_restart_point(&mut self, commit: &RecordedCommit) {
         let Some(point) = &self.plan.restart else { return };
         if self.window.is_none() && point.commit_hash == commit.hash {
-            self.window = Some(Window::new(commit, 0));
+            self.window = Some(Window::new(commit, 0, self.place));
             self.is_at_restart_point = true;
         }
+    }
+
+    /// Opens the window with a commit if that is the first one since the time at which the plan begins.
+    fn begin_by_time(&mut self, commit: &RecordedCommit) {
+        let has_begun = self.plan.begins_at.is_some_and(|time| commit.append_ts >= time);
+        if has_begun && self.window.is_none() && self.plan.restart.is_none() {
+            self.window = Some(Window::new(commit, 0, self.place));
+        }
+    }
+
+    /// Opens the window of a lane that has made no commit up to the commit `end`, since records may be added to it all the same.
+    fn begin_without_commit(&mut self, job: &Job, end: Csn, decisions_offset: Offset) {
+        let has_insertions = |input: &ReplayInput| {
+            self.inputs.of(input.source).is_some_and(|input| input.index.has_insertions())
+        };
+        if self.window.is_some()
+            || !(job.is_repair() || self.plan.inputs.iter().any(has_insertions))
+        {
+            return;
+        }
+        if let Some((clocks, history_ts)) = self.initial_clocks {
+            self.late.begin_without_commit(history_ts, clocks.watermark);
+        }
+        let start = AttemptPoint { csn: end.next(), index: 0 };
+        let start_ts = job.db.clock.now();
+        self.window = Some(Window {
+            start,
+            end: start,
+            decisions_offset,
+            start_ts,
+            state_before: (start.csn, start_ts),
+            had_state: has_state(
+                &job.db,
+                job.record.deployment,
+                &job.record.version.version.settings,
+            ),
+            place: self.place,
+            clocks: self.initial_clocks.map(|(clocks, _)| clocks),
+            previous_commit: Csn::ZERO,
+            first_attempted: BTreeMap::new(),
+        });
+    }
+
+    /// Completes the analysis of a lane that begins by time, after its first round.
+    fn prepare_insertions(&mut self, job: &Job, previous_commit: Csn) -> Result<()> {
+        let Some(window) = &mut self.window else { return Ok(()) };
+        self.call_histories = None;
+        window.previous_commit = previous_commit;
+        if self.plan.restart.is_none()
+            && let Some(swap) = first_swap_before(job, &self.plan, window)?
+        {
+            window.state_before = window.state_before.min(swap);
+            window.had_state = true;
+        }
+
+        for &record in self.parked.keys() {
+            let cursor = job.db.views.cursor(job.lane(record.partition));
+            if cursor.is_none_or(|it| {
+                it.record.resets > 0 && it.parked_records.get(record.offset).is_none()
+            }) {
+                self.abandoned.insert(record);
+            }
+        }
+        self.admit_late_additions(job)
+    }
+
+    /// Lets the added records be inserted before the watermark passes them, if they are admitted and their place is later.
+    fn admit_late_additions(&mut self, job: &Job) -> Result<()> {
+        let (Some(event_time), Some(begins_at)) = (event_time_of(job), self.plan.begins_at) else {
+            return Ok(());
+        };
+        if !self.late.admits_any_regardless_of_grace() {
+            return Ok(());
+        }
+        let inputs = Arc::clone(&self.inputs);
+        for partition in Vec::from_iter(self.plan.inputs.iter().map(|input| input.source)) {
+            for insertion in
+                inputs.of(partition).into_iter().flat_map(|input| input.index.insertions())
+            {
+                let (key, record) = insertion?;
+                let position = RecordPosition { partition, offset: record.id };
+                if Correction::is_added_id(record.id)
+                    && record.time >= begins_at
+                    && self.would_have_read(partition, key, record.time)
+                    && self.late.admits_regardless_of_grace(position)?
+                    && let Some(Ok(Some(event_ts))) =
+                        record.content().map(|it| event_time.extract(&it))
+                {
+                    self.late.admit(position, event_ts)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes the records of a commit in the window that were late and are admitted.
+    fn find_late_records(
+        &mut self,
+        job: &Job,
+        commit: &RecordedCommit,
+        history: &mut HistoryReader,
+    ) -> Result<()> {
+        let (Some(event_time), Some(stream)) = (event_time_of(job), &commit.decisions.stream)
+        else {
+            return Ok(());
+        };
+        if self.window.is_none() || self.plan.begins_at.is_none() {
+            return Ok(());
+        }
+        let grace_ms =
+            recorded_stream_settings(job, commit).map_or(u64::MAX, |recorded| recorded.grace_ms);
+        self.late.begin_commit(
+            &job.db,
+            commit.decisions.history_ts,
+            stream.start.watermark,
+            grace_ms,
+        );
+
+        for attempt in commit.decisions.attempts() {
+            let watermark = attempt.clocks.unwrap_or_default().watermark;
+            self.late.note_watermark(watermark, grace_ms);
+            if commit.is_timer(&attempt) || !is_first_attempt(&attempt) {
+                continue;
+            }
+            let corrected = self.corrections.get(attempt.position)?;
+            if corrected.is_none() && !self.late.needs_event_time(attempt.position, watermark)? {
+                continue;
+            }
+
+            let time_of =
+                |stored: Option<StoredRecord>| event_time.extract(&stored?.record).ok()?;
+            let mut event_ts = time_of(history.record(attempt.position)?);
+            if let Some(corrected) = corrected {
+                let recorded_ts = std::mem::replace(
+                    &mut event_ts,
+                    time_of(StoredRecord::from_corrected(&corrected)),
+                );
+                // The watermark of an earlier stage does not depend on the records that it writes.
+                if let Some(recorded_ts) = recorded_ts
+                    && event_ts < Some(recorded_ts)
+                    && *event_time != EventTime::Upstream
+                {
+                    self.late.note_wrong_event_time(recorded_ts, grace_ms);
+                }
+            }
+            if let Some(event_ts) = event_ts {
+                self.late.add_record(attempt.position, event_ts, watermark)?;
+            }
+        }
+        self.late.note_watermark(stream.swept.unwrap_or(stream.settled).watermark, grace_ms);
+        Ok(())
+    }
+
+    /// Keeps the responses to the safe calls that a commit's moved and late records have made. Their inserted attempts precede
+    /// the recorded ones, and must not send the same calls again.
+    fn keep_responses(
+        &mut self,
+        job: &Job,
+        commit: &RecordedCommit,
+        versions: &[Arc<Responses>],
+    ) -> Result<()> {
+        if commit.decisions.calls.is_empty()
+            || self.window.is_none()
+            || self.plan.begins_at.is_none()
+        {
+            return Ok(());
+        }
+        for attempt in commit.decisions.attempts() {
+            let record = attempt.position;
+            if attempt.calls.is_none() || attempt.decision.runs_again() {
+                continue;
+            }
+            let has_moved =
+                self.corrections.get(record)?.is_some_and(|it| it.insertion().is_some());
+            if !has_moved && !self.late.is_admitted(record)? {
+                continue;
+            }
+
+            let histories = match &mut self.call_histories {
+                Some(histories) => histories,
+                None => self.call_histories.insert(RecordedHistories::before(job, commit)?),
+            };
+            histories.advance(job, commit)?;
+            for (call, response) in histories.safe_responses(record)? {
+                for responses in versions {
+                    responses.add_committed(call_key(None, record, &call), response.clone())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the lane would have read a record that is inserted at this place and time. It has skipped those before its start.
+    pub(super) fn would_have_read(
+        &self,
+        source: PartitionId,
+        key: InsertionKey,
+        time: Timestamp,
+    ) -> bool {
+        let Some(input) = self.inputs.of(source) else { return false };
+        let start = input.progress.start;
+        key.before() > start
+            || start == Offset::ZERO
+            || (key.before() == start && time >= input.progress.reads_since)
+    }
+
+    /// Whether a record has left the lane while it awaited a retry.
+    pub(super) fn is_abandoned(&self, record: RecordPosition) -> bool {
+        self.abandoned.contains(&record)
+    }
+
+    /// The latest failure history of a record, if it has ever been a dead letter.
+    pub(super) fn last_failure(&self, record: RecordPosition) -> Result<Option<FailureHistory>> {
+        Ok(self.failures.get(&key_of(record))?.and_then(|mut all| all.pop()))
     }
 
     /// Accounts for the attempt with this index in a commit. Attempts must be added in their recorded order.
@@ -437,6 +779,13 @@ impl LaneAnalysis {
 
         if !attempt.is_redriven {
             self.extend_window(commit, index, attempt, reached);
+        }
+
+        if self.plan.begins_at.is_some()
+            && is_first_attempt(attempt)
+            && let Some(window) = &mut self.window
+        {
+            window.first_attempted.entry(partition).or_insert(offset);
         }
 
         let mut first_attempt = commit.csn;
@@ -500,7 +849,7 @@ impl LaneAnalysis {
         };
         let Some(input) = self.plan.inputs.iter().position(has_record) else { return };
 
-        let window = self.window.get_or_insert_with(|| Window::new(commit, index));
+        let window = self.window.get_or_insert_with(|| Window::new(commit, index, self.place));
         window.end = AttemptPoint { csn: commit.csn, index: index + 1 };
 
         let lowest = self.lowest[input].get_or_insert(offset);
@@ -545,8 +894,41 @@ impl LaneAnalysis {
 /// Whether an attempt at a parked record shows that a reset has ended its retries. A retry has a higher number, but
 /// a redrive, an expiry or the run after an HTTP call can be numbered 1 too.
 fn is_first_after_reset(attempt: &RecordedAttempt<'_>) -> bool {
-    attempt.attempt == 1
-        && !attempt.is_redriven
-        && !attempt.is_resumed()
-        && attempt.decision.reason() != Some(FailureReason::Expired)
+    is_first_attempt(attempt) && attempt.decision.reason() != Some(FailureReason::Expired)
+}
+
+fn is_first_attempt(attempt: &RecordedAttempt<'_>) -> bool {
+    attempt.attempt == 1 && !attempt.is_redriven && !attempt.is_resumed()
+}
+
+/// Where the replayed version finds the event time of a record; `None` if it has none.
+fn event_time_of(job: &Job) -> Option<&EventTime> {
+    let stream = job.record.version.version.settings.stream()?;
+    Some(&stream.event_time).filter(|event_time| !event_time.is_none())
+}
+
+/// The first commit of the earliest swap that has changed a lane's state between its beginning and its first commit, and the time
+/// of that swap. The replay repeats what that repair has inserted, so it needs the state from before.
+fn first_swap_before(
+    job: &Job,
+    plan: &ReplayLane,
+    window: &Window,
+) -> Result<Option<(Csn, Timestamp)>> {
+    let db = &job.db;
+    let period = plan.begins_at.unwrap_or(window.start_ts)..=window.start_ts;
+    let replays = db.views.replays();
+    let swap = replays.repairs_of(job.record.deployment).find(|(_, repair)| {
+        period.contains(&repair.applied_ts)
+            && repair.starts.iter().any(|(lane, _)| *lane == plan.source)
+    });
+    let (Some((_, repair)), Some(state)) = (swap, PartitionId::state_of(job.record.deployment))
+    else {
+        return Ok(None);
+    };
+    let offset = job.wait(db.log.offset_at(state, repair.applied_ts))?;
+    if offset >= db.log.end_offset(state) {
+        return Ok(None);
+    }
+    let first = job.wait(db.read(state, offset, 1))?;
+    Ok(first.first().map(|first| (first.envelope.csn, repair.applied_ts)))
 }

@@ -1,4 +1,4 @@
-//! The recorded HTTP calls of a lane, from which a replay answers `http.fetch`. A replay never sends a call.
+//! The recorded HTTP calls of a lane, from which a replay answers `http.fetch`. Only [`refetch`](super::refetch) sends any.
 //!
 //! A lane logs each call history as part of its state. This module follows those changes commit by commit. At an attempt that
 //! has ended, the record's history has the results of all calls that the attempt has used, including the last one: a lane
@@ -8,16 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Csn, Offset, PartitionId, Timestamp};
+use logmill_model::{CallResponse, Csn, Offset, PartitionId, Timestamp};
 use logmill_runtime::calls::history::{OpenHistory, parts};
-use logmill_state::internal::{CallHistory, CallPart, RecordPosition, StateKey};
+use logmill_state::internal::{
+    CallHistory, CallPart, CallState, RecordPosition, StateKey, StoredCall,
+};
 use logmill_state::store::{DiskReads, LaneState, scratch_state};
 
 use super::Result;
 use super::history::{HistoryReader, RecordedCommit};
 use super::job::Job;
-use super::spill::entries;
 use crate::Error;
+use crate::spill::entries;
 
 /// The call histories of one lane, as of one of its commits.
 pub(super) struct RecordedHistories {
@@ -49,6 +51,9 @@ impl RecordedHistories {
     /// # Errors
     /// [`Error::HistoryGone`] if compaction may have removed some.
     pub(super) fn advance(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
+        if self.next > commit.csn {
+            return Ok(());
+        }
         let is_complete =
             self.changes.changes(self.lane, self.next..=commit.csn, |_, changes| {
                 let of_calls = changes.into_iter().filter(|(key, _)| StateKey::is_call(key));
@@ -76,6 +81,23 @@ impl RecordedHistories {
             chunks.extend(part.read_chunks(record, |key| Ok::<_, Error>(get(key)?))?);
         }
         Ok(Some(OpenHistory::recorded(history, chunks)))
+    }
+
+    /// The safe calls of a record that have got a response.
+    pub(super) fn safe_responses(
+        &self,
+        record: RecordPosition,
+    ) -> Result<Vec<(StoredCall, CallResponse)>> {
+        let get = |key: &[u8]| Ok::<_, Error>(self.state.get(key, &mut DiskReads::default())?);
+        let Some(stored) = get(&CallHistory::key(record))? else { return Ok(Vec::new()) };
+        let mut found = Vec::new();
+        for call in CallHistory::decode(&stored)?.calls {
+            if call.is_safe && matches!(call.state, CallState::Responded { .. }) {
+                let response = CallPart::Response(&call.name).read(record, get)?;
+                found.push((call, response));
+            }
+        }
+        Ok(found)
     }
 
     /// Frees the cached batches of the lane's state changes.

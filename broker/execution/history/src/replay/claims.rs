@@ -8,6 +8,10 @@
 //! - A sender may have given up on a failed record, and sent it again after the window. So a failed record is a *probable
 //!   duplicate*, and is not repaired, if any later record took effect with its key, or a repair has given the key to another.
 //!
+//! - A claim that was made with content which a correction has superseded is *void*. Otherwise a record whose key was corrected
+//!   would be a duplicate of the retracted one. So the claims of corrected records are decided again, as are their duplicates.
+//!   A repair releases the void claims, so that the lanes do not drop a later record for them.
+//!
 //! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
 //! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
 //! call is *contested*, and is made again. Because the first call gets the recorded results, an unchanged module fails in
@@ -17,14 +21,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{ConsumerSpec, RecordSource, Timestamp, TopicId};
+use logmill_model::{ConsumerSpec, Correction, RecordSource, Timestamp, TopicId};
 use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::lanes::claims::HELD_OVERHEAD_BYTES;
 use logmill_runtime::lanes::store::{CALL_FULL, CallClaims, ClaimCheck, ClaimWait};
 use logmill_runtime::limits::CLAIMS_CALL_BYTES_MAX;
 use logmill_state::database::Database;
 use logmill_state::fingerprints::Fingerprint;
-use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim};
+use logmill_state::internal::{RecordPosition, RecordedAttempt, RecordedClaim, StoredKey};
 use logmill_state::keys::KeyWindow;
 use logmill_wasm::{CancelFlag, Claim, StateLimitExceeded};
 use logmill_wire::Decision;
@@ -34,8 +38,9 @@ use serde::{Deserialize, Serialize};
 use super::Result;
 use super::compare::OriginalAttempt;
 use super::history::{HistoryReader, RecordedCommit, takes_effect};
+use super::inputs::{CorrectedInputs, CorrectionLookup};
 use super::job::Job;
-use super::spill::SpillMap;
+use crate::spill::{SpillMap, key_of};
 use crate::{Error, StateError};
 
 /// A record that took effect with an idempotency key, and the time when it did.
@@ -49,19 +54,61 @@ pub(super) struct ClaimOwners {
     /// The numbers of the versions with other idempotency settings. Their recorded results say nothing about the keys
     /// that the broker would claim for the replayed version.
     incomparable_versions: BTreeSet<u32>,
+    inputs: Arc<CorrectedInputs>,
+    /// The replay repeats the attempts from this time on.
+    since: Timestamp,
+    /// Extracts the key that the broker claims for a record. `None` if only the module claims keys.
+    consumer: Option<Consumer>,
     index: Mutex<OwnerIndex>,
     /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
     new: SpillMap<NewClaim>,
     /// The keys of the failed records that were found to be no probable duplicates, by time and hash. A lane that takes
     /// one of them outdates that finding. Changed only while the index is locked.
     watched: SpillMap<NewClaim>,
+    /// The corrected records whose claims the replay has decided again.
+    decided_again: SpillMap<()>,
+    /// The records that are still duplicates of a replaced record in another partition, by hash and duplicate. Each value is
+    /// the hash and that claimant.
+    duplicates_of_replaced: SpillMap<(u64, RecordPosition)>,
+    /// The unexpired claims of corrected records, which may have to be released. They are [listed](Self::find_live_corrected) once.
+    live_corrected: SpillMap<(Fingerprint, ClaimOwner)>,
 }
 
 /// A key that a replayed call has claimed.
 #[derive(Serialize, Deserialize)]
 struct NewClaim {
     key: Bytes,
+    source: KeySource,
     owner: ClaimOwner,
+}
+
+/// Who has chosen an idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum KeySource {
+    /// The broker has extracted it from the record, as the deployment declares.
+    Declared,
+    Module,
+}
+
+/// An idempotency key that is looked up.
+#[derive(Clone, Copy)]
+struct SoughtKey {
+    fingerprint: Fingerprint,
+    source: KeySource,
+}
+
+impl NewClaim {
+    fn sought(&self) -> SoughtKey {
+        SoughtKey { fingerprint: Fingerprint::from_key(&self.key), source: self.source }
+    }
+}
+
+/// The records that took effect with a key.
+#[derive(Default)]
+struct Owners {
+    valid: Vec<RecordPosition>,
+    /// Those whose claim a correction has made void.
+    void: Vec<RecordPosition>,
 }
 
 /// Finds the owners of a key.
@@ -71,6 +118,8 @@ struct OwnerIndex {
     expired: SpillMap<Vec<ClaimOwner>>,
     /// By [`Fingerprint::hash`], the owners that got their key from this replay or from an earlier repair.
     replayed: SpillMap<Vec<ClaimOwner>>,
+    /// The keys that corrected records have claimed with their new content, by hash and record.
+    confirmed: SpillMap<()>,
     /// `None` in a module test and in a trial.
     deployment: Option<DeploymentClaims>,
 }
@@ -82,20 +131,19 @@ struct DeploymentClaims {
     live: Option<Arc<KeyWindow>>,
     /// Positioned at the first commit whose claims are not in the index yet.
     history: HistoryReader,
-    /// Extracts the key that the broker claims for a record. `None` if only the module claims keys.
-    consumer: Option<Consumer>,
     stop: CancelFlag,
 }
 
 impl ClaimOwners {
-    /// Creates the owners for a replay whose attempts were all made `since` a time.
+    /// Creates the owners for a replay of these inputs.
     pub(super) fn new(
         job: &Job,
         settings: &ConsumerSpec,
         consumer: Consumer,
-        since: Timestamp,
+        inputs: Arc<CorrectedInputs>,
     ) -> Result<Self> {
         let Job { db, record, store, stop, .. } = job;
+        let since = record.order.since;
         let window_ms = settings.idempotency_window_ms;
 
         let mut incomparable_versions = BTreeSet::new();
@@ -112,20 +160,26 @@ impl ClaimOwners {
             db: Arc::clone(db),
             live: db.keys.claims(store.deployment()),
             history: HistoryReader::since(job, since.minus_ms(window_ms))?,
-            consumer: if settings.idempotency.is_none() { None } else { Some(consumer) },
             stop: stop.clone(),
         };
         let index = OwnerIndex {
             expired: SpillMap::new(db),
             replayed: SpillMap::new(db),
+            confirmed: SpillMap::new(db),
             deployment: Some(deployment),
         };
         Ok(Self {
             window_ms,
             incomparable_versions,
+            inputs,
+            since,
+            consumer: if settings.idempotency.is_none() { None } else { Some(consumer) },
             index: Mutex::new(index),
             new: SpillMap::new(db),
             watched: SpillMap::new(db),
+            decided_again: SpillMap::new(db),
+            duplicates_of_replaced: SpillMap::new(db),
+            live_corrected: SpillMap::new(db),
         })
     }
 
@@ -149,14 +203,74 @@ impl ClaimOwners {
         mut visit: impl FnMut(Bytes, ClaimOwner) -> Result<()>,
     ) -> Result<()> {
         for claim in self.new.values(&[]) {
-            let NewClaim { key, owner: (record, time) } = claim?;
-            let owners = self.index.lock().find(self, Fingerprint::from_key(&key), time)?;
-            if owners.iter().any(|other| *other != record) {
+            let claim = claim?;
+            let (record, time) = claim.owner;
+            let owners = self.index.lock().find(self, claim.sought(), time)?;
+            if owners.valid.iter().any(|other| *other != record) {
                 return Err(Error::Outdated);
             }
-            visit(key, (record, time))?;
+            visit(claim.key, claim.owner)?;
         }
         Ok(())
+    }
+
+    /// Notes that the replay has made an attempt with the corrected content of a record, or has left out a retracted one.
+    pub(super) fn note_decided_again(&self, record: RecordPosition) -> Result<()> {
+        self.decided_again.insert(&key_of(record), &())
+    }
+
+    /// Lists the claims of corrected records that the lanes know. They must have read those records.
+    pub(super) fn find_live_corrected(&self) -> Result<()> {
+        let live = self.index.lock().deployment.as_ref().and_then(|it| it.live.clone());
+        let Some(live) = live.filter(|_| !self.inputs.is_empty()) else { return Ok(()) };
+        let mut corrections = CorrectionLookup::new(Arc::clone(&self.inputs));
+        for (StoredKey { fingerprint, record, time }, number) in live.scan().zip(0..) {
+            if time >= self.since && corrections.get(record)?.is_some() {
+                self.live_corrected.insert(&[number], &(fingerprint, (record, time)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes each key to `visit` that the lanes consider taken by a record which, with its correction, no longer claims it.
+    pub(super) fn each_void(&self, mut visit: impl FnMut(Fingerprint) -> Result<()>) -> Result<()> {
+        for claim in self.live_corrected.values(&[]) {
+            let (fingerprint, owner @ (record, _)) = claim?;
+            let index = self.index.lock();
+            let live_owner = index
+                .deployment
+                .as_ref()
+                .and_then(|it| it.live_owner(fingerprint, it.db.entry_time()));
+            // An added record that is retracted has no attempt in the replay.
+            let is_decided = self.decided_again.get(&key_of(record))?.is_some()
+                || (Correction::is_added_id(record.offset)
+                    && self.inputs.get(record)?.is_some_and(|it| it.content().is_none()));
+            // The claim does not show who has chosen its key.
+            let is_void_for =
+                |source| index.is_void(self, SoughtKey { fingerprint, source }, owner);
+            if live_owner == Some(owner)
+                && is_decided
+                && is_void_for(KeySource::Declared)?
+                && is_void_for(KeySource::Module)?
+            {
+                drop(index);
+                visit(fingerprint)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The number of records that have stayed duplicates, although their claimant's new content no longer claims the key.
+    pub(super) fn false_duplicates(&self) -> Result<u64> {
+        let mut count = 0;
+        for duplicate in self.duplicates_of_replaced.values(&[]) {
+            let (hash, claimant) = duplicate?;
+            let is_confirmed =
+                self.index.lock().confirmed.get(&claim_key(hash, claimant))?.is_some();
+            count +=
+                u64::from(!is_confirmed && self.decided_again.get(&key_of(claimant))?.is_some());
+        }
+        Ok(count)
     }
 
     /// Checks that no failed record has become a probable duplicate since it was replayed.
@@ -166,8 +280,8 @@ impl ClaimOwners {
     /// [`Error::Outdated`] if a lane has claimed the key of one.
     pub(super) fn check_watched_keys(&self) -> Result<()> {
         for claim in self.watched.values(&[]) {
-            let NewClaim { key, owner } = claim?;
-            if self.index.lock().is_taken_later_in_lane(self, Fingerprint::from_key(&key), owner)? {
+            let claim = claim?;
+            if self.index.lock().is_taken_later_in_lane(self, claim.sought(), claim.owner)? {
                 return Err(Error::Outdated);
             }
         }
@@ -185,27 +299,66 @@ impl OwnerIndex {
     }
 
     /// The records that took effect with a key less than a window before or after the time `now`.
-    fn find(
-        &mut self,
+    fn find(&mut self, version: &ClaimOwners, key: SoughtKey, now: Timestamp) -> Result<Owners> {
+        let mut all = self.replayed_owners(key.fingerprint)?;
+        all.extend(self.lane_owners(
+            version,
+            key.fingerprint,
+            now,
+            now.plus_ms(version.window_ms),
+        )?);
+
+        let mut owners = Owners::default();
+        for owner @ (record, time) in all {
+            if time.0.abs_diff(now.0) >= version.window_ms {
+                continue;
+            }
+            if self.is_void(version, key, owner)? {
+                owners.void.push(record);
+            } else {
+                owners.valid.push(record);
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Whether a correction has superseded the content with which a record has claimed a key.
+    fn is_void(
+        &self,
         version: &ClaimOwners,
-        key: Fingerprint,
-        now: Timestamp,
-    ) -> Result<Vec<RecordPosition>> {
-        let mut owners = self.replayed_owners(key)?;
-        owners.extend(self.lane_owners(version, key, now, now.plus_ms(version.window_ms))?);
-        owners.retain(|(_, time)| time.0.abs_diff(now.0) < version.window_ms);
-        Ok(owners.into_iter().map(|(record, _)| record).collect())
+        key: SoughtKey,
+        (record, time): ClaimOwner,
+    ) -> Result<bool> {
+        let Some(corrected) = version.inputs.get(record)? else { return Ok(false) };
+        let Some(content) = corrected.content() else { return Ok(true) };
+        Ok(match (key.source, &version.consumer) {
+            (KeySource::Declared, Some(consumer)) => {
+                let corrected_key = consumer.claimed_key(&content);
+                corrected_key.map(|key| Fingerprint::from_key(&key)) != Some(key.fingerprint)
+            }
+            // Only the module knows which keys the new content claims.
+            _ => {
+                time >= version.since
+                    && self.confirmed.get(&claim_key(key.fingerprint.hash(), record))?.is_none()
+            }
+        })
     }
 
     /// Whether a lane has let another record take effect with a key, at any time after this one was handled.
     fn is_taken_later_in_lane(
         &mut self,
         version: &ClaimOwners,
-        key: Fingerprint,
+        key: SoughtKey,
         (record, handled): ClaimOwner,
     ) -> Result<bool> {
-        let owners = self.lane_owners(version, key, handled, Timestamp(u64::MAX))?;
-        Ok(owners.iter().any(|(other, time)| *other != record && *time > handled))
+        for owner @ (other, time) in
+            self.lane_owners(version, key.fingerprint, handled, Timestamp(u64::MAX))?
+        {
+            if other != record && time > handled && !self.is_void(version, key, owner)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The owners that got a key in a lane. They include all from a window before the time `now` up to the time `until`.
@@ -227,6 +380,12 @@ impl OwnerIndex {
         owners.extend(live_owner);
         Ok(owners)
     }
+}
+
+/// The key of a [`SpillMap`] for a record's claim of the idempotency key with this hash.
+fn claim_key(hash: u64, record: RecordPosition) -> [u64; 4] {
+    let [topic, partition, offset] = key_of(record);
+    [hash, topic, partition, offset]
 }
 
 impl DeploymentClaims {
@@ -254,8 +413,11 @@ impl DeploymentClaims {
             for attempt in
                 commit.decisions.attempts().filter(|attempt| takes_effect(attempt.decision))
             {
-                let declared =
-                    if is_comparable { self.declared_key(&commit, &attempt)? } else { None };
+                let declared = if is_comparable {
+                    self.declared_key(version, &commit, &attempt)?
+                } else {
+                    None
+                };
                 let acquired = attempt.claims.iter().filter(|claim| claim.claimant().is_none());
                 for hash in acquired.map(|claim| claim.key).chain(declared) {
                     expired
@@ -269,10 +431,11 @@ impl DeploymentClaims {
     /// The hash of the key that the broker claimed in an attempt. Decisions omit it, since it follows from the record.
     fn declared_key(
         &mut self,
+        version: &ClaimOwners,
         commit: &RecordedCommit,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<u64>> {
-        let Some(consumer) = &self.consumer else { return Ok(None) };
+        let Some(consumer) = &version.consumer else { return Ok(None) };
         if commit.is_timer(attempt) {
             return Ok(None);
         }
@@ -307,6 +470,8 @@ pub(super) struct ReplayClaims {
     tentative_bytes: usize,
     /// The keys that lookups have found taken during the current attempt, with their owners.
     taken: HashMap<Fingerprint, RecordPosition>,
+    /// The replaced records of other partitions that the current call has found to own its keys, with the hashes of those.
+    replaced_claimants: Vec<(u64, RecordPosition)>,
     /// Whether any key was acquired, so that later records depend on earlier ones.
     pub(super) has_new: bool,
 }
@@ -324,15 +489,18 @@ struct RecordedResults {
 
 struct TentativeClaim {
     key: Bytes,
+    source: KeySource,
     prior: PriorResult,
 }
 
-/// What the lane's attempt shows about a key, if it did not find it taken.
+/// What the lane's attempt shows about a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PriorResult {
     Free,
     /// The lane did not claim this key.
     Unknown,
+    /// Another record had it. It stays taken unless the claim of that record is void.
+    Taken,
 }
 
 impl ReplayClaims {
@@ -348,18 +516,20 @@ impl ReplayClaims {
             tentative: HashMap::new(),
             tentative_bytes: 0,
             taken: HashMap::new(),
+            replaced_claimants: Vec::new(),
             has_new: false,
         }
     }
 
-    /// Begins an attempt. Its calls get the results of the `original` one, if the lane has made it.
+    /// Begins an attempt. Its calls get the results of the `original` one, if the lane has made it
+    /// with the same content.
     pub(super) fn expect(&mut self, original: Option<&OriginalAttempt>) {
         self.taken.clear();
         let recorded = &mut self.recorded;
         recorded.declared = None;
         recorded.by_module.clear();
         recorded.took_effect = false;
-        let Some(original) = original else { return };
+        let Some(original) = original.filter(|original| !original.is_corrected) else { return };
 
         if !self.owners.incomparable_versions.contains(&original.commit.decisions.version) {
             recorded.declared = Some(match original.decision {
@@ -375,6 +545,11 @@ impl ReplayClaims {
     /// again, and will find that key taken.
     pub(super) fn is_contested(&mut self, lookup: ClaimLookup) -> Result<bool> {
         let Some((record, now)) = self.call else { return Ok(false) };
+        for (hash, claimant) in self.replaced_claimants.drain(..) {
+            self.owners
+                .duplicates_of_replaced
+                .insert(&claim_key(hash, record), &(hash, claimant))?;
+        }
         if self.tentative.is_empty() {
             return Ok(false);
         }
@@ -383,15 +558,22 @@ impl ReplayClaims {
         let mut index = self.owners.index.lock();
         let taken_before = self.taken.len();
         let mut free = Vec::new();
-        for (&fingerprint, TentativeClaim { key, prior }) in &self.tentative {
+        for (&fingerprint, TentativeClaim { key, source, prior }) in &self.tentative {
             if lookup == ClaimLookup::UnrecordedKeys && *prior == PriorResult::Free {
                 continue;
             }
-            let owners = index.find(&self.owners, fingerprint, now)?;
-            if owners.is_empty() {
-                free.push((fingerprint.hash(), key));
-            } else if !owners.contains(&record) {
-                self.taken.insert(fingerprint, owners[0]);
+            let Owners { valid, void } =
+                index.find(&self.owners, SoughtKey { fingerprint, source: *source }, now)?;
+            match valid.first() {
+                Some(_) if valid.contains(&record) => {}
+                Some(owner) => {
+                    self.taken.insert(fingerprint, *owner);
+                }
+                // The owner is no longer known. The module never learns which record that was.
+                None if *prior == PriorResult::Taken && void.is_empty() => {
+                    self.taken.insert(fingerprint, record);
+                }
+                None => free.push((fingerprint, key, *source, void.contains(&record))),
             }
         }
         if self.taken.len() > taken_before {
@@ -399,11 +581,16 @@ impl ReplayClaims {
         }
 
         if lookup == ClaimLookup::Acquire {
-            for (hash, key) in free {
-                index.add(hash, (record, now))?;
-                let claim = NewClaim { key: key.clone(), owner: (record, now) };
-                self.owners.new.insert(&[now.0, hash], &claim)?;
+            for (fingerprint, key, source, was_own) in free {
                 self.has_new = true;
+                if !self.owners.inputs.is_empty() {
+                    index.confirmed.insert(&claim_key(fingerprint.hash(), record), &())?;
+                }
+                if !was_own {
+                    index.add(fingerprint.hash(), (record, now))?;
+                    let claim = NewClaim { key: key.clone(), source, owner: (record, now) };
+                    self.owners.new.insert(&[now.0, fingerprint.hash()], &claim)?;
+                }
             }
         }
         Ok(false)
@@ -419,23 +606,32 @@ impl ReplayClaims {
         let is_outside_window = |(other, time): &ClaimOwner| {
             *other != record && time.0.abs_diff(now.0) >= self.owners.window_ms
         };
-        for &key in self.tentative.keys() {
-            if index.replayed_owners(key)?.iter().any(is_outside_window)
-                || index.is_taken_later_in_lane(&self.owners, key, owner)?
-            {
+        for (&fingerprint, TentativeClaim { source, .. }) in &self.tentative {
+            let key = SoughtKey { fingerprint, source: *source };
+            for other in index.replayed_owners(fingerprint)?.into_iter().filter(is_outside_window) {
+                if !index.is_void(&self.owners, key, other)? {
+                    return Ok(true);
+                }
+            }
+            if index.is_taken_later_in_lane(&self.owners, key, owner)? {
                 return Ok(true);
             }
         }
 
-        for (fingerprint, TentativeClaim { key, .. }) in &self.tentative {
-            let claim = NewClaim { key: key.clone(), owner };
+        for (fingerprint, TentativeClaim { key, source, .. }) in &self.tentative {
+            let claim = NewClaim { key: key.clone(), source: *source, owner };
             self.owners.watched.insert(&[now.0, fingerprint.hash()], &claim)?;
         }
         Ok(false)
     }
 
     /// Returns the owner of a key, if one is known. Otherwise gives the key to the call.
-    fn try_claim(&mut self, key: Bytes, prior: PriorResult) -> Option<RecordPosition> {
+    fn try_claim(
+        &mut self,
+        key: Bytes,
+        source: KeySource,
+        prior: PriorResult,
+    ) -> Option<RecordPosition> {
         if prior == PriorResult::Free && self.recorded.took_effect {
             return None;
         }
@@ -444,27 +640,48 @@ impl ReplayClaims {
             return Some(*owner);
         }
         if prior == PriorResult::Unknown
-            && let Some(owner) = self.owner_in_memory(fingerprint)
+            && let Some(owner) = self.owner_in_memory(SoughtKey { fingerprint, source })
         {
             return Some(owner);
         }
 
         let bytes = HELD_OVERHEAD_BYTES + key.len();
-        if self.tentative.insert(fingerprint, TentativeClaim { key, prior }).is_none() {
+        if self.tentative.insert(fingerprint, TentativeClaim { key, source, prior }).is_none() {
             self.tentative_bytes += bytes;
         }
         None
     }
 
+    /// Whether a correction may have freed the key for which the lane found the current record to be a duplicate of `claimant`.
+    /// A replaced claimant counts only in the same partition: in another lane, it may not have been replayed yet. If that
+    /// one turns out to have lost the key, the repair [reports it](ClaimOwners::false_duplicates).
+    fn may_have_lost_key(&mut self, hash: u64, claimant: RecordPosition) -> bool {
+        match self.owners.inputs.get(claimant) {
+            Ok(None) => false,
+            Ok(Some(corrected)) => {
+                let is_in_lane = self
+                    .call
+                    .is_some_and(|(own, _)| own.partition.index == claimant.partition.index);
+                let may_have_lost = is_in_lane || corrected.content().is_none();
+                if !may_have_lost {
+                    self.replaced_claimants.push((hash, claimant));
+                }
+                may_have_lost
+            }
+            // The lookup that follows the call reports the error.
+            Err(_) => true,
+        }
+    }
+
     /// Looks a key up during the call if there is no history to read. A module test thus never makes a call twice.
-    fn owner_in_memory(&self, key: Fingerprint) -> Option<RecordPosition> {
+    fn owner_in_memory(&self, key: SoughtKey) -> Option<RecordPosition> {
         let (record, now) = self.call?;
         let mut index = self.owners.index.try_lock()?;
         if index.deployment.is_some() {
             return None;
         }
         // After an error, the lookup that follows the call reports it.
-        let owners = index.find(&self.owners, key, now).ok()?;
+        let owners = index.find(&self.owners, key, now).ok()?.valid;
         if owners.contains(&record) { None } else { owners.first().copied() }
     }
 }
@@ -478,11 +695,14 @@ impl CallClaims for ReplayClaims {
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
         let prior = match self.recorded.declared {
-            Some(ClaimCheck::Duplicate) => return ClaimCheck::Duplicate,
+            Some(ClaimCheck::Duplicate) if self.owners.inputs.is_empty() => {
+                return ClaimCheck::Duplicate;
+            }
+            Some(ClaimCheck::Duplicate) => PriorResult::Taken,
             Some(_) => PriorResult::Free,
             None => PriorResult::Unknown,
         };
-        match self.try_claim(key, prior) {
+        match self.try_claim(key, KeySource::Declared, prior) {
             Some(_) => ClaimCheck::Duplicate,
             None => ClaimCheck::First,
         }
@@ -490,11 +710,11 @@ impl CallClaims for ReplayClaims {
 
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let hash = Fingerprint::from_key(&key).hash();
-        let owner = match self.recorded.by_module.iter().find(|claim| claim.key == hash) {
-            Some(recorded) => {
-                recorded.claimant().or_else(|| self.try_claim(key, PriorResult::Free))
-            }
-            None => self.try_claim(key, PriorResult::Unknown),
+        let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash);
+        let owner = match recorded.map(RecordedClaim::claimant) {
+            Some(Some(claimant)) if !self.may_have_lost_key(hash, claimant) => Some(claimant),
+            Some(None) => self.try_claim(key, KeySource::Module, PriorResult::Free),
+            Some(Some(_)) | None => self.try_claim(key, KeySource::Module, PriorResult::Unknown),
         };
         match owner {
             Some(RecordPosition { partition, offset }) => Ok(Claim::Seen(RecordSource {

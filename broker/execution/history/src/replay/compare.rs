@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::downstream::Standing;
 use super::history::RecordedCommit;
 use super::outputs::RecordedOutput;
+use super::place::{EffectPlace, LanePlace};
 
 /// A record's outcome, with a digest of its outputs. A dead letter is not an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,6 +43,19 @@ pub(super) struct EffectiveOutcome {
     pub(super) had_requests: bool,
     /// Its outputs, if a repair has changed the outcome. Otherwise they are read from their destinations.
     pub(super) corrected: Option<Vec<RecordedOutput>>,
+    /// The outputs that repairs have retracted.
+    pub(super) retracted: Vec<RecordedOutput>,
+    /// Where it takes effect, unless that is the last recorded attempt.
+    pub(super) place: Option<LanePlace>,
+}
+
+/// What has become of the inserted attempt at a late or moved record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum InsertionResult {
+    /// It has taken effect. The flag is set if the record is late, and no earlier repair has admitted it.
+    Kept { is_newly_admitted: bool },
+    /// It was discarded for this cause, so the record keeps its recorded attempts.
+    Discarded { cause: String, unanswered_host: Option<String> },
 }
 
 /// The outcome of a replayed version's attempts at a record or timer.
@@ -77,6 +91,12 @@ pub(super) struct ReplayedOutcome {
     /// Orders the outcomes of a lane by when they took effect. They are reported in another order, since a record that
     /// succeeds in its first attempt is reported at its last one. `None` if it took effect before the replay's start.
     pub(super) sequence: Option<u64>,
+    /// Where it has taken effect.
+    pub(super) place: EffectPlace,
+    /// Set for a late or moved record.
+    pub(super) insertion: Option<Box<InsertionResult>>,
+    /// The receiver of a safe call that has failed the attempt, because the replay may not send it.
+    pub(super) unanswered_host: Option<String>,
 }
 
 impl ReplayedOutcome {
@@ -97,7 +117,19 @@ impl ReplayedOutcome {
             sent_calls: Vec::new(),
             is_late: false,
             sequence: None,
+            place: EffectPlace::default(),
+            insertion: None,
+            unanswered_host: None,
         }
+    }
+
+    /// Why the attempt has had no effect, in a line; `None` unless it has failed for good, or its failure stands.
+    pub(super) fn cause_of_failure(&self) -> Option<String> {
+        if let Some(standing) = self.standing {
+            return Some(standing.explanation().to_owned());
+        }
+        let (failure, _) = self.failures.last().filter(|_| self.dead_letter.is_some())?;
+        Some(format!("{}: {}", failure.reason, headline(&failure.detail)))
     }
 
     /// Whether no retry follows.
@@ -128,6 +160,12 @@ impl From<&RecordedAttempt<'_>> for Outcome {
         let outputs = if decision == Decision::Done { written } else { 0 };
         Self { decision: Some(decision), outputs, hash }
     }
+}
+
+/// The start of the first line of a failure's details. The other lines are a stack trace, which differs among versions.
+pub(super) fn headline(detail: &str) -> String {
+    const CHARS_MAX: usize = 200;
+    detail.lines().next().unwrap_or_default().chars().take(CHARS_MAX).collect()
 }
 
 /// Returns how two outcomes of a record differ, or `None` if they are equal.
@@ -164,14 +202,12 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
 /// Counts a record whose outcome differs.
 pub(super) fn count_difference(
     counts: &mut ReplayCounts,
-    before: Option<Decision>,
-    after: Option<Decision>,
+    before: ReplayVerdict,
+    after: ReplayVerdict,
     outputs: OutputsChange,
     record: Option<RecordSource>,
 ) {
     counts.differences += 1;
-    let before = before.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
-    let after = after.map_or(ReplayVerdict::NOT_FIRED, ReplayVerdict::from);
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
 }
 
@@ -189,6 +225,9 @@ pub(super) struct OriginalAttempt {
     pub(super) is_resumed: bool,
     /// Whether the record had a pinned HTTP call after it.
     pub(super) has_pinned_call: bool,
+    /// Whether a correction has replaced, moved or retracted the record.
+    pub(super) is_corrected: bool,
+    pub(super) place: LanePlace,
     pub(super) effective: EffectiveOutcome,
     /// The position of the record's dead letter, if that is neither redriven nor purged.
     pub(super) open_letter: Option<RecordPosition>,
@@ -243,7 +282,7 @@ mod tests {
     fn differences_are_grouped_by_change_with_their_first_example() {
         let mut counts = ReplayCounts::default();
         let record = |offset| Some(RecordSource { topic: "in".into(), partition: 0, offset });
-        let fixed = (Some(Decision::DeadLettered(Trap)), Some(Decision::Done));
+        let fixed = (Decision::DeadLettered(Trap).into(), Decision::Done.into());
         for offset in [3, 5, 7].map(Offset) {
             count(&mut counts, Decision::Done, 1);
             count_difference(&mut counts, fixed.0, fixed.1, OutputsChange::New, record(offset));
@@ -251,8 +290,8 @@ mod tests {
         count(&mut counts, Decision::Dropped, 0);
         count_difference(
             &mut counts,
-            Some(Decision::Done),
-            Some(Decision::Dropped),
+            Decision::Done.into(),
+            Decision::Dropped.into(),
             OutputsChange::Vanished,
             record(Offset(8)),
         );

@@ -1,25 +1,26 @@
 //! Starts, lists, pauses, resumes and cancels replays.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 
 use logmill_catalog::Principal;
 use logmill_catalog::settings::routers;
 use logmill_model::{
-    DeploymentId, PlacementRequest, ResourceKind, Right, ShardId, TopicName, TopicPolicy, World,
+    DeploymentId, DeploymentName, PlacementRequest, ResourceKind, Right, ShardId, StartPosition,
+    TopicName, TopicPolicy, World,
 };
 use logmill_state::internal::{ReplayRange, ReplayRecord};
 use logmill_state::views::replays::Replay;
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{
-    RepairChoices, RepairImpact, RepairSummary, ReplayCounts, ReplayDescription, ReplayId,
-    ReplayMode, ReplayPartition, ReplayRequest, ReplayState,
+    PipelineStage, RepairChoices, RepairImpact, RepairSummary, ReplayCounts, ReplayDescription,
+    ReplayId, ReplayMode, ReplayPartition, ReplayRequest, ReplayState,
 };
 use tokio::sync::MutexGuard;
 
 use super::request::Resolver;
 use super::stateless::is_stateless;
-use super::{Replays, Result, is_active, placement, rejected, shadow_topic};
+use super::{Replays, Result, is_active, pipeline, placement, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error};
 
@@ -65,6 +66,20 @@ impl Replays {
         self.records.commit(id, record, evicted).await?;
         self.start(id);
         self.describe(id, false)
+    }
+
+    /// The stages that a repair of a deployment from this position reaches, in the order in which they are repaired. Only the
+    /// controller shard knows all of them.
+    ///
+    /// # Errors
+    /// [`CatalogError::UnknownDeployment`].
+    pub fn stages(
+        &self,
+        principal: &Principal,
+        name: &DeploymentName,
+        from: StartPosition,
+    ) -> Result<Vec<PipelineStage>> {
+        pipeline::stages(&self.db, principal, name, from)
     }
 
     /// The ID of a deployment's latest committed repair.
@@ -251,7 +266,14 @@ impl Replays {
 
         let topics = match record.mode {
             ReplayMode::Shadow => destinations(id, record),
-            ReplayMode::Repair => Vec::from_iter(catalog.corrections_of(&record.name).cloned()),
+            ReplayMode::Repair => {
+                let versions = catalog.stored_versions(&record.name);
+                let outputs = versions.flat_map(|(_, version)| version.settings.outputs());
+                let of_outputs =
+                    outputs.filter_map(|output| Some(catalog.corrections_of(output)?.0));
+                let all = of_outputs.chain(catalog.request_corrections_of(&record.name).cloned());
+                Vec::from_iter(BTreeSet::from_iter(all))
+            }
             ReplayMode::DryRun => Vec::new(),
         };
         let until = record.ended_ts.unwrap_or_else(|| self.db.clock.now());

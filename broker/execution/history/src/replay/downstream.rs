@@ -28,6 +28,19 @@ pub(super) enum Standing {
     ProbableDuplicate,
 }
 
+impl Standing {
+    /// Says why an attempt is discarded.
+    pub(super) fn explanation(self) -> &'static str {
+        match self {
+            Self::MakesRequest => "it would make an HTTP request or an unsafe call",
+            Self::HasReaders => {
+                "readers would miss its outputs, which --accept missed-outputs allows"
+            }
+            Self::ProbableDuplicate => "another record took its idempotency key outside the window",
+        }
+    }
+}
+
 /// Why a failure stands if the attempt that repairs it has these outputs; `None` if it may be repaired.
 pub(super) fn standing_for(topics: &ReplayOutputs, outputs: &[RecordWrite]) -> Option<Standing> {
     if outputs.iter().any(RecordWrite::is_request) {
@@ -40,13 +53,29 @@ pub(super) fn standing_for(topics: &ReplayOutputs, outputs: &[RecordWrite]) -> O
 }
 
 /// Whether a reader that acts on an output would not get it if a repair added it.
-pub(super) fn is_missed(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
+fn is_missed(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
+    readers_that_miss(topics, &output.topic, is_last_value(topics, output)).next().is_some()
+}
+
+/// Like [`is_missed`], but HTTP requests of later stages do not count: the repairs of those stages report the missed ones.
+pub(super) fn is_missed_unreported(
+    topics: &ReplayOutputs,
+    topic: &TopicName,
+    is_last_value: bool,
+) -> bool {
+    readers_that_miss(topics, topic, is_last_value).any(|reader| !reader.acts_only_by_http)
+}
+
+fn readers_that_miss<'a>(
+    topics: &'a ReplayOutputs,
+    topic: &'a TopicName,
+    is_last_value: bool,
+) -> impl Iterator<Item = &'a Downstream> {
     // A new last value reaches all readers of its topic, but passes no binding.
-    let is_rewritten = is_last_value(topics, output);
-    topics.downstream.iter().any(|reader| {
+    topics.downstream.iter().filter(move |reader| {
         reader.acts
-            && reader.topic == output.topic
-            && (!is_rewritten || reader.kind == ReaderKind::Binding)
+            && reader.topic == *topic
+            && (!is_last_value || reader.kind == ReaderKind::Binding)
     })
 }
 
@@ -56,6 +85,11 @@ pub(super) fn is_last_value(topics: &ReplayOutputs, output: &RecordWrite) -> boo
     topics.compacted.contains(&output.topic)
         && output.record.key.is_some()
         && output.deliver_at.is_none()
+}
+
+/// Whether an output is part of its topic's corrected view, so that a repair puts it right by a correction with a place.
+pub(super) fn is_correctable(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
+    !output.is_request() && output.deliver_at.is_none() && !is_last_value(topics, output)
 }
 
 /// The compacted output topics of a version.
@@ -137,11 +171,17 @@ fn readers_of_all<'a>(
     let mut found = Vec::new();
     for topic in topics {
         for Reader { kind, name, settings } in topology.readers_of(topic) {
-            let acts = match settings {
-                Some(settings) if kind == ReaderKind::Module => topology.module_acts(settings),
-                _ => kind != ReaderKind::Table,
+            let effects = match settings {
+                Some(settings) if kind == ReaderKind::Module => topology.effects_of(settings),
+                _ => Effects { makes_requests: false, reaches_reader: kind != ReaderKind::Table },
             };
-            found.push(Downstream { topic: topic.clone(), kind, name: Some(name), acts });
+            found.push(Downstream {
+                topic: topic.clone(),
+                kind,
+                name: Some(name),
+                acts: effects.makes_requests || effects.reaches_reader,
+                acts_only_by_http: effects.makes_requests && !effects.reaches_reader,
+            });
         }
     }
     found
@@ -158,6 +198,15 @@ struct Topology<'a> {
     catalog: &'a Catalog,
     /// Each consumer group with a topic that it reads.
     subscriptions: Vec<(TopicId, GroupName)>,
+}
+
+/// The ways in which records have an effect outside the broker.
+#[derive(Default)]
+struct Effects {
+    /// A module may make HTTP requests.
+    makes_requests: bool,
+    /// They reach a queue, webhook, binding or consumer group.
+    reaches_reader: bool,
 }
 
 struct Reader<'a> {
@@ -186,7 +235,16 @@ impl<'a> Topology<'a> {
         }
 
         let id = self.catalog.topic(topic).map(|topic| topic.id);
+        let corrections = self.catalog.corrections_of(topic).map(|(_, corrections)| corrections.id);
         for (_, group) in self.subscriptions.iter().filter(|(read, _)| Some(*read) == id) {
+            // A group that reads the corrections too misses nothing.
+            if self
+                .subscriptions
+                .iter()
+                .any(|(read, other)| Some(*read) == corrections && other == group)
+            {
+                continue;
+            }
             readers.push(Reader {
                 kind: ReaderKind::Group,
                 name: group.to_string(),
@@ -196,25 +254,24 @@ impl<'a> Topology<'a> {
         readers
     }
 
-    /// Whether a module may make HTTP requests, or its outputs reach a reader that acts on them.
-    fn module_acts(&self, first: &'a DeploymentSpec) -> bool {
+    /// How the results of a module leave the broker, directly or through later stages.
+    fn effects_of(&self, first: &'a DeploymentSpec) -> Effects {
+        let mut effects = Effects::default();
         let mut modules = vec![first];
         let mut visited = BTreeSet::new();
         while let Some(module) = modules.pop() {
-            if !module.http().hosts.is_empty() {
-                return true;
-            }
+            effects.makes_requests |= !module.http().hosts.is_empty();
             for topic in module.outputs().filter(|topic| visited.insert(*topic)) {
                 for reader in self.readers_of(topic) {
                     match reader.kind {
                         ReaderKind::Module => modules.extend(reader.settings),
                         ReaderKind::Table => {}
-                        _ => return true,
+                        _ => effects.reaches_reader = true,
                     }
                 }
             }
         }
-        false
+        effects
     }
 }
 
@@ -230,7 +287,14 @@ mod tests {
     fn a_failure_stands_if_its_repair_would_need_an_action_in_the_past() {
         let out: TopicName = "out".parse().unwrap();
         let read_by = |kind, acts| ReplayOutputs {
-            downstream: [Downstream { topic: out.clone(), kind, name: None, acts }].into(),
+            downstream: [Downstream {
+                topic: out.clone(),
+                kind,
+                name: None,
+                acts,
+                acts_only_by_http: false,
+            }]
+            .into(),
             ..ReplayOutputs::default()
         };
         let queue = read_by(ReaderKind::Queue, true);

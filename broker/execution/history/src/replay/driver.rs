@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::analysis::Analysis;
 use super::events::Selection;
 use super::history::HistoryReader;
+use super::inputs::Corrections;
 use super::job::{Job, replay_thread, spawn_error};
 use super::lane::LaneReplay;
 use super::pending_commit::is_transient;
@@ -155,7 +156,7 @@ fn run_without_repair(job: &Job) -> Result<()> {
     job.load_example_counts();
     let end = last_commit_to_replay(job)?;
 
-    let (mut analysis, versions) = Analysis::new(job)?;
+    let (mut analysis, versions) = Analysis::new(job, Corrections::Applied)?;
     // A worker thread has the low priority that this thread lacks.
     job.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(job, end))?;
 

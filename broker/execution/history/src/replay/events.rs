@@ -8,16 +8,19 @@
 //!    stream module, an advance of the clocks. Records of a source that the lane does not read are inserted by their age.
 //! 3. The records that the lane has not settled.
 //!
-//! A repair has only the recorded attempts of the second period.
+//! A repair has only the second period. In it, the records come from the [corrected view](crate::corrected) of the sources, and
+//! added and late records are [inserted](insertions) between the recorded events.
 
 mod action;
+mod insertions;
+mod open_records;
 mod unrecorded;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use logmill_model::{
-    Clocks, Csn, Envelope, FailureReason, MisplacedKeys, Offset, Order, PartitionId,
+    Clocks, Correction, Csn, Envelope, FailureReason, MisplacedKeys, Offset, Order, PartitionId,
     RecordView as _, TimeDomain, Timer, Timestamp, TopicId,
 };
 use logmill_runtime::calls::history::OpenHistory;
@@ -38,21 +41,69 @@ use super::calls::RecordedHistories;
 use super::clocks::LaneClocks;
 use super::compare::{EffectiveOutcome, OriginalAttempt};
 use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_effect};
+use super::inputs::CorrectionLookup;
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
+use super::place::{EffectPlace, LanePlace, LogPlace};
 use super::restart::RestartSchedule;
 use crate::Error;
+use crate::corrected::CorrectedRecord;
 use action::AttemptFacts;
+use insertions::{Arrival, Insertions};
 use unrecorded::{Sources, UnrecordedRecord, UnrecordedRecords};
 
 pub(super) use action::Action;
+pub(super) use insertions::InsertionProgress;
 
 /// An event, and its place in the replay.
 pub(super) struct Step {
     pub(super) position: ReplayPosition,
     /// Whether timers that fire in this step without a recorded attempt are reported.
     pub(super) selects_timers: bool,
+    /// Where the event is in the lane's history. Only meaningful in the recorded period.
+    pub(super) place: EffectPlace,
     pub(super) event: Event,
+}
+
+/// An event that has been read, but is not a step yet.
+struct QueuedEvent {
+    event: Event,
+    /// See [`Step::selects_timers`].
+    selects_timers: bool,
+    place: EffectPlace,
+    /// The time that the module saw in the event's commit.
+    now: Timestamp,
+    /// The [`DecisionsRecord::history_ts`] of that commit.
+    history_ts: Timestamp,
+}
+
+impl QueuedEvent {
+    /// An event outside the lane's commits.
+    fn unrecorded(event: Event, selects_timers: bool) -> Self {
+        let (now, history_ts) = (Timestamp::ZERO, Timestamp::ZERO);
+        Self { event, selects_timers, place: EffectPlace::default(), now, history_ts }
+    }
+
+    /// The clocks of a stream module in this event.
+    fn clocks(&self) -> Option<Clocks> {
+        match &self.event {
+            Event::Attempt(attempt) => attempt.clocks,
+            Event::Advance { clocks, .. } => Some(*clocks),
+            Event::Reset | Event::Rows(_) => None,
+        }
+    }
+
+    /// The offset of the record, if the event is an attempt at one in this partition. A redrive has no place there.
+    fn offset_in(&self, source: PartitionId) -> Option<Offset> {
+        match &self.event {
+            Event::Attempt(attempt)
+                if attempt.position.partition == source && !attempt.is_redriven() =>
+            {
+                Some(attempt.position.offset)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Something that happened in a lane, and that a replayed version repeats.
@@ -108,6 +159,19 @@ pub(super) struct Attempt {
     pub(super) accepts_changed_calls: bool,
     /// `None` if the lane has not made this attempt.
     pub(super) recorded: Option<OriginalAttempt>,
+    /// Set if the attempt is [inserted](insertions).
+    pub(super) insertion: Option<Box<Insertion>>,
+}
+
+/// What a replay knows about an attempt that it inserts.
+pub(super) struct Insertion {
+    /// Identifies the record in the amendments of its own outcome, and of the timers that fire before it.
+    pub(super) key: AmendmentKey,
+    /// For an added record, the outcome that earlier repairs have given it. Any other record has recorded attempts too, at the
+    /// last of which its outcome is compared.
+    pub(super) added: Option<EffectiveOutcome>,
+    /// Whether the record is late, and no earlier repair has admitted it.
+    pub(super) is_newly_admitted: bool,
 }
 
 /// Which of the recorded attempts in its window a replay reports.
@@ -132,8 +196,13 @@ pub(super) struct Events<'a> {
     unrecorded: UnrecordedRecords<'a>,
     /// Simulates the clocks for records without a recorded attempt. Set for a stream module, except in a repair.
     clocks: Option<LaneClocks>,
-    /// The remaining events of the current commit or record, each with its [`Step::selects_timers`].
-    queue: VecDeque<(Event, bool)>,
+    /// The remaining events of the current commit or record.
+    queue: VecDeque<QueuedEvent>,
+    /// The place after the last recorded attempt that was read.
+    place: LanePlace,
+    corrections: CorrectionLookup,
+    /// Set if the replay may insert attempts.
+    insertions: Option<Insertions>,
     /// The position of the last step.
     position: ReplayPosition,
     /// `None` before the first commit.
@@ -157,6 +226,7 @@ pub(super) struct RestartPlace {
     pub(super) commit: Arc<RecordedCommit>,
     /// For each input, the first offset that had had no attempt.
     pub(super) next: Vec<(PartitionId, Offset)>,
+    pub(super) insertions: Option<InsertionProgress>,
 }
 
 /// A part of a lane's history in which no reset has forgotten the state.
@@ -175,9 +245,12 @@ impl<'a> Events<'a> {
         analysis: &LaneAnalysis,
         consumer: Arc<Consumer>,
         selection: Selection,
-    ) -> Self {
-        Self {
+    ) -> Result<Self> {
+        Ok(Self {
             job,
+            place: analysis.window.as_ref().map(|window| window.place).unwrap_or_default(),
+            corrections: CorrectionLookup::new(Arc::clone(&analysis.inputs)),
+            insertions: Insertions::new(job, analysis, &consumer)?,
             history: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
             selection,
             unrecorded: UnrecordedRecords::new(job, analysis, &consumer),
@@ -192,7 +265,36 @@ impl<'a> Events<'a> {
             reached: analysis.plan.inputs.iter().map(|input| (input.source, input.from)).collect(),
             after_restart_point: None,
             is_at_restart_point: false,
+        })
+    }
+
+    /// Continues the insertions from a restart point.
+    pub(super) fn restore_insertions(
+        &mut self,
+        analysis: &LaneAnalysis,
+        progress: InsertionProgress,
+    ) -> Result<()> {
+        match &mut self.insertions {
+            Some(insertions) => insertions.restore(analysis, progress),
+            None => Ok(()),
         }
+    }
+
+    /// The time from which the replay inserts attempts; `None` if it inserts none.
+    pub(super) fn inserts_since(&self) -> Option<Timestamp> {
+        self.insertions.as_ref().map(|insertions| insertions.since)
+    }
+
+    /// The number of records that are yet to be inserted, because they wait behind a parked record.
+    fn held_insertions(&self) -> usize {
+        self.insertions.as_ref().map_or(0, Insertions::held_count)
+    }
+
+    /// At the end of the history, a lower bound for the number of records that could not be inserted yet.
+    pub(super) fn pending_insertions(&self) -> usize {
+        self.insertions
+            .as_ref()
+            .map_or(0, |insertions| insertions.held_count() + insertions.waiting_sources())
     }
 
     /// If the recorded period has paused at a restart point, returns its place and lets the period continue.
@@ -201,7 +303,8 @@ impl<'a> Events<'a> {
             return None;
         }
         let commit = Arc::clone(self.after_restart_point.as_ref()?);
-        Some(RestartPlace { commit, next: self.reached.clone().into_iter().collect() })
+        let insertions = self.insertions.as_ref().and_then(Insertions::progress);
+        Some(RestartPlace { commit, next: self.reached.clone().into_iter().collect(), insertions })
     }
 
     /// The lane's next commit up to the commit `end`. Returns `None` after the last one, and at a restart point.
@@ -221,8 +324,10 @@ impl<'a> Events<'a> {
         // Before the first commit after a reset, only the recorded state is empty already.
         let follows_reset =
             self.epoch.is_some_and(|epoch| epoch.history_ts != commit.decisions.history_ts);
+        let has_held_insertions = self.held_insertions() > 0;
         if let Some(schedule) = &mut self.restart_points
             && !follows_reset
+            && !has_held_insertions
             && schedule.is_due(commit.append_ts)
         {
             self.after_restart_point = Some(commit);
@@ -237,6 +342,9 @@ impl<'a> Events<'a> {
         self.history.shrink();
         if let Some(histories) = &mut self.call_histories {
             histories.shrink();
+        }
+        if let Some(insertions) = &mut self.insertions {
+            insertions.shrink();
         }
     }
 
@@ -259,9 +367,18 @@ impl<'a> Events<'a> {
                     self.queue_next_unrecorded(analysis, period)?
                 }
             };
-            let Some(time) = time else { return Ok(None) };
+            let Some(time) = time else {
+                let is_at_end = period == ReplayPeriod::Recorded && !self.is_at_restart_point;
+                return if is_at_end { self.next_inserted(analysis) } else { Ok(None) };
+            };
             self.position =
                 self.position.max(ReplayPosition { period, time, event: 0, outcome: 0 });
+        }
+        if period == ReplayPeriod::Recorded
+            && self.insertions.is_some()
+            && let Some(step) = self.next_inserted(analysis)?
+        {
+            return Ok(Some(step));
         }
         if period == ReplayPeriod::Recorded && self.clocks.is_some() {
             self.insert_older_unrecorded()?;
@@ -269,8 +386,136 @@ impl<'a> Events<'a> {
         }
 
         self.position.event += 1;
-        let (event, selects_timers) = self.queue.pop_front().expect("the queue was just filled");
-        Ok(Some(Step { position: self.position, selects_timers, event }))
+        let queued = self.queue.pop_front().expect("the queue was just filled");
+        if period == ReplayPeriod::Recorded
+            && let Some(insertions) = &mut self.insertions
+        {
+            insertions.note_event(analysis, &queued)?;
+        }
+        let QueuedEvent { event, selects_timers, place, .. } = queued;
+        Ok(Some(Step { position: self.position, selects_timers, place, event }))
+    }
+
+    /// The next attempt that is inserted before the first queued event. If the queue is empty, the history has ended.
+    fn next_inserted(&mut self, analysis: &LaneAnalysis) -> Result<Option<Step>> {
+        let Some(window) = &analysis.window else { return Ok(None) };
+        let has_later_history = window.end.index != usize::MAX;
+        if self.queue.is_empty() && has_later_history {
+            return Ok(None);
+        }
+
+        while let Some(insertions) = &mut self.insertions
+            && let Some((arrival, place)) =
+                insertions.take_due(analysis, self.queue.front(), window.end.csn)?
+        {
+            self.job.check()?;
+            let Some(stored) = insertions.read(analysis, arrival.position)? else { continue };
+            let Some(attempt) = self.inserted_attempt(analysis, &arrival, stored, place)? else {
+                continue;
+            };
+            self.position.period = ReplayPeriod::Recorded;
+            self.position.event += 1;
+            let selects_timers = analysis.plan.selects_timers;
+            return Ok(Some(Step {
+                position: self.position,
+                selects_timers,
+                place,
+                event: Event::Attempt(attempt),
+            }));
+        }
+        Ok(None)
+    }
+
+    /// The attempt at a record that is inserted. `None` if the record must keep its recorded attempts.
+    fn inserted_attempt(
+        &self,
+        analysis: &LaneAnalysis,
+        arrival: &Arrival,
+        stored: StoredRecord,
+        place: EffectPlace,
+    ) -> Result<Option<Attempt>> {
+        let position = arrival.position;
+        let pass_ts = analysis.inputs.of(position.partition).map(|input| input.progress.start_ts);
+        let key = AmendmentKey::for_addition(position, pass_ts.unwrap_or_default());
+        let is_newly_admitted = arrival.late.is_some_and(|late| late.is_new);
+        let mut insertion = Insertion { key, added: None, is_newly_admitted };
+        let mut is_selected = false;
+
+        let failure_may_stand;
+        if Correction::is_added_id(position.offset) {
+            let effective = analysis
+                .amendments
+                .remove(key.parts())?
+                .map(EffectiveOutcome::from)
+                .unwrap_or_default();
+            let is_new = effective.outcome.decision.is_none();
+            failure_may_stand = is_new
+                && self.job.record.mode != ReplayMode::Shadow
+                && self.job.record.baseline.is_none();
+            insertion.added = Some(effective);
+            is_selected = self.is_addition_selected(analysis, position)?;
+        } else {
+            // An operator's edit or purge takes precedence, and a record that the lane will try again must not have its effect twice.
+            let failure = analysis.last_failure(position)?.unwrap_or_default();
+            let is_edited = failure.dead_letter.is_some_and(|letter| letter.is_edited);
+            let is_skipped =
+                failure.skip_reason(self.job.record.mode).is_some() || failure.is_forgotten();
+            let is_attempted =
+                analysis.reached.get(&position.partition).is_some_and(|end| position.offset < *end);
+            if is_edited || is_skipped || !is_attempted || analysis.parked.contains_key(&position) {
+                return Ok(None);
+            }
+            failure_may_stand =
+                failure.has_failed() && self.lets_failure_stand(analysis, position, &failure);
+        }
+
+        Ok(Some(Attempt {
+            now: place.lane.time,
+            clocks: arrival.clocks,
+            failure_may_stand,
+            continues: insertion.added.is_none(),
+            insertion: Some(Box::new(insertion)),
+            ..Attempt::from(UnrecordedRecord { position, stored, is_selected })
+        }))
+    }
+
+    /// Whether an added record is among the requested ones.
+    fn is_addition_selected(
+        &self,
+        analysis: &LaneAnalysis,
+        record: RecordPosition,
+    ) -> Result<bool> {
+        let ReplayRecord { ranges, order, .. } = &*self.job.record;
+        let Some(range) = ranges.iter().find(|range| range.source == record.partition) else {
+            return Ok(self.selection == Selection::All);
+        };
+        if order.is_open_ended {
+            return Ok(true);
+        }
+        let place = analysis.inputs.get(record)?.and_then(|corrected| corrected.insertion());
+        Ok(place.is_some_and(|place| place.before() < range.to))
+    }
+
+    /// Queues an event of a commit, which `attempts` of its attempts precede.
+    fn queue_recorded(
+        &mut self,
+        commit: &RecordedCommit,
+        attempts: usize,
+        event: Event,
+        selects_timers: bool,
+    ) {
+        let within = Some((commit.offset, attempts));
+        let log = LogPlace { after: Csn(commit.csn.0 - 1), before: commit.csn, within };
+        let lane =
+            if matches!(event, Event::Attempt(_)) { self.place.of_recorded() } else { self.place };
+        let DecisionsRecord { time: now, history_ts, .. } = commit.decisions;
+        self.queue.push_back(QueuedEvent {
+            event,
+            selects_timers,
+            place: EffectPlace { lane, log },
+            now,
+            history_ts,
+        });
     }
 
     /// Queues the events of the lane's next commit, and returns its time. Returns `None` at the end of the window.
@@ -280,14 +525,16 @@ impl<'a> Events<'a> {
             return Ok(None);
         };
 
+        self.place = self.place.advanced_to(commit.append_ts);
         if self.epoch.is_none_or(|epoch| epoch.history_ts != commit.decisions.history_ts) {
-            self.begin_epoch(&commit.decisions);
+            self.begin_epoch(&commit);
         }
         if let Some(stream) = &commit.decisions.stream
             && self.job.has_tables()
         {
             self.check_tables_are_the_same(stream)?;
-            self.queue.push_back((Event::Rows(self.history.rows(&commit)?), false));
+            let rows = self.history.rows(&commit)?;
+            self.queue_recorded(&commit, 0, Event::Rows(rows), false);
         }
 
         if !commit.decisions.calls.is_empty() {
@@ -315,27 +562,33 @@ impl<'a> Events<'a> {
             } else {
                 self.select_record(analysis, &recorded)?
             };
-            if !is_selected && self.selection == Selection::Ranges {
-                continue;
+            // Insertions need to see every attempt, even one that is not repeated.
+            let is_left_out = !is_selected && self.selection == Selection::Ranges;
+            if !is_left_out || self.insertions.is_some() {
+                let mut attempt =
+                    self.recorded_attempt(analysis, &commit, index, &recorded, is_selected)?;
+                if is_left_out {
+                    attempt.action = Action::Defer;
+                }
+                self.queue_recorded(&commit, index, Event::Attempt(attempt), selects_timers);
             }
-            let attempt =
-                self.recorded_attempt(analysis, &commit, index, &recorded, is_selected)?;
-            self.queue.push_back((Event::Attempt(attempt), selects_timers));
+            self.place.attempts += 1;
         }
 
         if let Some(stream) = &commit.decisions.stream {
             self.forget_abandoned(&commit, stream.settled.processing);
             let advance = self.advance_after(&commit, stream);
-            self.queue.push_back((advance, analysis.plan.selects_timers));
+            self.queue_recorded(&commit, usize::MAX, advance, analysis.plan.selects_timers);
         }
         Ok(Some(commit.append_ts))
     }
 
     /// Starts over at the first replayed commit, or at the first one after a reset that has forgotten the state.
-    fn begin_epoch(&mut self, first: &DecisionsRecord) {
+    fn begin_epoch(&mut self, commit: &RecordedCommit) {
         if self.epoch.is_some() {
-            self.queue.push_back((Event::Reset, false));
+            self.queue_recorded(commit, 0, Event::Reset, false);
         }
+        let first = &commit.decisions;
         let with_parked = first.stream.as_ref().filter(|stream| stream.had_parked);
         let unknown_parked_until = with_parked.map(|stream| stream.start.processing);
         self.epoch = Some(StateEpoch { history_ts: first.history_ts, unknown_parked_until });
@@ -452,12 +705,18 @@ impl<'a> Events<'a> {
             analysis.failure_at(position, commit.csn)?.unwrap_or_default()
         };
         let is_edited = failure.dead_letter.is_some_and(|letter| letter.is_edited);
-        let (stored, is_from_dead_letter) = self.read_record(attempt, &failure)?;
+        // An operator's edit takes precedence over a correction.
+        let corrected = if is_edited { None } else { self.corrections.get(position)? };
+        let is_retracted =
+            corrected.as_ref().is_some_and(|corrected| corrected.content().is_none());
+        let (stored, is_from_dead_letter) =
+            self.read_record(attempt, &failure, corrected.as_ref())?;
 
         let mut action = Action::choose(AttemptFacts {
             csn: commit.csn,
             decision,
             is_retained: stored.is_some(),
+            is_retracted,
             parked_since: if decision.runs_again() {
                 analysis.parked.get(&position).copied()
             } else {
@@ -502,6 +761,8 @@ impl<'a> Events<'a> {
             claims: attempt.claims.to_vec(),
             is_resumed: attempt.is_resumed(),
             has_pinned_call: attempt.calls.is_some_and(|calls| calls.has_pinned),
+            is_corrected: corrected.is_some(),
+            place: self.place.of_recorded(),
             effective: effective_outcome(commit, attempt, amended),
             open_letter: open_letter.map(|letter| letter.position),
         };
@@ -528,20 +789,26 @@ impl<'a> Events<'a> {
             calls,
             accepts_changed_calls,
             recorded: Some(original),
+            insertion: None,
         })
     }
 
     /// Reads what the module gets in an attempt, and returns whether that is a dead letter. An operator's edit replaces
-    /// the record in all its attempts.
+    /// the record in all its attempts, and so does a correction. A retracted record is still read, for its key.
     fn read_record(
         &mut self,
         attempt: &RecordedAttempt<'_>,
         failure: &FailureHistory,
+        corrected: Option<&CorrectedRecord>,
     ) -> Result<(Option<StoredRecord>, bool)> {
         let edited = failure.dead_letter.filter(|letter| letter.is_edited);
         let mut dead_letter = edited.map(|letter| letter.position).or(attempt.dead_letter);
         let mut stored = None;
-        if input_of(&self.consumer, attempt.position.partition).is_some() {
+        let is_read = input_of(&self.consumer, attempt.position.partition).is_some();
+        if is_read && let Some(replacement) = corrected.and_then(StoredRecord::from_corrected) {
+            stored = Some(replacement);
+            dead_letter = None;
+        } else if is_read {
             stored = self.history.record(dead_letter.unwrap_or(attempt.position))?;
             // A dead letter may outlive its record.
             if stored.is_none()
@@ -627,11 +894,10 @@ impl<'a> Events<'a> {
 
     /// Puts the next record of a source that the lane does not read before the next recorded event, if it is older.
     fn insert_older_unrecorded(&mut self) -> Result<()> {
-        let (Some((next, selects_timers)), Some(clocks)) = (self.queue.front(), &mut self.clocks)
-        else {
+        let (Some(queued), Some(clocks)) = (self.queue.front(), &mut self.clocks) else {
             return Ok(());
         };
-        let selects_timers = *selects_timers;
+        let QueuedEvent { event: ref next, selects_timers, place, now, history_ts } = *queued;
         let is_older = |envelope: &Envelope| next.follows(envelope, clocks);
         let record = self.unrecorded.take_next(Sources::NeverRead, &mut self.history, is_older)?;
         let Some(record) = record else { return Ok(()) };
@@ -640,18 +906,19 @@ impl<'a> Events<'a> {
         attempt.clocks = Some(clocks.advance_processing_time(attempt.now));
         attempt.is_held = self.holds_all_keys()
             || attempt.key().is_some_and(|key| self.parked.keys.get(&key_hash(key)).is_some());
-        self.queue.push_front((Event::Attempt(attempt), selects_timers));
+        let event = Event::Attempt(attempt);
+        self.queue.push_front(QueuedEvent { event, selects_timers, place, now, history_ts });
         Ok(())
     }
 
     /// Keeps the simulated clocks in step with the next event, so that later unrecorded records continue from there.
     fn follow_clocks(&mut self) {
         let Some(simulated) = &mut self.clocks else { return };
-        match self.queue.front() {
-            Some((Event::Attempt(attempt), _)) if attempt.timer.is_none() => {
+        match self.queue.front().map(|queued| &queued.event) {
+            Some(Event::Attempt(attempt)) if attempt.timer.is_none() => {
                 attempt.move_clocks(&self.consumer, simulated);
             }
-            Some((Event::Advance { clocks, .. }, _)) => simulated.raise(*clocks),
+            Some(Event::Advance { clocks, .. }) => simulated.raise(*clocks),
             _ => {}
         }
     }
@@ -687,14 +954,14 @@ impl<'a> Events<'a> {
         if let Some(simulated) = &mut self.clocks {
             let clocks = simulated.advance(now);
             let advance = Event::Advance { clocks, now, held: HeldKeys::default(), commit: None };
-            self.queue.push_back((advance, selects_timers));
+            self.queue.push_back(QueuedEvent::unrecorded(advance, selects_timers));
             if let Some(attempt) = &mut attempt {
                 attempt.clocks = Some(clocks);
                 attempt.move_clocks(&self.consumer, simulated);
             }
         }
         if let Some(attempt) = attempt {
-            self.queue.push_back((Event::Attempt(attempt), selects_timers));
+            self.queue.push_back(QueuedEvent::unrecorded(Event::Attempt(attempt), selects_timers));
         }
         Ok(Some(time))
     }
@@ -762,6 +1029,7 @@ impl From<UnrecordedRecord> for Attempt {
             calls: None,
             accepts_changed_calls: false,
             recorded: None,
+            insertion: None,
         }
     }
 }
@@ -774,6 +1042,15 @@ impl Attempt {
 
     pub(super) fn is_redriven(&self) -> bool {
         self.recorded.as_ref().is_some_and(|recorded| recorded.is_redriven)
+    }
+
+    /// Whether it gives the module a record that a correction has added or changed, or leaves out a retracted one.
+    pub(super) fn applies_correction(&self) -> bool {
+        let is_corrected = match &self.recorded {
+            Some(original) => original.is_corrected,
+            None => Correction::is_added_id(self.position.offset),
+        };
+        is_corrected && matches!(self.action, Action::Call | Action::Retract)
     }
 
     /// Whether it follows a failed attempt, or a run that has waited for an HTTP call.

@@ -6,13 +6,16 @@ use std::sync::Arc;
 
 use itertools::Itertools as _;
 use logmill_catalog::Catalog;
-use logmill_model::{Csn, HttpOutput, LaneId, Offset, PartitionId, Record, Timestamp, TopicName};
+use logmill_model::{
+    CorrectionKind, Csn, HttpOutput, LaneId, Offset, PartitionId, Place, Record, Timestamp,
+    TopicName, Unplaceable,
+};
 use logmill_runtime::requests::origin::RequestSource;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, ReplayRecord, SwapStep};
 use logmill_state::seed::key_hash;
 use logmill_wasm::Failure;
-use logmill_wire::{Decision, RepairSummary, SkipReason, SkippedRecords};
+use logmill_wire::{Decision, RepairSummary, SkipReason, SkippedRecords, StillFailing};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +23,15 @@ use super::Result;
 use super::amendments::{Amendment, RepairEntry};
 use super::calls::CallConflicts;
 use super::compare::ReplayedOutcome;
-use super::downstream::{is_last_value, is_missed};
+use super::destinations::Destinations;
+use super::downstream::{is_last_value, is_missed_unreported};
 use super::history::{RecordedCommit, is_dead_letter};
 use super::job::Job;
 use super::last_values::{LastValues, Presence, Writer};
+use super::output_changes::OutputCorrection;
 use super::outputs::RecordedOutput;
 use super::pages::Pages;
-use super::spill::{SpillMap, key_of};
+use crate::spill::{SpillMap, key_of};
 
 /// What a repair has found in one lane, over all its rounds.
 pub(super) struct Findings {
@@ -36,7 +41,8 @@ pub(super) struct Findings {
     /// The figures that follow from single outcomes. Those of state, requests and last values are added in each round.
     pub(super) summary: RepairSummary,
     skipped: SkippedOffsets,
-    /// The records and timers that another version has failed on, and that had no final outcome when they were replayed.
+    /// The records and timers that had no final outcome when they were replayed, and that another version has failed on or
+    /// whose content has changed.
     unsettled: SpillMap<RecordPosition>,
     /// The topics whose outputs differ.
     pub(super) corrected_topics: BTreeSet<TopicName>,
@@ -44,7 +50,7 @@ pub(super) struct Findings {
     pub(super) topics_with_delays: BTreeSet<TopicName>,
     pub(super) requests: RequestChanges,
     pub(super) call_conflicts: CallConflicts,
-    last_values: Arc<Mutex<LastValues>>,
+    pub(super) shared: Arc<SharedFindings>,
     /// The commit that is being replayed, and the number of its successful attempts that have not been.
     unreplayed_in_commit: (Csn, usize),
     /// The last record that took effect in the lane but cannot be read, and the time of its commit.
@@ -53,6 +59,12 @@ pub(super) struct Findings {
     pub(super) entries: Pages,
     /// The lane's [`SwapStep`]s.
     pub(super) swap: Pages,
+}
+
+/// What the lanes of a repair find together.
+pub(super) struct SharedFindings {
+    pub(super) last_values: Mutex<LastValues>,
+    pub(super) destinations: Mutex<Destinations>,
 }
 
 /// The HTTP requests that differ in one lane, in the order of their causes.
@@ -92,7 +104,7 @@ pub(super) struct RetractedRequest {
 }
 
 impl Findings {
-    pub(super) fn new(job: &Job, lane: PartitionId, last_values: Arc<Mutex<LastValues>>) -> Self {
+    pub(super) fn new(job: &Job, lane: PartitionId, shared: Arc<SharedFindings>) -> Self {
         let db = &job.db;
         Self {
             lane,
@@ -108,7 +120,7 @@ impl Findings {
                 count: 0,
             },
             call_conflicts: CallConflicts::default(),
-            last_values,
+            shared,
             unreplayed_in_commit: (Csn::ZERO, 0),
             omitted: None,
             entries: Pages::new(db),
@@ -139,16 +151,49 @@ impl Findings {
             self.swap.push(&SwapStep::Close(letter))?;
         }
 
-        for output in &amendment.kept {
+        for correction in &amendment.corrections {
+            self.add_correction(&amendment, correction);
+        }
+        for output in &amendment.others.kept {
             self.note_key(output, Presence::Kept)?;
         }
-        for output in &amendment.retracted {
+        for output in &amendment.others.retracted {
             self.add_retraction(&amendment, output)?;
         }
-        for write in &amendment.added {
+        for write in &amendment.others.added {
             self.add_addition(&amendment, write)?;
         }
         self.entries.push(&RepairEntry::Outcome(self.lane, Box::new(amendment)))
+    }
+
+    fn add_correction(&mut self, amendment: &Amendment, change: &OutputCorrection) {
+        let OutputCorrection { topic, correction, is_move, .. } = change;
+        if !self.summary.topics_with_corrections.contains(topic) {
+            self.summary.topics_with_corrections.insert(topic.clone());
+            self.corrected_topics.insert(topic.clone());
+        }
+
+        let counts = &mut self.summary.counts;
+        // The retraction of a record that retention has removed is outside any corrected read.
+        let is_unplaced =
+            matches!(correction.place, Place::Unknown(why) if why != Unplaceable::Unidentified);
+        counts.unplaced_corrections += u64::from(is_unplaced);
+        match correction.kind {
+            CorrectionKind::Replace if *is_move => counts.outputs_moved += 1,
+            CorrectionKind::Replace => {
+                counts.outputs_retracted += 1;
+                counts.outputs_added += 1;
+            }
+            CorrectionKind::Retract => {
+                counts.outputs_retracted += 1;
+                counts.without_content += u64::from(correction.content.is_none());
+            }
+            CorrectionKind::Add => {
+                counts.outputs_added += 1;
+                let is_missed = is_missed_unreported(&self.replay.outputs, topic, false);
+                counts.missed_timer_outputs += u64::from(amendment.is_of_new_timer() && is_missed);
+            }
+        }
     }
 
     fn add_retraction(&mut self, amendment: &Amendment, output: &RecordedOutput) -> Result<()> {
@@ -174,6 +219,9 @@ impl Findings {
         if output.schedule_id.is_some() {
             self.topics_with_delays.insert(topic.clone());
         }
+        if output.deliver_at.is_some() {
+            self.summary.topics_with_corrections.insert(topic.clone());
+        }
         if output.destination != HttpOutput::TOPIC {
             self.corrected_topics.insert(topic);
         }
@@ -188,13 +236,18 @@ impl Findings {
         if !self.corrected_topics.contains(&write.topic) {
             self.corrected_topics.insert(write.topic.clone());
         }
-        let is_of_new_timer = amendment.new_timer.is_some() && amendment.replaced.is_none();
-        if is_of_new_timer && is_missed(&self.replay.outputs, write) {
+        if write.deliver_at.is_some() {
+            self.summary.topics_with_corrections.insert(write.topic.clone());
+        }
+        let topics = &self.replay.outputs;
+        if amendment.is_of_new_timer()
+            && is_missed_unreported(topics, &write.topic, is_last_value(topics, write))
+        {
             self.summary.counts.missed_timer_outputs += 1;
         }
         match &write.record.key {
             Some(key) if is_last_value(&self.replay.outputs, write) => {
-                self.last_values.lock().note(&write.topic, key, Presence::Added)
+                self.shared.last_values.lock().note(&write.topic, key, Presence::Added)
             }
             _ => {
                 self.summary.counts.outputs_added += 1;
@@ -210,7 +263,7 @@ impl Findings {
             && output.deliver_at.is_none()
             && let Some(Record { key: Some(key), .. }) = &output.record
         {
-            self.last_values.lock().note(topic, key, presence)?;
+            self.shared.last_values.lock().note(topic, key, presence)?;
         }
         Ok(())
     }
@@ -228,7 +281,7 @@ impl Findings {
         presence: Option<Presence>,
     ) -> Result<()> {
         let Some(sequence) = outcome.sequence else { return Ok(()) };
-        let last_values = self.last_values.lock();
+        let last_values = self.shared.last_values.lock();
         for write in
             outcome.outputs.iter().filter(|write| is_last_value(&self.replay.outputs, write))
         {
@@ -251,13 +304,49 @@ impl Findings {
                 .attempts()
                 .filter(|attempt| attempt.decision == Decision::Done)
                 .count();
-            self.last_values.lock().set_writer(commit.csn, Writer::Unknown)?;
+            self.shared.last_values.lock().set_writer(commit.csn, Writer::Unknown)?;
         }
         *unreplayed -= 1;
         if *unreplayed == 0 {
-            self.last_values.lock().set_writer(commit.csn, Writer::Lane)?;
+            self.shared.last_values.lock().set_writer(commit.csn, Writer::Lane)?;
         }
         Ok(())
+    }
+
+    /// Notes a late record that the repair has inserted.
+    pub(super) fn add_admitted(&mut self, record: RecordPosition) -> Result<()> {
+        self.summary.counts.late_admitted += 1;
+        self.entries.push(&RepairEntry::Admitted(self.lane, record))
+    }
+
+    /// Notes an added, late or moved record whose inserted attempt was discarded.
+    pub(super) fn add_not_inserted(
+        &mut self,
+        db: &Database,
+        record: RecordPosition,
+        is_addition: bool,
+        cause: &str,
+    ) {
+        if is_addition {
+            self.summary.remaining.withheld_additions += 1;
+            self.skipped.add(record, SkipReason::Withheld);
+        } else {
+            self.summary.remaining.unmoved_records += 1;
+        }
+        let topic = db.views.catalog().display_topic(record.partition.topic);
+        let example = format!("{topic}/{}@{}", record.partition.index, record.offset);
+        self.summary.add_not_inserted(StillFailing {
+            cause: cause.to_owned(),
+            records: 1,
+            example,
+        });
+    }
+
+    /// Counts a safe call to this host that the repair may not send.
+    pub(super) fn add_unanswered(&mut self, host: Option<&str>) {
+        if let Some(host) = host {
+            *self.summary.unanswered_calls.entry(host.to_owned()).or_default() += 1;
+        }
     }
 
     /// Lists a record or timer as skipped.
@@ -265,7 +354,7 @@ impl Findings {
         self.skipped.add(position, reason);
     }
 
-    /// Notes a record or timer that another version has failed on, and that awaits a retry or a redrive.
+    /// Notes a record or timer that awaits a retry or a redrive, and that may get a wrong outcome from it.
     pub(super) fn add_unsettled(&mut self, position: RecordPosition) -> Result<()> {
         self.unsettled.insert(&key_of(position), &position)
     }

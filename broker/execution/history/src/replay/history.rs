@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 
 use super::Result;
 use super::job::Job;
+use crate::corrected::CorrectedRecord;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_TRIES_MAX};
 use crate::{Error, StateError};
 
@@ -69,6 +70,13 @@ impl RecordedCommit {
 pub(super) struct StoredRecord {
     pub(super) envelope: Envelope,
     pub(super) record: EncodedRecord,
+}
+
+impl StoredRecord {
+    /// What the corrected view has for a record; `None` if it is retracted.
+    pub(super) fn from_corrected(corrected: &CorrectedRecord) -> Option<Self> {
+        Some(Self { envelope: corrected.envelope(), record: corrected.content()? })
+    }
 }
 
 struct BlockingLog {
@@ -120,6 +128,11 @@ impl HistoryReader {
             None => Offset::ZERO,
         };
         Ok(Self::new(job, from, Offset::ZERO))
+    }
+
+    /// The offset in `_decisions` at which it continues.
+    pub(super) fn next_offset(&self) -> Offset {
+        self.next
     }
 
     /// Frees the batches that it has read.

@@ -31,6 +31,7 @@ use tokio::time::timeout;
 
 use super::records::ReplayRecords;
 use super::{Replays, Result, rejected};
+use crate::corrected::CorrectionIndexes;
 use crate::limits::REPAIR_STALL_MAX;
 use crate::{CatalogError, Error, StateError};
 
@@ -58,6 +59,9 @@ pub(super) struct Job {
     pub(super) status: SharedStatus,
     pub(super) examples: ExampleBudget,
     pub(super) commit_limit: CommitLimit,
+    pub(super) indexes: Arc<CorrectionIndexes>,
+    /// Set while a repair keeps the deployment's lanes stopped.
+    pub(super) are_lanes_stopped: Arc<AtomicBool>,
     /// Set when one thread has failed, so that the others give up.
     has_failed: AtomicBool,
     /// See [`Job::make_urgent`].
@@ -153,6 +157,8 @@ impl Job {
             status: SharedStatus::default(),
             examples: ExampleBudget::default(),
             commit_limit: CommitLimit::new(),
+            indexes: Arc::clone(&replays.indexes),
+            are_lanes_stopped: Arc::default(),
             has_failed: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
             next_record_at: Mutex::new(Instant::now()),

@@ -18,7 +18,8 @@ use bytes::Bytes;
 use logmill_model::{Csn, LaneId, Offset, RecordView as _, Timer, Timestamp};
 use logmill_runtime::rules::OnFailure;
 use logmill_state::internal::{
-    RecordPosition, RecordWrite, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplaysRecord,
+    RecordPosition, RecordWrite, ReplayPeriod, ReplayPosition, ReplayProgressRecord, ReplayRecord,
+    ReplaysRecord,
 };
 use logmill_state::store::scratch_state;
 use logmill_state::views::replays::revision_precondition;
@@ -26,16 +27,21 @@ use logmill_wire::{Decision, ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::AmendmentKey;
 use super::analysis::{LaneAnalysis, Window};
-use super::compare::{EffectiveOutcome, OriginalAttempt, ReplayedOutcome, timer_identity};
-use super::events::{Action, Attempt, Event, Events, Selection, Step};
+use super::compare::{
+    EffectiveOutcome, InsertionResult, OriginalAttempt, ReplayedOutcome, timer_identity,
+};
+use super::destinations::WrittenCounts;
+use super::events::{Action, Attempt, Event, Events, Insertion, Selection, Step};
 use super::findings::Findings;
 use super::history::{HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
 use super::pending_commit::PendingCommit;
+use super::plan::has_state;
 use super::runner::Runner;
 use super::version::Version;
 use super::{Result, rejected, restart, shadow_topic};
+use crate::Error;
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
 use differences::{Current, Subject};
 
@@ -51,6 +57,8 @@ pub(super) struct LaneReplay<'a> {
     baseline: Option<Runner>,
     /// Reads the old outputs of the records that differ.
     outputs: OutputReader,
+    /// Helps to place the outputs that a repair adds.
+    written: WrittenCounts,
     /// Reads the open dead letters of the records that still fail.
     letters: HistoryReader,
     /// Set by a repair.
@@ -83,10 +91,11 @@ impl<'a> LaneReplay<'a> {
         Ok(Self {
             job,
             id: job.lane(source),
-            events: Events::new(job, analysis, Arc::clone(&runner.consumer), selection),
+            events: Events::new(job, analysis, Arc::clone(&runner.consumer), selection)?,
             runner,
             baseline: baseline.transpose()?,
             outputs: OutputReader::new(job),
+            written: WrittenCounts::default(),
             letters: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
             findings: None,
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
@@ -104,6 +113,7 @@ impl<'a> LaneReplay<'a> {
             self.play(analysis, ReplayPeriod::Earlier)?;
             self.enter(analysis, window)?;
             self.play(analysis, ReplayPeriod::Recorded)?;
+            self.report_vanished_insertions(analysis)?;
         } else if self.events.are_all_later() {
             // The lane will handle these records with the state that it has now.
             self.load_state_before(end.next(), self.job.record.created_ts)?;
@@ -120,15 +130,20 @@ impl<'a> LaneReplay<'a> {
         let mut state_offset = Offset::ZERO;
         // A version with tables needs the offset even if the state was empty, to find the rows of later commits.
         if window.had_state || job.has_tables() {
-            state_offset = self.load_state_before(window.start.csn, window.start_ts)?;
+            let (csn, time) = window.state_before;
+            state_offset = self.load_state_before(csn, time)?;
         } else {
             for runner in self.runners() {
                 runner.restart_with(scratch_state(&job.db));
             }
         }
         if let Some(point) = &analysis.plan.restart {
+            let mut insertions = None;
             for runner in self.runners() {
-                restart::restore(job, point, runner)?;
+                insertions = restart::restore(job, point, runner)?;
+            }
+            if let Some(progress) = insertions {
+                self.events.restore_insertions(analysis, progress)?;
             }
         }
         self.events.history = HistoryReader::new(job, window.decisions_offset, state_offset);
@@ -215,6 +230,11 @@ impl<'a> LaneReplay<'a> {
                 let current = Current { key: key.unwrap_or_default(), effective: &effective };
                 let is_recorded = position.period == ReplayPeriod::Recorded;
                 let subject = Subject::NewTimer(ReplayTimer::from(&timer));
+                if let Some((findings, replayed)) =
+                    self.findings.as_mut().zip(outcomes.replayed.as_ref())
+                {
+                    findings.add_unanswered(replayed.unanswered_host.as_deref());
+                }
                 self.report(&subject, is_recorded.then_some(current), outcomes)?;
             }
         }
@@ -223,8 +243,12 @@ impl<'a> LaneReplay<'a> {
             Event::Attempt(attempt) => {
                 let outcomes = self.take_outcomes(index, None);
                 if self.pass_outcome(&mut position) {
-                    if self.runner.lacks_timer(index) {
+                    let lacks_timer = self.runner.lacks_timer(index);
+                    if lacks_timer {
                         self.check_absent_timer(attempt);
+                    }
+                    if lacks_timer || self.runner.has_changed_timer(index) {
+                        self.note_outdated_timer(attempt)?;
                     }
                     self.report_attempt(attempt, outcomes)?;
                 }
@@ -267,6 +291,68 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
+    /// Reports what an earlier repair has inserted, but this replay has not: the added records that are retracted now, and the
+    /// timers that fired before an inserted attempt. These are the amendments of insertions that remain after the whole history.
+    pub(super) fn report_vanished_insertions(&mut self, analysis: &LaneAnalysis) -> Result<()> {
+        let Some(since) =
+            self.events.inserts_since().filter(|_| self.job.record.order.is_open_ended)
+        else {
+            return Ok(());
+        };
+        let mut position = ReplayPosition {
+            period: ReplayPeriod::Recorded,
+            time: Timestamp(u64::MAX),
+            event: 0,
+            outcome: 0,
+        };
+        let ReplayRecord { deployment, version, .. } = &*self.job.record;
+        let has_state = has_state(&self.job.db, *deployment, &version.version.settings);
+        for amendment in analysis.amendments.values(&[AmendmentKey::INSERTED]) {
+            let mut amendment = amendment?;
+            let Some(place) = amendment.place.filter(|place| place.time >= since) else { continue };
+            let subject = match (amendment.new_timer.take(), amendment.cause.offset) {
+                (Some(timer), _) => Subject::NewTimer(timer),
+                (None, offset) => {
+                    let record = RecordPosition {
+                        partition: amendment.partition,
+                        offset: offset.unwrap_or_default(),
+                    };
+                    match analysis.inputs.get(record)? {
+                        Some(corrected) if corrected.content().is_none() => {}
+                        // The private state lacks the effect of this record, so a swap would lose that.
+                        None if has_state
+                            && amendment.outcome.decision.is_some()
+                            && self.job.is_repair() =>
+                        {
+                            let why = "retention has removed a record that a correction had added to its input";
+                            return Err(Error::history_gone(why, place.time.plus_ms(1)));
+                        }
+                        _ => continue,
+                    }
+                    Subject::RetractedAddition(record, amendment.cause.key.clone())
+                }
+            };
+            // A repair has further rounds, and never resumes from its progress.
+            if self.job.is_repair() || self.pass_outcome(&mut position) {
+                let key = amendment.key;
+                let current = Current { key, effective: &EffectiveOutcome::from(amendment) };
+                self.report(&subject, Some(current), Outcomes::default())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// In a repair, notes a timer that awaits a retry or a response, and that the version lacks or has given another value. The
+    /// lane will finish it with its old value.
+    fn note_outdated_timer(&mut self, attempt: &Attempt) -> Result<()> {
+        match &mut self.findings {
+            Some(findings) if attempt.action == Action::Skip(SkipReason::Unsettled) => {
+                findings.add_unsettled(attempt.position)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The earliest of the new timers that the versions fire next in a step.
     fn next_new_timer(&mut self, step: usize) -> Result<Option<Timer>> {
         let mut first: Option<Timer> = None;
@@ -296,7 +382,7 @@ impl<'a> LaneReplay<'a> {
         is_new
     }
 
-    fn report_attempt(&mut self, attempt: &Attempt, outcomes: Outcomes) -> Result<()> {
+    fn report_attempt(&mut self, attempt: &Attempt, mut outcomes: Outcomes) -> Result<()> {
         if let Action::Skip(reason) = attempt.action
             && outcomes.replayed.is_none()
             && let Some(original) = &attempt.recorded
@@ -305,6 +391,21 @@ impl<'a> LaneReplay<'a> {
         }
         if attempt.continues || !attempt.is_selected {
             return Ok(());
+        }
+
+        if let Some(replayed) = &outcomes.replayed {
+            self.report_insertion(attempt, replayed)?;
+        }
+        if let Some(Insertion { key, added: Some(effective), .. }) = attempt.insertion.as_deref() {
+            // An added record never becomes a dead letter.
+            for outcome in [&mut outcomes.replayed, &mut outcomes.baseline] {
+                outcome.take_if(|outcome| outcome.cause_of_failure().is_some());
+            }
+            return self.report(
+                &Subject::Attempt(attempt),
+                Some(Current { key: *key, effective }),
+                outcomes,
+            );
         }
 
         let RecordPosition { partition, offset } = attempt.position;
@@ -335,6 +436,28 @@ impl<'a> LaneReplay<'a> {
             effective: &original.effective,
         });
         self.report(&Subject::Attempt(attempt), current, outcomes)
+    }
+
+    /// In a repair, accounts for the inserted attempt that a record has had, if any, and for a call that needs `--refetch`.
+    fn report_insertion(&mut self, attempt: &Attempt, outcome: &ReplayedOutcome) -> Result<()> {
+        let Some(findings) = &mut self.findings else { return Ok(()) };
+        match outcome.insertion.as_deref() {
+            Some(InsertionResult::Kept { is_newly_admitted: true }) => {
+                findings.add_admitted(attempt.position)?
+            }
+            Some(InsertionResult::Discarded { cause, unanswered_host }) => {
+                let is_addition = attempt.insertion.is_some();
+                // A record that fails in the same way at its recorded attempt would fail anywhere.
+                if is_addition || outcome.cause_of_failure().as_ref() != Some(cause) {
+                    findings.add_not_inserted(&self.job.db, attempt.position, is_addition, cause);
+                }
+                findings.add_unanswered(unanswered_host.as_deref());
+                return Ok(());
+            }
+            Some(InsertionResult::Kept { .. }) | None => {}
+        }
+        findings.add_unanswered(outcome.unanswered_host.as_deref());
+        Ok(())
     }
 
     /// Accounts for a recorded attempt that the replayed version has not got.
@@ -373,6 +496,8 @@ impl<'a> LaneReplay<'a> {
         }
         if stands_for_record {
             findings.list_skipped(attempt.position, reason);
+            findings.summary.remaining.forgotten_failures +=
+                u64::from(is_removed && original.is_corrected);
         }
         // The failures of live traffic need no attention: their retries run on the repaired state.
         if reason == SkipReason::Unsettled
@@ -466,12 +591,15 @@ impl<'a> LaneReplay<'a> {
     }
 }
 
-/// The key of a new timer that fires in an event; `None` unless that event is part of a recorded commit.
+/// The key of a new timer that fires in an event; `None` unless that event is part of a recorded commit, or is an inserted attempt.
 fn new_timer_key(event: &Event, timer: &Timer) -> Option<AmendmentKey> {
     const AFTER_ALL_ATTEMPTS: usize = usize::MAX;
     match event {
         Event::Attempt(Attempt { recorded: Some(original), .. }) => {
             Some(AmendmentKey::for_new_timer(&original.commit, original.index, timer))
+        }
+        Event::Attempt(Attempt { insertion: Some(insertion), .. }) => {
+            Some(insertion.key.for_new_timer_before(timer))
         }
         Event::Advance { commit: Some(commit), .. } => {
             Some(AmendmentKey::for_new_timer(commit, AFTER_ALL_ATTEMPTS, timer))
@@ -502,7 +630,8 @@ impl StepsMemory {
                 // The first record of a batch keeps all of it in memory. The others count too, as it may be compressed.
                 let is_new_batch = self.batches.insert(envelope.crc);
                 let value_bytes = record.value().map_or(0, <[u8]>::len);
-                self.bytes += if is_new_batch { envelope.bytes as usize } else { value_bytes };
+                let batch_bytes = if is_new_batch { envelope.bytes as usize } else { 0 };
+                self.bytes += batch_bytes.max(value_bytes);
             }
             Event::Rows(rows) => {
                 for (key, value) in rows {

@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use super::job::Job;
 use super::outputs::{DestinationReader, WrittenBy, end_of_outputs};
 use super::pages::Pages;
-use super::spill::SpillMap;
 use super::{Result, rejected};
+use crate::spill::SpillMap;
 
 /// The header of the records that a repair writes to a compacted topic. Its value is the name of the deployment.
 const REPAIRED_BY: &str = "logmill-repaired-by";

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use logmill_catalog::Catalog;
 use logmill_model::{
-    Csn, Envelope, Header, Offset, PartitionId, Record, RecordBatch, ScheduleId, ShardId,
-    StartPosition, Timestamp, TopicId, TopicName,
+    Csn, Envelope, Header, HttpOutput, Offset, PartitionId, Place, Record, RecordBatch, ScheduleId,
+    ShardId, StartPosition, Timestamp, TopicId, TopicName, serialize_as_array,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_runtime::requests::origin::ORIGIN_HEADER;
@@ -22,7 +22,6 @@ use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::database::peers::SentBatch;
 use logmill_state::internal::{RecordWrite, ReplayOutputs, ScheduleRecord};
-use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::Result;
@@ -40,7 +39,7 @@ const PENDING_MAX: Duration = Duration::from_secs(10);
 const PENDING_POLL: Duration = Duration::from_millis(20);
 
 /// An output or HTTP request of a recorded attempt.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub(super) struct RecordedOutput {
     /// The name of its topic, which is `_requests` for an HTTP request.
     pub(super) destination: String,
@@ -54,9 +53,32 @@ pub(super) struct RecordedOutput {
     pub(super) is_duplicate: bool,
     /// The ID of a delayed output, unless it was delivered long ago.
     pub(super) schedule_id: Option<ScheduleId>,
+    /// The number of its partition.
+    pub(super) partition: u32,
+    /// Its [ID](logmill_model::Correction::id) in the corrected view; `None` if it is in none, or no longer retained.
+    pub(super) id: Option<Offset>,
+    /// When it was appended to its partition; `None` unless it is a record of the log.
+    pub(super) appended_ts: Option<Timestamp>,
+    /// Its place and its time in the corrected view. If it is no longer retained, the time is that of its commit.
+    pub(super) place: Place,
+    pub(super) time: Timestamp,
+    pub(super) hops: u8,
 }
 
+serialize_as_array!(RecordedOutput [
+    destination, record, deliver_at, hash, is_duplicate, schedule_id, partition, id, appended_ts, place, time, hops
+]);
+
 impl RecordedOutput {
+    /// Whether it is part of its topic's corrected view. See [`is_correctable`](super::downstream::is_correctable).
+    pub(super) fn is_correctable(&self, topics: &ReplayOutputs) -> bool {
+        // The name of a deleted topic is its ID.
+        self.destination != HttpOutput::TOPIC
+            && self.destination.parse::<TopicName>().is_ok()
+            && self.deliver_at.is_none()
+            && !self.is_last_value(topics)
+    }
+
     /// See [`is_last_value`](super::downstream::is_last_value). Compaction removes only outputs that have a key.
     pub(super) fn is_last_value(&self, topics: &ReplayOutputs) -> bool {
         topics.compacted.iter().any(|topic| topic.as_str() == self.destination)
@@ -208,6 +230,11 @@ impl DestinationReader {
         Ok(Some((written_by, envelope, batch)))
     }
 
+    /// Whether the next batch needs no read.
+    pub(super) fn has_read_ahead(&self) -> bool {
+        !self.ahead.is_empty()
+    }
+
     /// Frees the batches that it has read ahead.
     pub(super) fn shrink(&mut self) {
         self.ahead = VecDeque::new();
@@ -321,6 +348,12 @@ fn outputs_without_content(
                 },
                 is_duplicate,
                 schedule_id: None,
+                partition: decisions.written[at].index,
+                id: None,
+                appended_ts: None,
+                place: Place::Original,
+                time: commit.append_ts,
+                hops: 0,
             });
         }
         all.push(outputs);
@@ -374,8 +407,8 @@ impl Search<'_> {
             if found > Some(csn) {
                 break;
             } else if found == Some(csn) {
-                for (_, record) in batch.decompressed()?.to_records() {
-                    self.identify(record);
+                for (delta, record) in batch.decompressed()?.to_records() {
+                    self.identify(&envelope, delta, record);
                 }
             } else if origin.is_some_and(|origin| origin.csn == Csn::ZERO) {
                 self.read.reader.lost_ts = envelope.append_ts.plus_ms(SKEW_MS);
@@ -398,7 +431,7 @@ impl Search<'_> {
     }
 
     /// Gives a stored record to the next output that has its hash, if any does.
-    fn identify(&mut self, record: Record) {
+    fn identify(&mut self, envelope: &Envelope, delta: u32, record: Record) {
         let is_delayed = self.read.partition == PartitionId::SCHEDULES;
         let schedule_id = if is_delayed { ScheduleRecord::id_of(&record) } else { None };
         let Some(mut write) = self.decode(record) else { return };
@@ -413,6 +446,12 @@ impl Search<'_> {
                 write.record.headers.extend(origin);
                 output.record = Some(write.record);
                 output.schedule_id = schedule_id;
+                output.hops = envelope.hops;
+                if !self.read.partition.topic.is_internal() {
+                    output.id = Some(RecordBatch::offset_at(envelope.base_offset, delta));
+                    output.appended_ts = Some(envelope.append_ts);
+                    output.time = envelope.append_ts;
+                }
                 self.next = index + 1;
                 return;
             }

@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::Result;
 use super::job::Job;
-use super::spill::SpillMap;
 use crate::limits::REPAIR_PAGE_BYTES;
+use crate::spill::SpillMap;
 
 /// The bytes that begin and end a CBOR array of indefinite length (RFC 8949, section 3.2.2).
 const ARRAY_START: u8 = 0x9F;

@@ -36,15 +36,27 @@ pub(super) struct PendingCommit {
 /// A shadow output, a correction, a withheld request or a dead letter.
 struct PendingWrite {
     write: RecordWrite,
-    /// Chooses the partition if the record has no key.
-    partition_seed: u64,
+    partition: PartitionChoice,
+}
+
+#[derive(Clone, Copy)]
+enum PartitionChoice {
+    /// By the record's key, or without one, by this number.
+    ByKey(u64),
+    Exact(u32),
 }
 
 impl PendingCommit {
     /// Adds a write to the current outcome. `partition_seed` chooses its partition if it has no key.
     pub(super) fn push(&mut self, write: RecordWrite, partition_seed: u64) {
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
-        self.writes.push(PendingWrite { write, partition_seed });
+        self.writes.push(PendingWrite { write, partition: PartitionChoice::ByKey(partition_seed) });
+    }
+
+    /// Adds a write to the current outcome that goes to this partition, whatever its key.
+    pub(super) fn push_to(&mut self, write: RecordWrite, partition: u32) {
+        self.bytes += BatchBuilder::encoded_bytes(&write.record);
+        self.writes.push(PendingWrite { write, partition: PartitionChoice::Exact(partition) });
     }
 
     /// Adds a record for `_schedules` to the current outcome. A cancellation needs the lock of its delayed record.
@@ -142,13 +154,20 @@ impl PendingCommit {
     fn appends_of_writes(&self, job: &Job) -> Result<Vec<Append>, StateError> {
         let catalog = job.db.views.catalog();
         let mut batches = BatchAccumulator::default();
-        for PendingWrite { write, partition_seed } in &self.writes {
+        for PendingWrite { write, partition } in &self.writes {
             if let Some(blocker) = Blocker::for_output(write, &catalog, &job.db) {
                 return Err(Rejection::Blocked(blocker.to_string()).into());
             }
-            batches
-                .add_output(job.record.deployment, &catalog, write, *partition_seed)
-                .expect("the topic is in this catalog");
+            match *partition {
+                PartitionChoice::ByKey(seed) => {
+                    let added = batches.add_output(job.record.deployment, &catalog, write, seed);
+                    added.expect("the topic is in this catalog");
+                }
+                PartitionChoice::Exact(index) => {
+                    let topic = catalog.topic(&write.topic).expect("the topic is in this catalog");
+                    batches.add_to(PartitionId::new(topic.id, index), &write.record, write.hops);
+                }
+            }
         }
         Ok(batches.into_appends(&job.db.schedule_ids).collect())
     }

@@ -1,6 +1,7 @@
 //! Plans a replay: its lanes, where each starts, and the end of their history.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use logmill_catalog::{Catalog, Principal};
 use logmill_model::{
@@ -88,6 +89,7 @@ pub(super) async fn plan(
                 selects_timers: false,
                 inputs,
                 restart: None,
+                begins_at: None,
             });
         }
     }
@@ -102,7 +104,7 @@ pub(super) async fn plan(
     Ok(RecordedOrder { decisions_end, since, is_open_ended, lanes, former_sources })
 }
 
-/// The time of the oldest record or restart point of these lanes, or else the current time. No attempt is older than its
+/// The time of the oldest record, restart point or beginning of these lanes, or else the current time. No attempt is older than its
 /// record.
 pub(super) async fn oldest_time(db: &Database, lanes: &[ReplayLane]) -> Result<Timestamp> {
     let mut oldest = db.clock.now();
@@ -110,6 +112,7 @@ pub(super) async fn oldest_time(db: &Database, lanes: &[ReplayLane]) -> Result<T
         if let Some(point) = &lane.restart {
             oldest = oldest.min(point.time);
         }
+        oldest = oldest.min(lane.begins_at.unwrap_or(oldest));
         for input in &lane.inputs {
             let ends = db.log.ends(input.source);
             let from = input.from.max(ends.start);
@@ -173,7 +176,13 @@ impl LanePlanner<'_> {
                 }
             }
         }
-        Ok(Some(ReplayLane { source: home, selects_timers, inputs, restart: None }))
+        Ok(Some(ReplayLane {
+            source: home,
+            selects_timers,
+            inputs,
+            restart: None,
+            begins_at: None,
+        }))
     }
 
     /// Where the timers of a lane with these inputs start. Timers may be retained longer than the records between them, so
@@ -241,17 +250,30 @@ pub(super) async fn move_starts(
                 None => range.source == lane.source,
             };
             let mut repaired: Vec<_> = repair.ranges.iter().copied().filter(is_in_lane).collect();
-            if !starts_within(&lane.inputs, &repaired) {
+            let period = period_of(&repair, lane.source);
+            let begins_within = lane
+                .begins_at
+                .zip(period.as_ref())
+                .is_some_and(|(time, period)| period.contains(&time));
+            if !begins_within && !starts_within(&lane.inputs, &repaired) {
                 continue;
             }
 
             moved_by = Some(id);
             if direction == MoveStart::Forward {
                 repaired.into_iter().for_each(|range| move_after(&mut lane.inputs, range));
+                if let Some((time, period)) = lane.begins_at.as_mut().zip(period) {
+                    *time = period.end.max(*time);
+                }
                 continue;
             }
             let own_points = points.iter().filter(|point| point.lane == lane.source);
-            lane.restart = own_points.rev().find(|point| precedes(point, &lane.inputs)).cloned();
+            lane.restart = own_points.rev().find(|point| precedes(point, lane)).cloned();
+            if let Some(time) = &mut lane.begins_at {
+                let repair_start = period.map(|period| period.start.minus_ms(1));
+                let moved = lane.restart.as_ref().map(|point| point.time).or(repair_start);
+                *time = moved.map_or(*time, |moved| moved.min(*time));
+            }
             if let Some(point) = &lane.restart {
                 repaired.iter_mut().for_each(|range| begin_at(range, point));
             }
@@ -278,11 +300,18 @@ fn repairs_of(db: &Database, deployment: DeploymentId) -> Vec<(ReplayId, RepairR
     db.views.replays().repairs_of(deployment).map(|(id, repair)| (id, repair.clone())).collect()
 }
 
-/// Whether the lane had attempted no record of these inputs at a restart point.
-fn precedes(point: &RestartPoint, inputs: &[ReplayInput]) -> bool {
-    point.next.iter().all(|(source, next)| {
-        inputs.iter().all(|input| input.source != *source || *next <= input.from)
-    })
+/// The times at which a repair has found the logged state of a lane to be wrong: from just after its start to its swap.
+fn period_of(repair: &RepairRecord, lane: PartitionId) -> Option<Range<Timestamp>> {
+    let (_, start) = repair.starts.iter().find(|(source, _)| *source == lane)?;
+    Some(start.plus_ms(1)..repair.swapped_ts.unwrap_or(Timestamp(u64::MAX)).plus_ms(1))
+}
+
+/// Whether a restart point precedes all that is planned for a lane.
+fn precedes(point: &RestartPoint, lane: &ReplayLane) -> bool {
+    let precedes_records = point.next.iter().all(|(source, next)| {
+        lane.inputs.iter().all(|input| input.source != *source || *next <= input.from)
+    });
+    precedes_records && lane.begins_at.is_none_or(|time| point.time <= time)
 }
 
 /// Shortens a repaired range to its part after a restart point.
@@ -359,6 +388,15 @@ pub(super) async fn first_start_from(
             earliest =
                 earliest.max(next_point.map_or(repair.applied_ts, |point| point.time).plus_ms(1));
         }
+        for (lane, _) in repair.starts.iter().filter(|_| repair.begins_by_time) {
+            if let Some(period) = period_of(&repair, *lane).filter(|period| period.contains(&time))
+            {
+                let next_point =
+                    points.iter().find(|point| point.lane == *lane && point.time >= time);
+                earliest =
+                    earliest.max(next_point.map_or(period.end, |point| point.time.plus_ms(1)));
+            }
+        }
         time = earliest;
     }
     time
@@ -432,11 +470,19 @@ mod tests {
         let next = vec![(ORDERS, Offset(14)), (TIMERS, Offset(4))];
         let pages = Offset::ZERO..Offset::ZERO;
         let point = RestartPoint { lane: TIMERS, time: Timestamp(1), commit_hash: 0, next, pages };
-        assert!(!precedes(&point, &inputs(&[(ORDERS, 13), (TIMERS, 5)])));
-        assert!(!precedes(&point, &inputs(&[(ORDERS, 15), (TIMERS, 3)])));
+        let lane = |inputs, begins_at| ReplayLane {
+            source: TIMERS,
+            selects_timers: true,
+            inputs,
+            restart: None,
+            begins_at,
+        };
+        assert!(!precedes(&point, &lane(inputs(&[(ORDERS, 13), (TIMERS, 5)]), None)));
+        assert!(!precedes(&point, &lane(inputs(&[(ORDERS, 15), (TIMERS, 3)]), None)));
 
         let mut moved = inputs(&[(ORDERS, 17), (TIMERS, 4)]);
-        assert!(precedes(&point, &moved));
+        assert!(precedes(&point, &lane(moved.clone(), None)));
+        assert!(!precedes(&point, &lane(moved.clone(), Some(Timestamp::ZERO))));
         for mut range in REPAIRED {
             begin_at(&mut range, &point);
             move_before(&mut moved, range, Offset::ZERO);

@@ -16,6 +16,7 @@
 //! **Nothing has an effect before the record of phase 4, and the repair cannot fail after it.** Until then, it computes
 //! its result again after a restart, or if a lane or an operator changes something that the result depends on.
 
+mod inputs;
 mod lane;
 mod publish;
 mod requests;
@@ -23,9 +24,10 @@ mod state;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use logmill_model::{Offset, PartitionId, TopicName};
+use logmill_model::{Offset, PartitionId, Timestamp, TopicName};
 use logmill_runtime::rules::OnFailure;
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
@@ -39,6 +41,8 @@ use super::analysis::Analysis;
 use super::calls::CallConflicts;
 use super::downstream;
 use super::events::Selection;
+use super::findings::SharedFindings;
+use super::inputs::Corrections;
 use super::job::{Job, POLL_INTERVAL};
 use super::last_values::{Coverage, LastValues};
 use super::pages::Pages;
@@ -47,7 +51,8 @@ use super::plan::has_state;
 use super::version::Version;
 use super::{Result, rejected};
 use crate::limits::{
-    REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX, REPAIR_STALL_MAX,
+    REPAIR_CALLS_WAIT, REPAIR_CONFIRM_WAIT, REPAIR_LAST_ROUND_RECORDS, REPAIR_ROUNDS_MAX,
+    REPAIR_STALL_MAX,
 };
 use crate::{Error, StateError};
 use lane::{LaneRepair, Round, RoundContext};
@@ -72,13 +77,15 @@ struct Repair<'a> {
     version: Version,
     /// The lanes that have attempts in the repair's range.
     lanes: Vec<LaneRepair<'a>>,
-    last_values: Arc<Mutex<LastValues>>,
+    shared: Arc<SharedFindings>,
     requests: RequestIndex,
     /// The [`RepairEntry`]s of the final round that belong to no lane.
     entries: Pages,
     /// The [`SwapStep`]s that belong to no lane.
     swap: Pages,
     summary: RepairSummary,
+    /// See [`RepairSummary::start_for_late`].
+    start_for_late: Option<Timestamp>,
 }
 
 /// Where the pages of a repair begin in `_repairs`.
@@ -99,14 +106,15 @@ struct Basis {
 }
 
 /// Keeps the deployment's lanes stopped, and its definition unchanged, until it is dropped.
-struct StoppedLanes<'a, Lock> {
+struct StoppedLanes<'a> {
     job: &'a Job,
-    _deployment_lock: Lock,
+    _deployment_lock: Box<dyn Send + 'a>,
 }
 
-impl<Lock> Drop for StoppedLanes<'_, Lock> {
+impl Drop for StoppedLanes<'_> {
     fn drop(&mut self) {
-        let Job { supervisor, record, .. } = self.job;
+        let Job { supervisor, record, are_lanes_stopped, .. } = self.job;
+        are_lanes_stopped.store(false, Relaxed);
         if !supervisor.stopping.is_canceled() {
             self.job.wait(supervisor.activate(&record.name));
         }
@@ -127,7 +135,7 @@ pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
             let repair = Repair::compute(job)?;
             repair.store_preview()?;
             if !repair.has_differences() {
-                return Ok(());
+                return repair.store_progress();
             }
             previewed = Some(repair);
         }
@@ -184,17 +192,44 @@ fn apply(
 
     let _stopped = match already_stopped {
         Some(stopped) => stopped,
-        None => stop_lanes(job)?,
+        None => stop_lanes_between_calls(&mut repair, choices)?,
     };
     repair.next_round(Round::Final)?;
     repair.log_amendments(choices)?;
     repair.commit(first_pages)
 }
 
-fn stop_lanes(job: &Job) -> Result<StoppedLanes<'_, impl Sized>> {
+/// Stops the lanes, if possible at a moment when no record or timer whose content the repair changes waits for an HTTP call. The
+/// lane would finish that one with its old content, and leave the repair incomplete.
+fn stop_lanes_between_calls<'a>(
+    repair: &mut Repair<'a>,
+    choices: &RepairChoices,
+) -> Result<StoppedLanes<'a>> {
+    let job = repair.job;
+    let deadline = Instant::now() + REPAIR_CALLS_WAIT;
+    let may_call = !job.record.version.version.settings.http().hosts.is_empty();
+    let is_waiting = |repair: &Repair<'_>| {
+        repair.summary.remaining.awaiting_retry > 0 && job.store.calls.has_any()
+    };
+    while may_call && Instant::now() < deadline {
+        if !is_waiting(repair) {
+            let stopped = stop_lanes(job)?;
+            repair.next_round(Round::Intermediate)?;
+            if !is_waiting(repair) {
+                return Ok(stopped);
+            }
+        }
+        job.sleep_until(Instant::now() + POLL_INTERVAL)?;
+        repair.catch_up(choices)?;
+    }
+    stop_lanes(job)
+}
+
+fn stop_lanes(job: &Job) -> Result<StoppedLanes<'_>> {
     let name = &job.record.name;
-    let _deployment_lock = job.wait_unless_stopped(job.supervisor.control.lock(name))?;
+    let _deployment_lock = Box::new(job.wait_unless_stopped(job.supervisor.control.lock(name))?);
     let stopped = StoppedLanes { job, _deployment_lock };
+    job.are_lanes_stopped.store(true, Relaxed);
     job.wait(job.supervisor.stop_lanes(name));
     Ok(stopped)
 }
@@ -229,9 +264,48 @@ impl Basis {
 impl<'a> Repair<'a> {
     /// Makes the first round, which replays the whole range.
     fn compute(job: &'a Job) -> Result<Self> {
+        // With an end, it would miss the later corrections, but count them as applied.
+        let is_open_ended = job.record.order.is_open_ended;
+        let corrections = if is_open_ended { Corrections::All } else { Corrections::Applied };
+        let mut repair = Self::analyze(job, corrections)?;
+        inputs::check(job, &repair.analysis)?;
+        if job.record.options.is_later_stage {
+            if repair.analysis.has_other_versions() {
+                Self::check_unchanged_without_corrections(job)?;
+            } else {
+                inputs::check_no_addition_precedes_version(job, &repair.analysis)?;
+            }
+        }
+        repair.make_first_round()?;
+        Ok(repair)
+    }
+
+    /// Rejects the repair of a later stage whose active version differs on the input that it has had so far. Nobody has asked to
+    /// apply that version to the past: Tuesday's change of a price would silently apply to Monday.
+    fn check_unchanged_without_corrections(job: &'a Job) -> Result<()> {
+        let mut check = Self::analyze(job, Corrections::Applied)?;
+        let differs = match check.make_first_round() {
+            Ok(()) => check.has_differences(),
+            // Its calls differ.
+            Err(Error::StartTooEarly { .. }) => true,
+            Err(_) if !check.summary.unanswered_calls.is_empty() => true,
+            Err(error) => return Err(error),
+        };
+        if !differs {
+            return Ok(());
+        }
         discard_progress(job)?;
+        job.wait(job.records.update(job.id, |record| record.repair = None))?;
+        Err(inputs::needs_repair_by_name(
+            job,
+            "its active version has other results than the earlier ones even without the corrections",
+        ))
+    }
+
+    /// Analyzes the whole range.
+    fn analyze(job: &'a Job, corrections: Corrections) -> Result<Self> {
         let basis = Basis::read(job)?;
-        let (analysis, mut versions) = Analysis::new(job)?;
+        let (analysis, mut versions) = Analysis::new(job, corrections)?;
         let version = versions.swap_remove(0);
         let db = &job.db;
         let mut repair = Self {
@@ -240,29 +314,33 @@ impl<'a> Repair<'a> {
             analysis,
             version,
             lanes: Vec::new(),
-            last_values: Arc::new(Mutex::new(LastValues::new(db))),
+            shared: Arc::new(SharedFindings {
+                last_values: Mutex::new(LastValues::new(db)),
+                destinations: Mutex::default(),
+            }),
             requests: RequestIndex::new(db),
             entries: Pages::new(db),
             swap: Pages::new(db),
             summary: RepairSummary::default(),
+            start_for_late: None,
         };
         repair.analyze_new_commits()?;
+        repair.start_for_late = inputs::start_for_late(job, &repair.analysis)?;
+        Ok(repair)
+    }
+
+    fn make_first_round(&mut self) -> Result<()> {
+        let job = self.job;
+        discard_progress(job)?;
+        self.version.owners.find_live_corrected()?;
 
         // A lane without a window has no attempt in the range. The active version makes all its later attempts, so
         // these need no repair either, and the set of lanes never changes.
-        let selection = if repair.basis.has_state { Selection::All } else { Selection::Ranges };
-        for lane in repair.analysis.lanes.values().filter(|lane| lane.window.is_some()) {
-            repair.lanes.push(LaneRepair::new(
-                job,
-                lane,
-                &repair.version,
-                selection,
-                &repair.last_values,
-            )?);
+        let selection = if self.basis.has_state { Selection::All } else { Selection::Ranges };
+        for lane in self.analysis.lanes.values().filter(|lane| lane.window.is_some()) {
+            self.lanes.push(LaneRepair::new(job, lane, &self.version, selection, &self.shared)?);
         }
-
-        repair.replay_lanes(Round::Intermediate)?;
-        Ok(repair)
+        self.replay_lanes(Round::Intermediate)
     }
 
     /// Replays the commits since the previous round.
@@ -304,27 +382,56 @@ impl<'a> Repair<'a> {
         self.job.in_parallel(&mut self.lanes, |lane| {
             lane.run_round(&context, &analyses[&lane.replay.id.source])
         })?;
-        CallConflicts::check(self.lanes.iter_mut().map(|lane| &lane.findings().call_conflicts))?;
 
-        self.summary = RepairSummary::default();
+        self.summary =
+            RepairSummary { start_for_late: self.start_for_late, ..RepairSummary::default() };
         for lane in &mut self.lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
         }
+        // An unanswered call is a conflict too, but one that the user can resolve without a later start.
+        self.check_calls_are_answered()?;
+        // A version cannot have renamed its own state. Only wrong input has made it touch those names.
+        if !self.analysis.has_other_versions() {
+            self.summary.unread_state.clear();
+        }
+        CallConflicts::check(self.lanes.iter_mut().map(|lane| &lane.findings().call_conflicts))?;
+        self.summary.counts.calls_refetched = self.version.responses.used_count();
+        inputs::summarize(self.job, &self.analysis, &mut self.summary);
         self.compare_last_values(round)?;
         self.decide_requests(round)?;
         self.list_affected_stages();
         self.version.owners.check_watched_keys()?;
+        self.summary.remaining.false_duplicates = self.version.owners.false_duplicates()?;
+        self.version.owners.each_void(|_| {
+            self.summary.counts.claims += 1;
+            Ok(())
+        })?;
         self.version.owners.each_new(|_, _| {
             self.summary.counts.claims += 1;
             Ok(())
         })
     }
 
+    /// Rejects a repair that would have to send safe calls, but may not. Its description then lists them.
+    fn check_calls_are_answered(&self) -> Result<()> {
+        if self.summary.unanswered_calls.is_empty() {
+            return Ok(());
+        }
+        let unanswered_calls = self.summary.unanswered_calls.clone();
+        let summary = RepairSummary { unanswered_calls, ..RepairSummary::default() };
+        self.job
+            .wait(self.job.records.update(self.job.id, |record| record.repair = Some(summary)))?;
+        Err(rejected(format!(
+            "it makes safe calls that are new or have changed (about {}); pass --refetch to send them, and get today's answers",
+            self.summary.unanswered_calls_text()
+        )))
+    }
+
     fn compare_last_values(&mut self, round: Round) -> Result<()> {
         let coverage =
             Coverage { end: self.analysis.end, is_from_beginning: self.analysis.is_from_beginning };
         let swap = (round == Round::Final).then_some(&mut self.swap);
-        self.last_values.lock().compare(self.job, coverage, &mut self.summary, swap)
+        self.shared.last_values.lock().compare(self.job, coverage, &mut self.summary, swap)
     }
 
     fn decide_requests(&mut self, round: Round) -> Result<()> {
@@ -367,7 +474,10 @@ impl<'a> Repair<'a> {
             if repair.deployment == record.deployment {
                 corrected.extend(repair.corrected_topics.iter().cloned());
             } else {
-                let inputs = settings.on.iter().chain(settings.tables());
+                // The other sources are read with their corrections.
+                let rewritten =
+                    settings.on.iter().filter(|source| repair.rewritten_topics.contains(*source));
+                let inputs = rewritten.chain(settings.tables());
                 let corrected_inputs =
                     inputs.filter(|topic| repair.corrected_topics.contains(*topic));
                 self.summary.corrected_sources.extend(corrected_inputs.cloned());
@@ -377,6 +487,7 @@ impl<'a> Repair<'a> {
         let readers =
             record.outputs.downstream.iter().filter(|reader| corrected.contains(&reader.topic));
         self.summary.readers = readers.cloned().collect();
+        self.summary.corrected_topics = corrected;
     }
 
     /// The number of records and timers that all rounds have replayed.
@@ -384,9 +495,10 @@ impl<'a> Repair<'a> {
         self.lanes.iter().map(|lane| lane.replay.progress.counts.records).sum()
     }
 
-    /// Whether applying the repair would change any outcome, state, claim or dead letter.
+    /// Whether applying the repair would change any outcome, state, claim or dead letter, or would skip a correction.
     fn has_differences(&self) -> bool {
         self.summary.counts != RepairCounts::default()
+            || self.summary.start_for_corrections.is_some()
             || self.lanes.iter().any(|lane| lane.replay.progress.counts.differences > 0)
     }
 
@@ -398,6 +510,23 @@ impl<'a> Repair<'a> {
             record.state = state;
             record.repair = Some(self.summary.clone());
         }))
+    }
+
+    /// Ends a repair that has no differences: notes in the cursors that the corrections of the sources change nothing.
+    fn store_progress(&self) -> Result<()> {
+        let job = self.job;
+        let changed = inputs::new_progress(job, &self.analysis, &self.summary);
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let _stopped = stop_lanes(job)?;
+        if Basis::read(job)? != self.basis {
+            return Err(Error::Outdated);
+        }
+        for (source, progress) in changed {
+            job.wait(job.store.apply_corrections(&job.db, source, progress))?;
+        }
+        Ok(())
     }
 
     /// Makes rounds while the lanes run, until little remains for the final one.
@@ -441,10 +570,22 @@ impl<'a> Repair<'a> {
     /// has not accepted.
     fn log_amendments(&mut self, choices: &RepairChoices) -> Result<()> {
         self.summary.check_accepted(choices).map_err(rejected)?;
+        let catalog = self.job.db.views.catalog();
         for lane in &mut self.lanes {
-            lane.findings().entries.write(self.job)?;
+            let findings = lane.findings();
+            let lacks_corrections = |name: &&TopicName| {
+                catalog.topic(name).is_some() && catalog.corrections_of(name).is_none()
+            };
+            if let Some(topic) =
+                findings.summary.topics_with_corrections.iter().find(lacks_corrections)
+            {
+                return Err(rejected(format!(
+                    "it needs the topic {topic}.corrections; run `logmill topic create {topic}.corrections`, and start it again"
+                )));
+            }
+            findings.entries.write(self.job)?;
         }
-        Ok(())
+        self.version.responses.unlogged.lock().write(self.job)
     }
 
     /// Commits the result of the final round, and swaps it in.
@@ -461,9 +602,12 @@ impl<'a> Repair<'a> {
             let repair = RepairRecord {
                 deployment: record.deployment,
                 ranges: self.covered_ranges(),
+                starts: self.starts(),
+                begins_by_time: record.order.lanes.iter().any(|lane| lane.begins_at.is_some()),
                 applied_ts: db.entry_time(),
                 swapped_ts: None,
                 corrected_topics: self.corrected_topics(),
+                rewritten_topics: self.summary.rewritten_topics.clone(),
                 topics_with_delays: self.topics_with_delays(),
                 first_page: first.restart_contents,
                 restart_points: first.restart_points..first.amendments,
@@ -482,8 +626,11 @@ impl<'a> Repair<'a> {
     fn log_remaining_pages(&mut self) -> Result<Offset> {
         let job = self.job;
 
-        // Later replays need every new claim. The lanes need only the claims that are still within the window.
+        // A released key may be among the new claims, so it comes first.
         let owners = &self.version.owners;
+        owners.each_void(|key| self.swap.push(&SwapStep::Release(key)))?;
+
+        // Later replays need every new claim. The lanes need only the claims that are still within the window.
         let window_start = job.db.clock.now().minus_ms(owners.window_ms);
         owners.each_new(|key, (record, time)| {
             let hash = Fingerprint::from_key(&key).hash();
@@ -495,12 +642,27 @@ impl<'a> Repair<'a> {
         })?;
         self.entries.write(job)?;
 
+        for (source, progress) in inputs::new_progress(job, &self.analysis, &self.summary) {
+            self.swap.push(&SwapStep::Corrections(source, progress))?;
+        }
+
         let swap_start = self.next_page();
         for lane in &mut self.lanes {
             lane.findings().swap.write(job)?;
         }
         self.swap.write(job)?;
         Ok(swap_start)
+    }
+
+    /// The time from which each lane was replayed.
+    fn starts(&self) -> Vec<(PartitionId, Timestamp)> {
+        let mut starts = Vec::new();
+        for lane in self.lanes.iter().map(|lane| &self.analysis.lanes[&lane.replay.id.source]) {
+            let first_commit = lane.window.as_ref().map(|window| window.start_ts);
+            let start = lane.plan.begins_at.into_iter().chain(first_commit).min();
+            starts.extend(start.map(|start| (lane.plan.source, start)));
+        }
+        starts
     }
 
     /// The offsets that the repair covers, in each partition in which its lanes have attempts.

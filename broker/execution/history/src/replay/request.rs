@@ -13,19 +13,21 @@ use logmill_model::{
     DeploymentId, DeploymentSpec, Offset, PartitionId, Right, StartPosition, Timestamp, TopicName,
 };
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::database::Database;
+use logmill_state::database::{Database, StartHold};
 use logmill_state::internal::{
-    RecordedOrder, RepairHold, ReplayOutputs, ReplayRange, ReplayRecord, ReplayedVersion,
-    VersionRecord,
+    RecordedOrder, RepairHold, ReplayLane, ReplayOptions, ReplayOutputs, ReplayRange, ReplayRecord,
+    ReplayedVersion, VersionRecord,
 };
 use logmill_wire::{
     DeployRequest, RepairImpact, ReplayBaseline, ReplayMode, ReplayRemoval, ReplayRequest,
     ReplayState,
 };
 
+use super::inputs::{Unapplied, corrected_sources, skew_ms};
 use super::plan::{MoveStart, end_with_state_error, has_state};
 use super::stateless::{checks, is_stateless};
 use super::{Result, downstream, module_of, placement, plan, rejected};
+use crate::limits::CORRECTION_SKEW_MS;
 use crate::{CatalogError, Error, StateError};
 
 /// A request, and what is needed to resolve it.
@@ -48,24 +50,77 @@ struct Selected {
 
 impl Resolver<'_> {
     /// Returns the record of the new replay, and a hold that keeps its records until it is committed.
-    pub(super) async fn resolve(&self) -> Result<(ReplayRecord, impl Send + use<>)> {
+    pub(super) async fn resolve(&self) -> Result<(ReplayRecord, StartHold)> {
+        if !self.request.is_later_stage {
+            return self.resolve_range().await;
+        }
+        let from = self.start_of_later_stage().await?;
+        let request = ReplayRequest { from, ..self.request.clone() };
+        Resolver { request: &request, ..*self }.resolve_range().await
+    }
+
+    /// Where a repair must start to give the local lanes the corrections that they lack, and to repeat what an incomplete
+    /// one has left.
+    async fn start_of_later_stage(&self) -> Result<StartPosition> {
+        let Self { db, catalog, principal, request, .. } = *self;
+        let deployment = catalog.existing(&request.name)?.id;
+        let version = self.stored_version(None)?.version;
+        principal.require(Right::Deploy, version.settings.managed_topics())?;
+        for topic in &version.settings.on {
+            db.require_delivered_corrections(topic, None).await?;
+        }
+
+        let skew_ms = skew_ms(db);
+        let first_version = catalog.stored_versions(&request.name).next();
+        let created_ts = first_version.map_or(Timestamp::ZERO, |(_, first)| first.created_ts);
+        let is_in_history =
+            |since: &Timestamp| created_ts.max(*since) >= db.state_since_of(deployment);
+        let mut starts = Vec::new();
+        for (source, progress) in corrected_sources(db, deployment) {
+            let unapplied =
+                Unapplied::read(db, source, progress, db.corrections_end(source)).await?;
+            match unapplied.since {
+                Some(Timestamp::ZERO) => {
+                    return Err(rejected(format!(
+                        "retention has removed corrections of {} that it has not got; to go without them, run `logmill replay {} --from POSITION --apply --accept skipped-corrections`",
+                        catalog.display_topic(source.topic),
+                        request.name
+                    )));
+                }
+                // This time is from the lane's own clock.
+                Some(since)
+                    if since == progress.start_ts || Some(since) == progress.lacks_since =>
+                {
+                    starts.push(since)
+                }
+                Some(since) => starts.push(since.minus_ms(skew_ms)),
+                None => {}
+            }
+            let requested = self.start_time().unwrap_or_default();
+            starts.extend(
+                progress.incomplete_since.map(|since| since.max(requested)).filter(is_in_history),
+            );
+        }
+        Ok(match starts.into_iter().min() {
+            None => StartPosition::Latest,
+            // The state of that time is no longer known, but it was empty at the beginning.
+            Some(start)
+                if has_state(db, deployment, &version.settings) && !is_in_history(&start) =>
+            {
+                StartPosition::Earliest
+            }
+            Some(start) => StartPosition::Time(start),
+        })
+    }
+
+    /// Resolves a request whose start is final.
+    async fn resolve_range(&self) -> Result<(ReplayRecord, StartHold)> {
         let Self { db, catalog, principal, request, .. } = *self;
         let name = &request.name;
         let deployment = catalog.existing(name)?;
         checks::check_mode(request, deployment.world)?;
-        if request.rate == Some(0) {
-            return Err(rejected("rate must be at least 1/s"));
-        }
+        check_options(request)?;
         let is_repair = request.mode == ReplayMode::Repair;
-        if !request.accept.is_empty() && !is_repair {
-            return Err(rejected("only a repair can accept an impact"));
-        }
-        if let Some(impact) = request.accept.iter().find(|it| **it != RepairImpact::MissedOutputs) {
-            return Err(rejected(format!("{impact} is accepted when the repair is confirmed")));
-        }
-        if request.part_of.is_none() && !request.downstream.is_empty() {
-            return Err(rejected("only a broker may set `downstream`"));
-        }
         if is_repair && let Some(active) = catalog.settings(name) {
             check_repair_options(request)?;
             if request.to.is_some() && has_state(db, deployment.id, active) {
@@ -97,10 +152,24 @@ impl Resolver<'_> {
         }
 
         let mut order = plan::plan(db, request, deployment.id, settings, &former, &ranges).await?;
+        if request.admit_late && settings.stream().is_none_or(|stream| stream.event_time.is_none())
+        {
+            return Err(rejected(format!(
+                "{name} has no event time, so none of its records is late"
+            )));
+        }
+        if self.may_insert(deployment.id, settings) {
+            let begins_at = self.begin_time(&order.lanes).await?;
+            order.lanes.iter_mut().for_each(|lane| lane.begins_at = Some(begins_at));
+            if order.is_open_ended && !has_state(db, deployment.id, settings) {
+                self.include_backlogs(deployment.id, &mut order.lanes, begins_at);
+            }
+        }
         let direction = if version.is_candidate { MoveStart::Forward } else { MoveStart::Back };
         let moved_by =
             plan::move_starts(db, deployment.id, settings, &mut order, direction).await?;
-        for lane in &mut order.lanes {
+        // A lane that begins by time may have added records, but no other ones.
+        for lane in order.lanes.iter_mut().filter(|lane| lane.begins_at.is_none()) {
             lane.inputs.retain(|input| input.from < input.to);
         }
         // A candidate is also tried on the state of the lanes that have no record in the period.
@@ -116,6 +185,11 @@ impl Resolver<'_> {
             rate_shares: placement::rate_shares(request, &deployment.shards),
             shards: placement::parts(&deployment.shards),
             outputs: self.outputs(settings),
+            options: ReplayOptions {
+                admit_late: request.admit_late,
+                refetch: request.refetch,
+                is_later_stage: request.is_later_stage,
+            },
             hold: self.repair_hold(deployment.id, settings, order.since),
             moved_by,
             earliest_start: None,
@@ -132,6 +206,68 @@ impl Resolver<'_> {
             ended_ts: None,
         };
         Ok((record, hold))
+    }
+
+    /// Whether a version with these settings may get attempts that the lanes have not made, between their recorded ones.
+    fn may_insert(&self, deployment: DeploymentId, settings: &DeploymentSpec) -> bool {
+        let Self { db, catalog, request, .. } = *self;
+        let has_nothing_to_do = request.is_later_stage && request.from == StartPosition::Latest;
+        if has_nothing_to_do || settings.consumer().is_none() {
+            return false;
+        }
+        let grace_of = |settings: &DeploymentSpec| {
+            settings
+                .stream()
+                .filter(|stream| !stream.event_time.is_none())
+                .map(|stream| stream.grace_ms)
+        };
+        let mut graces =
+            catalog.stored_versions(&request.name).filter_map(|(_, it)| grace_of(&it.settings));
+        request.admit_late
+            || graces.any(|earlier| Some(earlier) < grace_of(settings))
+            || !corrected_sources(db, deployment).is_empty()
+            || db.views.replays().repairs_of(deployment).any(|(_, repair)| repair.begins_by_time)
+    }
+
+    /// Extends the range of each lane that began to read a corrected source, or was reset, at the time `begins_at` or later. It has
+    /// then read older records too. Without state, a replay repeats only the attempts at records in its range.
+    fn include_backlogs(
+        &self,
+        deployment: DeploymentId,
+        lanes: &mut [ReplayLane],
+        begins_at: Timestamp,
+    ) {
+        let corrected = HashMap::<_, _>::from_iter(corrected_sources(self.db, deployment));
+        for input in lanes.iter_mut().flat_map(|lane| &mut lane.inputs) {
+            if let Some(progress) = corrected.get(&input.source)
+                && begins_at <= progress.start_ts
+            {
+                let first_read = progress.start.max(self.db.log.start_offset(input.source));
+                input.from = input.from.min(first_read);
+            }
+        }
+    }
+
+    /// The time that the requested start stands for.
+    async fn begin_time(&self, lanes: &[ReplayLane]) -> Result<Timestamp> {
+        let Self { db, catalog, request, .. } = *self;
+        let sources = || lanes.iter().flat_map(|lane| &lane.inputs).map(|input| input.source);
+        match request.from {
+            StartPosition::Time(time) => Ok(time),
+            StartPosition::Ago(ms) => Ok(db.clock.now().minus_ms(ms)),
+            // An added record may precede the first one of the log.
+            StartPosition::Earliest
+                if sources().all(|source| db.log.start_offset(source) == Offset::ZERO) =>
+            {
+                let topics =
+                    sources().filter_map(|source| catalog.topic(catalog.topic_name(source.topic)?));
+                let created_ts = topics.map(|topic| topic.created_ts).min().unwrap_or_default();
+                Ok(created_ts.minus_ms(CORRECTION_SKEW_MS))
+            }
+            StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => {
+                plan::oldest_time(db, lanes).await
+            }
+        }
     }
 
     /// The readers and the properties of the outputs of a version with these settings.
@@ -387,6 +523,29 @@ fn planned_ranges(selected: &[ReplayRange], order: &RecordedOrder) -> Vec<Replay
     let inputs = order.lanes.iter().flat_map(|lane| &lane.inputs);
     let planned: HashMap<_, _> = inputs.map(|input| (input.source, input.range())).collect();
     selected.iter().filter_map(|range| planned.get(&range.source).copied()).collect()
+}
+
+/// Rejects the options that are invalid, or that only a repair or a broker may set.
+fn check_options(request: &ReplayRequest) -> Result<()> {
+    if request.rate == Some(0) {
+        return Err(rejected("rate must be at least 1/s"));
+    }
+    let is_repair = request.mode == ReplayMode::Repair;
+    if !request.accept.is_empty() && !is_repair {
+        return Err(rejected("only a repair can accept an impact"));
+    }
+    if let Some(impact) = request.accept.iter().find(|it| **it != RepairImpact::MissedOutputs) {
+        return Err(rejected(format!("{impact} is accepted when the repair is confirmed")));
+    }
+    if (request.refetch || request.is_later_stage) && !is_repair {
+        return Err(rejected(
+            "only a repair can repeat calls, or apply the corrections of its sources",
+        ));
+    }
+    if request.part_of.is_none() && !request.downstream.is_empty() {
+        return Err(rejected("only a broker may set `downstream`"));
+    }
+    Ok(())
 }
 
 /// Rejects the options that a repair does not have.

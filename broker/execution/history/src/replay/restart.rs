@@ -10,6 +10,7 @@ use logmill_state::internal::{RepairRecord, RestartPoint};
 use serde::{Deserialize, Serialize};
 
 use super::Result;
+use super::events::InsertionProgress;
 use super::history::Change;
 use super::job::Job;
 use super::pages::read_page;
@@ -25,6 +26,8 @@ pub(super) enum RestartEntry {
     State(Vec<Change>),
     /// A record or timer that has attempts on both sides of the point.
     Unfinished(Box<EarlierAttempts>),
+    /// Which added and moved records were inserted before the point.
+    Insertions(InsertionProgress),
 }
 
 /// Chooses the commits of a lane before which a repair logs a restart point: the first one of each interval.
@@ -66,8 +69,13 @@ pub(super) async fn read_points(db: &Database, repair: &RepairRecord) -> Result<
     Ok(points)
 }
 
-/// Gives a runner that has the recorded state at a point what the repair had there.
-pub(super) fn restore(job: &Job, point: &RestartPoint, runner: &mut Runner) -> Result<()> {
+/// Gives a runner that has the recorded state at a point what the repair had there. Returns how far its insertions had come.
+pub(super) fn restore(
+    job: &Job,
+    point: &RestartPoint,
+    runner: &mut Runner,
+) -> Result<Option<InsertionProgress>> {
+    let mut insertions = None;
     let state = runner.state().flush()?;
     let mut next = point.pages.start;
     while next < point.pages.end {
@@ -75,11 +83,12 @@ pub(super) fn restore(job: &Job, point: &RestartPoint, runner: &mut Runner) -> R
             match entry {
                 RestartEntry::State(changes) => state.restore(changes)?,
                 RestartEntry::Unfinished(attempts) => runner.restore_unfinished(*attempts)?,
+                RestartEntry::Insertions(progress) => insertions = Some(progress),
             }
         }
     }
     runner.restart_with(state);
-    Ok(())
+    Ok(insertions)
 }
 
 #[cfg(test)]

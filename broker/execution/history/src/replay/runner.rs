@@ -25,6 +25,7 @@ use super::compare::{ReplayedOutcome, timer_identity};
 use super::events::Step;
 use super::job::Job;
 use super::module_test::TestResponses;
+use super::refetch::Responses;
 use super::version::Version;
 use super::{Result, consumer_of, plan, rejected};
 use crate::Error;
@@ -45,7 +46,11 @@ pub(super) struct Runner {
 
 impl Runner {
     /// Creates a runner with empty state. Without a `job`, as in a module test, the state stays in memory.
-    pub(super) fn new(consumer: Consumer, claims: ReplayClaims, job: Option<&Job>) -> Self {
+    pub(super) fn new(
+        consumer: Consumer,
+        claims: ReplayClaims,
+        job: Option<(&Job, &Arc<Responses>)>,
+    ) -> Self {
         let consumer = Arc::new(consumer);
         let driver = CallDriver::new(Arc::clone(&consumer), claims, job);
         Self { consumer, instance: None, driver: Some(Box::new(driver)) }
@@ -53,7 +58,7 @@ impl Runner {
 
     /// Creates the runner of a version in the lane that has this source.
     pub(super) fn for_lane(job: &Job, version: &Version, lane: PartitionId) -> Result<Self> {
-        let Version { replayed, guest, owners } = version;
+        let Version { replayed, guest, owners, responses } = version;
         let ReplayedVersion { number, version, .. } = replayed;
         let catalog = job.db.views.catalog();
         let partitions = plan::inputs_of(&catalog, &version.settings, lane)
@@ -72,7 +77,7 @@ impl Runner {
         let consumer = Consumer::new(inputs, stream, version, settings, guest);
         let claims =
             ReplayClaims::new(Arc::clone(owners), move |topic| catalog.display_topic(topic));
-        Ok(Self::new(consumer, claims, Some(job)))
+        Ok(Self::new(consumer, claims, Some((job, responses))))
     }
 
     fn driver(&mut self) -> &mut CallDriver {
@@ -122,7 +127,7 @@ impl Runner {
 
     /// Answers HTTP calls with these responses, in a module test.
     pub(super) fn set_responses(&mut self, responses: TestResponses) {
-        self.driver().responses = responses;
+        self.driver().test_responses = responses;
     }
 
     /// The memory of the instance, in bytes.
@@ -157,6 +162,11 @@ impl Runner {
                 && next.new_timer.as_deref().map(timer_identity) == new_timer.map(timer_identity)
         });
         taken.map(|taken| taken.outcome)
+    }
+
+    /// Whether a step that the runner has passed is an attempt at a timer to which the version has given another value.
+    pub(super) fn has_changed_timer(&mut self, step: usize) -> bool {
+        self.driver().changed_timers.binary_search(&step).is_ok()
     }
 
     /// Whether a step that the runner has passed is an attempt at a timer which the version does not have.

@@ -161,7 +161,13 @@ impl<'a> PartitionReplay<'a> {
         let record =
             RecordSource { topic: self.topic.to_string(), partition: source.index, offset };
         let counts = &mut self.progress.counts;
-        count_difference(counts, old.decision, new.decision, change, Some(record));
+        count_difference(
+            counts,
+            before.decision.into(),
+            after.decision.into(),
+            change,
+            Some(record),
+        );
         if !self.job.examples.admit(DifferenceKind::new(old.decision, new.decision, change)) {
             return;
         }

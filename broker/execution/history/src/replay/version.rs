@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use logmill_model::{Timestamp, World};
+use logmill_model::World;
 use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::modules::handler::Guest;
 use logmill_state::internal::ReplayedVersion;
 
 use super::claims::ClaimOwners;
+use super::inputs::CorrectedInputs;
 use super::job::Job;
+use super::refetch::Responses;
 use super::{Result, consumer_of};
 
 /// A replayed version, with what its lanes share.
@@ -16,11 +18,17 @@ pub(super) struct Version {
     pub(super) replayed: ReplayedVersion,
     pub(super) guest: Guest,
     pub(super) owners: Arc<ClaimOwners>,
+    pub(super) responses: Arc<Responses>,
 }
 
 impl Version {
-    /// Compiles a version, for a replay whose attempts were all made `since` a time.
-    pub(super) fn new(job: &Job, replayed: &ReplayedVersion, since: Timestamp) -> Result<Self> {
+    /// Compiles a version, for a replay of these inputs. With `may_refetch`, it sends the safe calls that have no response.
+    pub(super) fn new(
+        job: &Job,
+        replayed: &ReplayedVersion,
+        inputs: &Arc<CorrectedInputs>,
+        may_refetch: bool,
+    ) -> Result<Self> {
         let version = &replayed.version;
         let (digest, settings) = consumer_of(version)?;
         let guest = Guest {
@@ -34,7 +42,8 @@ impl Version {
         };
         // It only extracts idempotency keys from records, so it needs no inputs.
         let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
-        let owners = ClaimOwners::new(job, settings, key_extractor, since)?;
-        Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners) })
+        let owners = ClaimOwners::new(job, settings, key_extractor, Arc::clone(inputs))?;
+        let responses = Arc::new(Responses::new(job, may_refetch));
+        Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners), responses })
     }
 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools as _;
-use logmill_model::{CallResult, ChangedCalls, DeadLetter, HttpCall, HttpOutput, Timestamp};
+use logmill_model::{
+    CallResponse, CallResult, ChangedCalls, DeadLetter, HttpCall, HttpOutput, Timestamp,
+};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    AttemptCalls, CallHistory, CallPart, CallStage, CallState, StoredCall,
+    AttemptCalls, CallHistory, CallPart, CallStage, CallState, RecordPosition, StoredCall,
 };
 
 /// The most calls, including resent ones, that one attempt may send. It stops a handler whose calls differ in each run.
@@ -122,6 +124,30 @@ impl OpenHistory {
     /// Opens the history that a recorded attempt has left, to repeat that attempt. `parts` has the chunks of its parts.
     pub fn recorded(history: CallHistory, parts: BTreeMap<Vec<u8>, Bytes>) -> Self {
         Self { history, recorded_parts: Some(Arc::new(parts)), ..Self::default() }
+    }
+
+    /// The history with which a replayed run begins again once the safe call `awaited` has got a response. The other recorded
+    /// calls stay, so that the run gets their results if it makes them unchanged.
+    pub fn with_response(
+        &self,
+        record: RecordPosition,
+        awaited: StoredCall,
+        response: &CallResponse,
+    ) -> Self {
+        let mut parts = self.recorded_parts().cloned().unwrap_or_default();
+        parts.extend(CallPart::Response(&awaited.name).chunks(record, response));
+
+        let mut history = self.history.clone();
+        let replaced = history.calls.iter().position(|call| call.name == awaited.name);
+        // The run has seen the table rows that are stored with the replaced call.
+        let has_rows = replaced.is_some_and(|index| history.calls.remove(index).has_rows);
+        let bytes = u32::try_from(response.body.len()).unwrap_or(u32::MAX);
+        let state = CallState::Responded { status: response.status, bytes };
+        let index = self.repeated.len().min(history.calls.len());
+        history.calls.insert(index, StoredCall { has_rows, state, ..awaited });
+        history.sent += 1;
+        history.sent_in_attempt += 1;
+        Self::recorded(history, parts)
     }
 
     /// The chunks of a [recorded](Self::recorded) history's parts, by their keys.

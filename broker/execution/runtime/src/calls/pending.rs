@@ -364,6 +364,11 @@ impl PendingCalls {
 }
 
 impl PendingCalls {
+    /// Whether any record waits for a call, or has yet to use its result.
+    pub fn has_any(&self) -> bool {
+        !self.inner.lock().calls.is_empty()
+    }
+
     /// Describes the calls that have no result yet.
     pub fn status(&self) -> CallsStatus {
         let inner = self.inner.lock();

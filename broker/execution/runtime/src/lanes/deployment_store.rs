@@ -11,13 +11,16 @@ use logmill_state::database::Database;
 use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
-use crate::calls::pending::PendingCalls;
+use crate::calls::pending::{OutgoingCall, PendingCalls};
 use crate::lanes::claims::Claims;
+use crate::outbox::calls::CallSender;
 use crate::requests::tries::RequestTries;
+use logmill_model::{CallResult, HttpOutput, Timestamp};
+use logmill_state::internal::{CallHistory, CallPart, RecordPosition};
 use swap::Swaps;
 
 /// The module state and the claims of a deployment.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct DeploymentStore {
     deployment: DeploymentId,
     state: Arc<DeploymentState>,
@@ -26,6 +29,9 @@ pub struct DeploymentStore {
     pub request_tries: Arc<RequestTries>,
     /// The HTTP calls that the deployment's records wait for.
     pub calls: Arc<PendingCalls>,
+    /// A copy of the sender that was last started for those calls.
+    #[debug(skip)]
+    pub(crate) call_sender: parking_lot::Mutex<Option<CallSender>>,
     claims: OnceLock<Arc<Claims>>,
 }
 
@@ -38,6 +44,7 @@ impl DeploymentStore {
             swaps: Swaps::default(),
             request_tries: Arc::default(),
             calls: Arc::default(),
+            call_sender: parking_lot::Mutex::default(),
             state,
             claims: OnceLock::new(),
         }
@@ -45,6 +52,25 @@ impl DeploymentStore {
 
     pub fn deployment(&self) -> DeploymentId {
         self.deployment
+    }
+
+    /// Sends the safe call that a history awaits, for a repair. It has the limits, secrets and retries of the deployment's other
+    /// calls, but is not stored. Returns `None` if the deployment has not run since the broker started.
+    pub fn send_safe_call(
+        &self,
+        record: RecordPosition,
+        history: &CallHistory,
+        request: &HttpOutput,
+    ) -> Option<impl Future<Output = Result<CallResult, Error>> + use<>> {
+        let sender = self.call_sender.lock().clone()?;
+        let state = LaneState::in_memory();
+        let call = OutgoingCall::new(record.partition, &state, record, history, Timestamp::ZERO)?;
+        let chunks = CallPart::Request(&call.name).chunks(record, request);
+        let stored = state.restore(chunks.map(|(key, chunk)| (key.into(), Some(chunk))));
+        Some(async move {
+            stored?;
+            Ok(sender.send_alone(call).await)
+        })
     }
 
     /// Loads the durable state, or rebuilds it after its cache has failed, and settles an interrupted swap.

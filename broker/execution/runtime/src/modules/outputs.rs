@@ -506,7 +506,7 @@ impl BatchAccumulator {
 
     /// Adds a record to this partition, whatever its key.
     #[inline]
-    pub(crate) fn add_to(&mut self, partition: PartitionId, record: &impl RecordView, hops: u8) {
+    pub fn add_to(&mut self, partition: PartitionId, record: &impl RecordView, hops: u8) {
         let bytes = BatchBuilder::encoded_bytes(record);
         self.count(bytes);
         let open = self.open.get(&partition).copied();

@@ -37,6 +37,7 @@ const CONFLICT: u16 = 409;
 ///
 /// A request in flight keeps the sender alive after its deployment has stopped. So the sender must not hold anything that a
 /// shutdown waits for.
+#[derive(Clone)]
 pub(crate) struct CallSender {
     pub(super) outbox: Arc<Outbox>,
     pub(super) client: Arc<dyn HttpClient>,
@@ -53,6 +54,7 @@ pub(crate) struct CallSender {
 }
 
 /// How often and when a call is tried again.
+#[derive(Clone)]
 pub(crate) struct CallRetries {
     pub(crate) max_tries: u32,
     pub(crate) backoff: Backoff,
@@ -78,6 +80,31 @@ impl CallSender {
     /// Sends calls until it is canceled.
     pub(crate) async fn run(self: Arc<Self>) {
         join_all(self.requests.gates().map(|gate| self.serve(gate))).await;
+    }
+
+    /// Sends a call that no lane waits for, and returns its result. It shares this sender's limits, even if that has stopped.
+    pub(crate) async fn send_alone(&self, call: OutgoingCall) -> CallResult {
+        let calls = Arc::<PendingCalls>::default();
+        let (inbox, record, ticket) = (calls.inbox(call.lane), call.record, call.ticket);
+        calls.replace(record, Some(call));
+        let sender =
+            Self { calls: Arc::clone(&calls), status: SharedStatus::default(), ..self.clone() };
+
+        let result = async {
+            loop {
+                match calls.result(record, ticket) {
+                    Some(result) => return result,
+                    None => inbox.wait().await,
+                }
+            }
+        };
+        tokio::select! {
+            result = result => result,
+            () = Arc::new(sender).run() => {
+                let reason = "the deployment may no longer send requests".to_owned();
+                Err(CallFailure { reason, status: None, may_have_arrived: false })
+            }
+        }
     }
 
     /// Starts a try whenever a call to this host is due and has its permits.

@@ -273,11 +273,13 @@ impl<'a> Launcher<'a> {
 
     /// Starts the sender of a module's calls. It retries them as `lane` does the module's other requests.
     fn start_calls(&mut self, lane: &PlannedLane, sender: &Sender, loader: Arc<CallsLoader>) {
-        let calls = Arc::clone(&self.deployment.deployment_store(self.record.id).calls);
+        let store = self.deployment.deployment_store(self.record.id);
+        let calls = Arc::clone(&store.calls);
         let DeliveryPolicy { max_attempts, backoff, .. } = &lane.spec.policy;
         let retries = CallRetries { max_tries: *max_attempts, backoff: backoff.clone() };
         let status = self.lanes.calls_status.clone();
         let Some(sender) = sender.for_calls(calls, retries, status) else { return };
+        *store.call_sender.lock() = Some(sender.clone());
         let sending = self.stop.clone().run_until_cancelled_owned(async move {
             loader.wait().await;
             Arc::new(sender).run().await;

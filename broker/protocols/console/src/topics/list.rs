@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Offset, ReadRecord, Record, SearchMatch, StartPosition, Timestamp, TopicName,
+    BatchBuilder, Correction, Offset, ReadRecord, Record, SearchMatch, StartPosition, Timestamp,
+    TopicName,
 };
 use logmill_wire::{PartitionDescription, TopicDescription};
 use serde::Deserialize;
@@ -36,6 +37,10 @@ pub(super) struct RecordQuery {
     pub(super) key: String,
     /// Only records before this offset.
     before: String,
+    /// Not empty to show the corrected view.
+    pub(super) corrected: String,
+    /// In the corrected view, only the records after the one with this offset or ID.
+    after: String,
 }
 
 pub(super) struct RecordList {
@@ -74,6 +79,11 @@ impl From<&SearchMatch> for Row {
 }
 
 impl Row {
+    /// Whether a repair has added the record, so that it has an ID in place of an offset.
+    pub(crate) fn is_added(&self) -> bool {
+        Correction::is_added_id(self.offset)
+    }
+
     fn new(partition: u32, ReadRecord { offset, append_ts, record }: &ReadRecord) -> Self {
         let key = value::key(record.key.as_deref());
         let value = value::preview(record.value.as_deref());
@@ -94,6 +104,11 @@ impl RecordQuery {
             return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
         let before = form::parse::<u64>("offset", &self.before)?.map(Offset);
+        if !self.corrected.is_empty() {
+            let from = form::position(&self.from)?.unwrap_or(StartPosition::Earliest);
+            let after = form::parse::<u64>("offset", &self.after)?.map(Offset);
+            return find_corrected(broker, &topic.name, &partitions, from, after).await;
+        }
         match form::position(&self.from)? {
             Some(from) => from_position(broker, &topic.name, &partitions, from).await,
             None => find_newest(broker, &topic.name, &partitions, before).await,
@@ -133,6 +148,35 @@ async fn from_position(
     });
     let more = links(next.collect(), partitions.len(), "Next records");
     Ok(RecordList { title: format!("From {from}"), rows, more })
+}
+
+/// Lists the first records of the corrected view of each partition. They stay in that order, since a moved record keeps its
+/// offset.
+async fn find_corrected(
+    broker: &dyn Broker,
+    topic: &TopicName,
+    partitions: &[PartitionDescription],
+    from: StartPosition,
+    after: Option<Offset>,
+) -> Result<RecordList, ErrorResponse> {
+    // Offsets are per partition.
+    let after = after.filter(|_| partitions.len() == 1);
+    let shown = &partitions[..partitions.len().min(PARTITIONS_READ)];
+    let rows_each = RECORDS_SHOWN.div_ceil(shown.len().max(1));
+
+    let mut rows = Vec::new();
+    let mut next = Vec::new();
+    for &PartitionDescription { partition, .. } in shown {
+        let page = broker.read_corrected(topic, partition, from, after, rows_each).await?;
+        rows.extend(page.records.iter().map(|stored| Row::new(partition, stored)));
+        if let Some(last) = page.records.last()
+            && page.has_more
+        {
+            next.push((partition, format!("corrected=yes&from={from}&after={}", last.offset)));
+        }
+    }
+    let more = links(next, partitions.len(), "Next records");
+    Ok(RecordList { title: format!("Corrected view from {from}"), rows, more })
 }
 
 async fn find_newest(

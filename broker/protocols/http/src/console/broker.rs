@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use logmill_console::{Broker, ErrorResponse, Event, History, Visitor};
 use logmill_model::{
-    DeploymentName, Offset, ReadRecords, Record, RecordSource, Search, SearchPage, ShardId,
-    StartPosition, Timestamp, TopicName,
+    CorrectedPage, DeploymentName, Offset, ReadRecords, Record, RecordSource, Search, SearchPage,
+    ShardId, StartPosition, Timestamp, TopicName,
 };
 use logmill_service::{Caller, Fault};
 use logmill_wire::{DeadLetterEdit, Request, Response};
@@ -64,6 +64,19 @@ impl Broker for ConsoleBroker {
     ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>> {
         Box::pin(async move {
             self.caller.read_records(topic, partition, from, max).await.map_err(rejection)
+        })
+    }
+
+    fn read_corrected<'a>(
+        &'a self,
+        topic: &'a TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> BoxFuture<'a, Result<CorrectedPage, ErrorResponse>> {
+        Box::pin(async move {
+            self.caller.read_corrected(topic, partition, from, after, max).await.map_err(rejection)
         })
     }
 

@@ -45,9 +45,10 @@ pub(crate) async fn subscribe(
 
 async fn open(client: &Client, bytes: &[u8]) -> Result<(Subscription, Credit), StreamError> {
     let open = SubscribeOpen::from_bytes(bytes)?;
-    let SubscribeOpen { topic, partition, from, filter, credit, topic_id: before } = open;
+    let SubscribeOpen { topic, partition, from, filter, credit, topic_id: before, corrected } =
+        open;
     let subscription =
-        client.caller.reader(&topic)?.subscribe(partition, from, filter, before).await?;
+        client.caller.reader(&topic)?.subscribe(partition, from, filter, corrected, before).await?;
     debug!(%topic, partition, offset = %subscription.position(), "subscribe stream opened");
     Ok((subscription, Credit::new(credit)))
 }
@@ -83,7 +84,12 @@ async fn feed(
 ) -> Result<(), StreamError> {
     let start = subscription.position();
     let end = subscription.end();
-    let opened = SubscribeOpened { start, end, topic_id: Some(subscription.topic_id) };
+    let opened = SubscribeOpened {
+        start,
+        end,
+        topic_id: Some(subscription.topic_id),
+        snapshot: subscription.snapshot(),
+    };
     writer.push(&Frame::Reply(opened.to_bytes()?));
     if start == end {
         writer.push(&progress(start, end));
@@ -97,7 +103,6 @@ async fn feed(
         let Some(room) = account.wait_for(1).await else { return Ok(()) };
         let bytes_max = reserved.as_ref().map_or_else(|| unsent.chunk_bytes(), ReadAhead::bytes);
         let bytes_max = usize::try_from(room).unwrap_or(usize::MAX).min(bytes_max);
-        let from = subscription.position();
         let chunk = subscription.next(bytes_max).await?;
         let sizes = chunk.batches.iter().map(|stored| stored.batch.bytes().len());
         let bytes = sizes.chain(chunk.unevaluated.iter().map(Unevaluated::body_bytes)).sum();
@@ -105,7 +110,7 @@ async fn feed(
         if is_large && !account.credit.allows(bytes as u64) {
             // Other readers need the memory of a large record while the application is busy.
             drop(chunk);
-            subscription.rewind(from);
+            subscription.rewind();
             reserved = None;
             if account.wait_for(bytes as u64).await.is_none() {
                 return Ok(());
@@ -116,7 +121,7 @@ async fn feed(
         if _held.is_none() {
             // Over the read-ahead limit: read it again later.
             drop(chunk);
-            subscription.rewind(from);
+            subscription.rewind();
             reserved = Some(unsent.reserve(bytes).await);
             continue;
         }
@@ -156,6 +161,7 @@ fn interleave(batches: Vec<Data>, unevaluated: Vec<Unevaluated>) -> Vec<(u64, Fr
     let mut unevaluated = unevaluated.into_iter().peekable();
     for data in batches {
         let end = data.envelope.end_offset();
+        // The offsets of a corrected read do not ascend. Its clients stop only at its end, so the order does not matter.
         while let Some(records) = unevaluated.next_if(|next| next.offsets.first() < Some(&end)) {
             frames.push(report(records));
         }

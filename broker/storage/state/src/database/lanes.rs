@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 
 use logmill_catalog::Catalog;
-use logmill_model::{DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, TopicName, World};
+use logmill_model::{
+    DeploymentId, DeploymentSpec, LaneId, Offset, PartitionId, StartPosition, Timestamp, TopicName,
+    World,
+};
 use logmill_wire::{LostOffsets, StartOffset};
 
 use super::{CatalogChange, Database};
-use crate::internal::{CursorRecord, CursorsRecord, HistoryStart, Pass};
+use crate::internal::{CorrectionsProgress, CursorRecord, CursorsRecord, HistoryStart, Pass};
 use crate::views::cursors::{LaneCursor, revision_precondition};
 use crate::{CatalogError, Error};
 
@@ -71,6 +74,7 @@ impl Database {
         // A source that is added again has decisions from before its removal.
         let history = Some(self.history_start(id))
             .filter(|start| settings.consumer().is_some() && start.decisions > Offset::ZERO);
+        let from = settings.delivery().map_or(StartPosition::Latest, |delivery| delivery.from);
         let mut start = Vec::new();
         for lane in &wanted {
             let (cursor, skipped) = match self.views.cursor(*lane) {
@@ -79,7 +83,11 @@ impl Database {
                     let source = lane.source;
                     let next = start_offset(lane.source);
                     let history_start = history.map(Box::new);
-                    let cursor = CursorRecord { history_start, ..new_cursor(source, next) };
+                    let mut cursor = CursorRecord { history_start, ..new_cursor(source, next) };
+                    if settings.consumer().is_some() && next > Offset::ZERO {
+                        cursor.corrections =
+                            Some(Box::new(self.corrections_at_start(source, next, from)));
+                    }
                     change.create_cursor(*lane, cursor);
                     let log = &self.log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
@@ -98,6 +106,33 @@ impl Database {
             }
         }
         Ok(start)
+    }
+
+    /// The progress of a lane that begins now at the offset `start`, which `from` stands for. One that skips all records needs none of their corrections.
+    fn corrections_at_start(
+        &self,
+        source: PartitionId,
+        start: Offset,
+        from: StartPosition,
+    ) -> CorrectionsProgress {
+        let now = self.now();
+        let reads_since = match from {
+            StartPosition::Time(time) => time,
+            StartPosition::Ago(ms) => now.minus_ms(ms),
+            StartPosition::Latest => now,
+            StartPosition::Earliest | StartPosition::Offset(_) => Timestamp::ZERO,
+        };
+        let mut progress = CorrectionsProgress {
+            start,
+            start_ts: now,
+            reads_since,
+            ..CorrectionsProgress::default()
+        };
+        if let Some(corrections) = self.views.catalog().corrections_partition(source) {
+            let ends = self.log.ends(corrections);
+            progress.applied = if from == StartPosition::Latest { ends.end } else { ends.start };
+        }
+        progress
     }
 
     /// The start of a history that begins now, for a stopped lane that has handled this many records.

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, timeout};
 
+use super::corrections::CorrectionsDelivery;
 use crate::Error;
 use crate::internal::{Delay, TransactionResult};
 use crate::views::replays::ReplayParts;
@@ -119,6 +120,8 @@ requests! {
     Lanes: lanes(name: DeploymentName, report: LaneReport) -> LaneReport;
     /// Lists the shard's parts of replays.
     Replays: replays() -> ReplayParts;
+    /// How far the shard has come with the repairs that correct a topic.
+    CorrectionsDelivery: corrections_delivery(topic: TopicName) -> CorrectionsDelivery;
     /// Write-locks the [gate](Peers::gate) for this backup, under a lease.
     Hold: hold(backup: u64) -> ();
     /// Fixes the shard's point in time while this backup holds its gate.

@@ -2,15 +2,19 @@
 
 use bytes::Bytes;
 use logmill_model::{
-    DeploymentId, DeploymentName, Offset, PartitionId, RecordBatch, Timestamp, TopicId,
+    DeploymentId, DeploymentName, Header, Offset, PartitionId, Record, RecordBatch, Timestamp,
+    TopicId,
 };
 use logmill_wire::ReplayId;
 use serde::de::DeserializeOwned;
 
 use super::Database;
 use crate::internal::REPAIR_PAGE;
-use crate::internal::repairs::page_records;
+use crate::internal::repairs::{CALLS_PAGE_HEADER, page_records};
 use crate::{Append, Commit, Error};
+
+/// The bytes that a search of the pages reads at once.
+const PAGES_READ_BYTES: usize = 1 << 20;
 
 fn partition(deployment: DeploymentId) -> PartitionId {
     PartitionId::repairs_of(deployment).expect("a consumer has internal partitions")
@@ -53,13 +57,15 @@ impl Database {
             }
             let settings = &record.version.version.settings;
             let id_of = |name| Some(catalog.topic(name)?.id);
+            let corrections =
+                settings.on.iter().filter_map(|source| Some(catalog.corrections_of(source)?.1.id));
             holds.push(HeldHistory {
                 replay: id,
                 deployment: record.deployment,
                 name: record.name.clone(),
                 since: hold.since,
                 sources: settings.on.iter().filter_map(id_of).collect(),
-                topics: settings.managed_topics().filter_map(id_of).collect(),
+                topics: settings.managed_topics().filter_map(id_of).chain(corrections).collect(),
             });
         }
         holds
@@ -82,6 +88,56 @@ impl Database {
             self.commit(Commit { appends, ..Commit::default() }).await?;
         }
         Ok(())
+    }
+
+    /// Appends a page with the results of HTTP calls, which [`calls_pages_since`](Self::calls_pages_since) finds even if no
+    /// repair refers to it. It takes one record, so several threads may write such pages at once.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`commit`](Self::commit).
+    pub async fn write_calls_page(
+        &self,
+        deployment: DeploymentId,
+        page: &Bytes,
+    ) -> Result<(), Error> {
+        let headers = vec![Header::new(CALLS_PAGE_HEADER, "")];
+        let key = Some(Bytes::new());
+        let record = Record { key, value: Some(page.clone()), headers, ..Record::default() };
+        let appends =
+            vec![Append::new(partition(deployment), RecordBatch::from_records([&record])?)];
+        self.commit(Commit { appends, ..Commit::default() }).await?;
+        Ok(())
+    }
+
+    /// The offsets of the retained pages that [`write_calls_page`](Self::write_calls_page) has appended since a time.
+    ///
+    /// # Errors
+    ///
+    /// Those of a read.
+    pub async fn calls_pages_since(
+        &self,
+        deployment: DeploymentId,
+        time: Timestamp,
+    ) -> Result<Vec<Offset>, Error> {
+        let partition = partition(deployment);
+        let mut pages = Vec::new();
+        let mut next = self.log.offset_at(partition, time).await?;
+        while next < self.log.end_offset(partition) {
+            let batches = self.read(partition, next, PAGES_READ_BYTES).await?;
+            let Some(last) = batches.last() else { break };
+            next = last.envelope.end_offset();
+            for stored in &batches {
+                let records = stored.batch.decompressed()?;
+                if records
+                    .iter()
+                    .any(|record| record.headers().any(|(name, _)| name == CALLS_PAGE_HEADER))
+                {
+                    pages.push(stored.envelope.base_offset);
+                }
+            }
+        }
+        Ok(pages)
     }
 
     /// Reads the page at `next`, and moves that past it.

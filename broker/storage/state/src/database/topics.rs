@@ -95,6 +95,7 @@ impl Database {
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
             webhook_key: topic.webhook_key.clone(),
             owner: topic.owner.clone(),
+            corrections: self.count_corrections(name),
         }
     }
 }

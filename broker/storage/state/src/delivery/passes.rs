@@ -53,6 +53,9 @@ impl Delivery {
     /// Notes that a reset has moved the cursor from the end of `offsets` back to their start. This also
     /// starts a new generation of idempotency keys for the lane's HTTP requests.
     pub fn begin_pass(&mut self, offsets: Range<Offset>, now: Timestamp) {
+        let corrections = self.cursor.corrections_progress().after_reset(offsets.start, now);
+        self.cursor.corrections = Some(Box::new(corrections));
+
         let mut end = offsets.end;
         if let Some(last) = self.current_pass() {
             end = end.max(last.offsets.end);

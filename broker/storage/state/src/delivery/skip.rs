@@ -6,7 +6,7 @@ use logmill_wire::LostOffsets;
 use super::leases::LeaseQueue;
 use super::parked::ParkedQueue;
 use super::{Delivery, DeliveryChanges, DeliveryPolicy};
-use crate::internal::{HistoryStart, RecordPosition, StreamProgress};
+use crate::internal::{CorrectionsProgress, HistoryStart, RecordPosition, StreamProgress};
 use crate::limits::OPEN_CHANGES_MAX;
 use crate::views::cursors::{LaneCursor, ParkedRecords};
 
@@ -134,6 +134,16 @@ impl Delivery {
     ) -> DeliveryChanges {
         let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
         update(delivery.cursor.stream.get_or_insert_default());
+        delivery.commit()
+    }
+
+    /// Notes how far a repair has applied the corrections of a stopped lane's source. The cursor keeps its generation.
+    pub fn apply_corrections(
+        durable: &LaneCursor,
+        progress: CorrectionsProgress,
+    ) -> DeliveryChanges {
+        let mut delivery = Self::stopped(DeliveryPolicy::default(), durable);
+        delivery.cursor.corrections = Some(Box::new(progress));
         delivery.commit()
     }
 

@@ -242,6 +242,18 @@ impl CallPart<'_> {
         chunks
     }
 
+    /// Encodes a value of the part, and returns its chunks with their keys.
+    pub fn chunks(
+        self,
+        record: RecordPosition,
+        value: &impl Serialize,
+    ) -> impl Iterator<Item = (Vec<u8>, Bytes)> {
+        Self::encode(value)
+            .into_iter()
+            .zip(0..)
+            .map(move |(chunk, number)| (self.key(record, number), chunk))
+    }
+
     /// Reads and decodes the part. `get` returns the value of a key in the lane's state.
     ///
     /// # Errors

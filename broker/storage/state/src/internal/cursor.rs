@@ -68,9 +68,64 @@ pub struct CursorRecord {
     pub passes: Option<Box<[Pass]>>,
     /// In the mark of another shard's forwarding queue: how long its records were in transit.
     pub delays: Option<Box<[Delay]>>,
+    /// In a source of a consumer: how far repairs have applied the partition's corrections. `None` stands for the default.
+    pub corrections: Option<Box<CorrectionsProgress>>,
+}
+
+/// How far the repairs of a consumer have applied the corrections of one source partition. A lane reads the log as it was
+/// written, so only a repair gives it the corrections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CorrectionsProgress {
+    /// The first offset in the partition of `TOPIC.corrections` that no repair has read.
+    #[serde(skip_serializing_if = "is_default")]
+    pub applied: Offset,
+    /// Set if the lane lacks some of those corrections all the same, to the time from which a repair must give them to it. Either
+    /// its last repair has withheld records, or a reset has made it read uncorrected ones again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks_since: Option<Timestamp>,
+    /// The start of the lane's last repair, if that was incomplete. Repeating the command repeats that repair, and so lists
+    /// what remains again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incomplete_since: Option<Timestamp>,
+    /// The offset at which the lane began to read, or to which it was last reset backward.
+    #[serde(skip_serializing_if = "is_default")]
+    pub start: Offset,
+    /// When that happened. Zero for a lane that began at offset 0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub start_ts: Timestamp,
+    /// Of the records that a repair adds just before `start`, the lane would have read those from this time on.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reads_since: Timestamp,
+    /// Whether it was a reset.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_start_of_reset: bool,
+}
+
+impl CorrectionsProgress {
+    /// Whether the lane has read records without their corrections, which end at this offset.
+    pub fn is_stale(&self, corrections_end: Offset) -> bool {
+        self.applied < corrections_end || self.lacks_since.is_some()
+    }
+
+    /// The progress after a backward reset to the offset `start`.
+    #[must_use]
+    pub fn after_reset(self, start: Offset, now: Timestamp) -> Self {
+        let mut after =
+            Self { start, start_ts: now, reads_since: now, is_start_of_reset: true, ..self };
+        if self.applied > Offset::ZERO {
+            after.lacks_since.get_or_insert(now);
+        }
+        after
+    }
 }
 
 impl CursorRecord {
+    /// How far repairs have applied the corrections of its partition.
+    pub fn corrections_progress(&self) -> CorrectionsProgress {
+        self.corrections.as_deref().copied().unwrap_or_default()
+    }
+
     /// The set of its parked and leased records.
     pub fn open_set(&self, lane: LaneId) -> OpenSet {
         OpenSet { lane, resets: self.resets }
@@ -600,6 +655,7 @@ mod tests {
             resets: 0,
             next,
             counts,
+            corrections: None,
         };
         let cursor = CursorsRecord::Cursor(lane(), Some(cursor));
         let record = cursor.encode();

@@ -36,6 +36,19 @@ impl StoredKey {
     /// The [`time`](Self::time) of a key whose window begins with its entry.
     pub const TIME_OF_ENTRY: Timestamp = Timestamp(u64::MAX);
 
+    /// The entry that frees a claimed key again. It names a record of `_claims`, which no lane reads.
+    pub fn release(fingerprint: Fingerprint) -> Self {
+        let partition = PartitionId::new(TopicId::CLAIMS, 0);
+        let record = RecordPosition { partition, offset: Offset::ZERO };
+        Self { fingerprint, record, time: Self::TIME_OF_ENTRY }
+    }
+
+    /// Whether it is a [`release`](Self::release).
+    #[inline]
+    pub fn is_release(&self) -> bool {
+        self.record.partition.topic == TopicId::CLAIMS
+    }
+
     fn numbers(&self) -> [u64; 4] {
         let RecordPosition { partition, offset } = self.record;
         [self.time.0, partition.topic.0, partition.index.into(), offset.0]

@@ -22,6 +22,8 @@ pub enum SwapStep {
     State(PartitionId, Vec<(Bytes, Option<Bytes>)>),
     /// Claims a key for a record, as of a time.
     Claim(Bytes, RecordPosition, Timestamp),
+    /// Frees a claimed key.
+    Release(crate::fingerprints::Fingerprint),
     /// Closes a dead letter.
     Close(RecordPosition),
     /// Replaces a dead letter with this one, if it is still open.
@@ -30,7 +32,12 @@ pub enum SwapStep {
     Withdraw(Offset, Option<RecordPosition>),
     /// Writes the last value of a key to a compacted topic.
     Output(RecordWrite),
+    /// Notes in the cursor of a source partition how far its corrections are applied.
+    Corrections(PartitionId, super::CorrectionsProgress),
 }
+
+/// Marks the record of a page with the results of HTTP calls.
+pub(crate) const CALLS_PAGE_HEADER: &str = "calls";
 
 /// The records of an encoded page.
 pub(crate) fn page_records(page: &Bytes) -> impl Iterator<Item = Record> {

@@ -57,6 +57,8 @@ pub struct ReplayRecord {
     pub order: RecordedOrder,
     /// What was known about the deployment's outputs when it was started.
     pub outputs: ReplayOutputs,
+    /// What it does with late records, HTTP calls and earlier stages.
+    pub options: ReplayOptions,
     /// Set for a repair.
     pub hold: Option<RepairHold>,
     /// The earlier repair that has moved its start.
@@ -75,6 +77,17 @@ pub struct ReplayRecord {
     pub reason: Option<String>,
     /// When it ended.
     pub ended_ts: Option<Timestamp>,
+}
+
+/// The options of a [`ReplayRequest`](logmill_wire::ReplayRequest) that have the same names there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ReplayOptions {
+    /// Whether all late records are inserted where they would have been on time.
+    pub admit_late: bool,
+    /// Whether a repair sends the safe calls that have no recorded result.
+    pub refetch: bool,
+    /// Whether a repair may only apply the corrections of its sources.
+    pub is_later_stage: bool,
 }
 
 /// The properties of a deployment's output topics that decide what a repair does with their records.
@@ -105,12 +118,18 @@ pub struct RepairRecord {
     /// The offsets that it covers, including those of timers. The logged state within them is that of the faulty
     /// version, so a replay can start there only at a [`RestartPoint`].
     pub ranges: Vec<ReplayRange>,
+    /// For each lane that it covers, the time from which it has replayed that lane.
+    pub starts: Vec<(PartitionId, Timestamp)>,
+    /// Whether it may have inserted attempts, so that later replays must [begin by time](ReplayLane::begins_at) too.
+    pub begins_by_time: bool,
     /// When it was committed.
     pub applied_ts: Timestamp,
     /// When its swap ended.
     pub swapped_ts: Option<Timestamp>,
     /// The output topics in which it has found wrong or missing records.
     pub corrected_topics: BTreeSet<TopicName>,
+    /// Those of them that were compacted, and have got new last values.
+    pub rewritten_topics: BTreeSet<TopicName>,
     /// The output topics with delayed records that it retracts. No delayed record is delivered to them until the repair
     /// is complete, and has canceled those.
     pub topics_with_delays: BTreeSet<TopicName>,
@@ -180,9 +199,12 @@ pub struct ReplayLane {
     pub inputs: Vec<ReplayInput>,
     /// Set if it starts within an earlier repair.
     pub restart: Option<RestartPoint>,
+    /// Set if the replay may insert attempts between the recorded ones. It then begins with the lane's state at this time,
+    /// even if no record follows. Otherwise it begins with the first attempt at a record of `inputs`.
+    pub begins_at: Option<Timestamp>,
 }
 
-serialize_as_array!(ReplayLane [source, selects_timers, inputs, restart]);
+serialize_as_array!(ReplayLane [source, selects_timers, inputs, restart, begins_at]);
 
 /// The offsets of a lane's input that are replayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -199,6 +199,16 @@ impl KeyList {
         entries.skip(covered.saturating_sub(count)).map(|(chunk, entry)| chunk.key(entry))
     }
 
+    /// The keys of the chunk with a number, or else of the oldest one, and the number of the next chunk. None after the last.
+    pub(super) fn chunk(&self, number: Option<u16>) -> Option<(Vec<StoredKey>, u16)> {
+        let distance = number.map_or(0, |number| usize::from(number.wrapping_sub(self.first)));
+        // A chunk that was dropped meanwhile seems to be far ahead.
+        let index = if distance > self.chunks.len() { 0 } else { distance };
+        let chunk = self.chunks.get(index)?;
+        let keys = chunk.entries.iter().map(|entry| chunk.key(entry)).collect();
+        Some((keys, self.first.wrapping_add(index as u16 + 1)))
+    }
+
     /// All entries, oldest first.
     pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = (Address, &mut Entry)> {
         let first = self.address(0, 0).0;

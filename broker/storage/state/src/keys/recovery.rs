@@ -2,6 +2,7 @@
 //!
 //! Startup waits for this, since duplicates cannot be detected before. The budget does not apply.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use futures_util::future::try_join;
@@ -63,24 +64,34 @@ impl Recovery<'_> {
         let mut table = KeyTable::new(list);
         let mut unsaved = Vec::new();
         let mut unsaved_bytes = 0;
+        let mut released = HashSet::new();
         let mut loss = None;
         for &source in &self.sources {
             let mut reader = self.reader(source, saved_until).await?;
             while let Some(batches) = reader.next().await? {
                 for stored in &batches {
                     unsaved_bytes += stored.bytes() as u64;
-                    let is_new = |key: &StoredKey| {
-                        table.list.is_within(key.time, self.now)
+                    for key in self.keys_of_source(stored)? {
+                        // The last entry of a key counts, so those from a release on are repeated even if they were saved.
+                        if key.is_release() {
+                            released.insert(key.fingerprint);
+                        }
+                        let is_saved = !released.contains(&key.fingerprint)
                             && table
                                 .get(key.fingerprint, self.now)
-                                .is_none_or(|saved| saved.time < key.time)
-                    };
-                    unsaved.extend(self.keys_of_source(stored)?.into_iter().filter(is_new));
+                                .is_some_and(|saved| saved.time >= key.time);
+                        if table.list.is_within(key.time, self.now) && !is_saved {
+                            unsaved.push(key);
+                        }
+                    }
                 }
             }
             loss = loss.or_else(|| reader.first_loss().map(explain));
         }
-        unsaved.sort_by_key(|key| key.time);
+        // Claims have one source, and must keep its order.
+        if self.sources.len() > 1 {
+            unsaved.sort_by_key(|key| key.time);
+        }
         let mut state = self.window.state.lock();
         (state.unsaved_keys, state.unsaved_bytes, state.loss) =
             (unsaved.len(), unsaved_bytes, loss);

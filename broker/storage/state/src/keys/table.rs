@@ -46,12 +46,13 @@ impl KeyTable {
         (self.list.bytes() + (self.buckets.len - 1) * size_of::<Address>()) as u64
     }
 
-    /// The newest key with this fingerprint that is within the window.
+    /// The newest key with this fingerprint that is within the window, unless it was released.
     pub(super) fn get(&self, fingerprint: Fingerprint, now: Timestamp) -> Option<StoredKey> {
         self.chain(self.buckets.index(fingerprint))
             .filter(|(_, entry)| entry.fingerprint == fingerprint)
             .map(|(address, _)| self.list.key(address))
             .find(|key| self.list.is_within(key.time, now))
+            .filter(|key| !key.is_release())
     }
 
     /// Loads the buckets of keys that will be looked up soon into the CPU's caches.

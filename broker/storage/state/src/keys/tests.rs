@@ -82,3 +82,28 @@ async fn each_key_is_recovered_once_although_its_source_or_its_page_is_lost() {
         db.sequencer.close().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_released_key_is_free_until_it_is_claimed_again_and_recovery_keeps_that_order() {
+    let storage = filled().await;
+    let claims = PartitionId::claims_of(DEPLOYMENT).unwrap();
+    let [freed, reclaimed] = [0, 1].map(key);
+    // A repair claims a key as of the time of its record, which precedes the release.
+    let new_claim = StoredKey { record: key(7).record, ..reclaimed };
+    let mut db = open(&storage);
+    let entries = [
+        StoredKey::release(freed.fingerprint),
+        StoredKey::release(reclaimed.fingerprint),
+        new_claim,
+    ];
+    append(&db, claims, &KeyPage::encode(entries.into_iter())).await;
+
+    for _ in 0..2 {
+        let window = db.keys.claims(DEPLOYMENT).unwrap();
+        assert_eq!(window.get(freed.fingerprint, db.now()), None);
+        assert_eq!(window.get(reclaimed.fingerprint, db.now()), Some(new_claim));
+        assert_eq!(window.scan().count(), KEYS as usize + entries.len());
+        db.sequencer.close().await.unwrap();
+        db = open(&storage);
+    }
+}

@@ -16,7 +16,7 @@ use logmill_catalog::{Catalog, DeploymentSet, TopicSet};
 use logmill_log::Log;
 use logmill_model::{
     CommitClass, DeploymentId, DeploymentName, LaneId, Offset, OnFull, PartitionId, Record,
-    RecordBatch, Timestamp, TopicId, TopicPolicy,
+    RecordBatch, Timestamp, TopicId, TopicName, TopicPolicy,
 };
 use logmill_wire::ReplayMode;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,9 @@ use super::processed::{self, Subscriptions};
 use crate::database::Database;
 use crate::database::repairs::HeldHistory;
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
-use crate::limits::{AGE_CHECK_MS_MAX, AUDIT_BYTES, SENT_REQUESTS_BYTES, STARTS_MAX};
+use crate::limits::{
+    AGE_CHECK_MS_MAX, AUDIT_BYTES, CORRECTIONS_KEPT_MS_MIN, SENT_REQUESTS_BYTES, STARTS_MAX,
+};
 use crate::{Append, Commit, Error, Rejection};
 
 /// How many times the age of a topic's records is checked within its retention time, at most. A check may
@@ -156,7 +158,8 @@ impl Retention {
         }
         if checked.is_none() {
             self.decisions_checked = Some(now);
-            for (_, topic) in catalog.topics() {
+            for (name, topic) in catalog.topics() {
+                rules.extend(Self::corrections_rules(db, catalog, name, now));
                 let pages =
                     PartitionId::keys_of_topic(topic.id).filter(|id| !db.log.ends(*id).is_empty());
                 let cutoff = now.minus_ms(topic.policy.dedupe_window_ms.unwrap_or(0));
@@ -189,6 +192,32 @@ impl Retention {
         let cutoff =
             self.cutoff(PartitionId::new(topic.id, 0), topic.policy.removed_after_ms(), now);
         RetentionRule { cutoff, ..RetentionRule::new(topic, &topic.policy, now) }
+    }
+
+    /// A correction is appended after the record that it corrects. So it is kept as long as that record if it has the same
+    /// retention time. In a topic without one, it goes once a later record has, but readers get some time to see it.
+    fn corrections_rules(
+        db: &Database,
+        catalog: &Catalog,
+        name: &TopicName,
+        now: Timestamp,
+    ) -> Vec<RetentionRule> {
+        let Some(corrected) =
+            catalog.topic_corrected_in(name).and_then(|name| catalog.topic(&name))
+        else {
+            return Vec::new();
+        };
+        let mut rules = Vec::new();
+        for partition in corrected.local_partitions() {
+            let cutoff = match corrected.policy.removed_after_ms() {
+                Some(keep_ms) => Some(now.minus_ms(keep_ms)),
+                None => (db.views.last_removed_ts(partition))
+                    .map(|removed_ts| removed_ts.min(now.minus_ms(CORRECTIONS_KEPT_MS_MIN))),
+            };
+            let corrections = catalog.corrections_partition(partition);
+            rules.extend(corrections.map(|corrections| RetentionRule::by_age(corrections, cutoff)));
+        }
+        rules
     }
 
     /// A timer is kept until it has an outcome, and as long as the rest of the deployment's history.

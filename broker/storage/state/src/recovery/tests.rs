@@ -68,6 +68,7 @@ fn cursor(lane: LaneId, revision: u64) -> Record {
         revision,
         next: Offset(revision),
         counts: Counts::default(),
+        corrections: None,
     };
     CursorsRecord::Cursor(lane, Some(record)).encode()
 }

@@ -50,6 +50,7 @@ impl LaneCursor {
             last_lost: None,
             passes: None,
             delays: None,
+            corrections: None,
         };
         Self { record, parked_records: ParkedRecords::default(), leases: Leases::default() }
     }

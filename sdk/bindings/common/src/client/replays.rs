@@ -15,7 +15,7 @@ use crate::{Result, Value};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Start {
     name: DeploymentName,
     start: Option<StartPosition>,
@@ -26,6 +26,10 @@ pub(crate) struct Start {
     rate: Option<u64>,
     #[serde(default)]
     accept: BTreeSet<RepairImpact>,
+    #[serde(default)]
+    admit_late: bool,
+    #[serde(default)]
+    refetch: bool,
 }
 
 #[derive(Deserialize)]
@@ -37,13 +41,16 @@ pub(crate) struct Confirm {
 }
 
 impl From<Start> for ReplayRequest {
-    fn from(Start { name, start, end, mode, version, rate, accept }: Start) -> Self {
+    fn from(options: Start) -> Self {
+        let Start { name, start, end, mode, version, rate, accept, admit_late, refetch } = options;
         Self {
             to: end,
             mode,
             version,
             rate,
             accept,
+            admit_late,
+            refetch,
             ..Self::new(name, start.unwrap_or(StartPosition::Earliest))
         }
     }
@@ -98,5 +105,6 @@ pub(super) fn describe(replay: ReplayDescription) -> Value {
         repair: repair,
         impacts: Value::list(impacts.iter().map(|(impact, _)| impact.as_str())),
         incomplete: Value::list(incomplete.iter().map(String::as_str)),
+        later_stages: Value::list(summary.later_stages()),
     }
 }

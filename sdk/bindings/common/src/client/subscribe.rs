@@ -26,6 +26,8 @@ pub(crate) struct Subscribe {
     end: Option<StartPosition>,
     #[serde(default)]
     until_end: bool,
+    #[serde(default)]
+    corrected: bool,
     #[serde(rename = "where")]
     expression: Option<String>,
     filter: Option<DeploymentName>,
@@ -57,6 +59,9 @@ impl Subscribe {
         }
         if self.until_end {
             options = options.until_end();
+        }
+        if self.corrected {
+            options = options.corrected();
         }
         options = match self.end {
             None => options,

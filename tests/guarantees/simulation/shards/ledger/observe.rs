@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{Correction, CorrectionKind, FailureReason, HttpOutput, Offset, Record};
+use logmill_model::{FailureReason, HttpOutput, Offset};
 use logmill_wire::{DeadLetterStatus, StateRequest, ops};
 
 use super::model::Ledger;
@@ -96,21 +96,11 @@ pub(super) async fn check_balances(driver: &Driver, ledger: &Ledger) -> Checked 
 /// Checks the uncompacted output together with its corrections.
 pub(super) async fn check_entries(driver: &Driver, ledger: &Ledger) -> Checked {
     let mut excess = BTreeMap::<String, i64>::new();
-    for partition in driver.read_topic(ENTRIES).await? {
-        for record in partition.records {
-            *excess.entry(record.value).or_default() += 1;
-        }
+    for (_, record) in driver.read_corrected(ENTRIES).await? {
+        *excess.entry(text(record.value.as_deref())).or_default() += 1;
     }
-    for record in driver.records_if_any(CORRECTIONS).await? {
-        let Correction { kind, destination, content, .. } =
-            Correction::from_record(&record).unwrap();
-        ensure!(destination != BALANCES, "a compacted output gets no corrections", "{record:?}");
-        if destination == ENTRIES {
-            let Record { value, .. } = content.unwrap_or_default();
-            let change = if kind == CorrectionKind::Add { 1 } else { -1 };
-            *excess.entry(text(value.as_deref())).or_default() += change;
-        }
-    }
+    let of_balances = driver.records_if_any(&format!("{BALANCES}.corrections")).await?;
+    ensure!(of_balances.is_empty(), "a compacted output gets no corrections", "{of_balances:?}");
     for entry in ledger.entries() {
         *excess.entry(entry).or_default() -= 1;
     }

@@ -22,7 +22,7 @@ impl Planner<'_> {
     ) -> Result<(), Error> {
         let principal = self.principal;
         if settings.world() == World::Consumer {
-            principal.require(Right::Deploy, [&name.corrections_topic()])?;
+            principal.require(Right::Deploy, [&name.request_corrections_topic()])?;
         }
         // The clients of SQS and AMQP reach a queue and the topic of its name as one.
         let namesake: TopicName = name.as_str().parse()?;

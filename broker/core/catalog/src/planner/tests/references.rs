@@ -153,7 +153,7 @@ fn a_timers_topic_belongs_to_its_module() {
 
 #[test]
 fn a_corrections_topic_stores_each_correction_and_nothing_else() {
-    let corrections = || topic("m.corrections");
+    let corrections = || topic("m.requests.corrections");
     let fixture = Fixture::new(&[consumer("m").on("in"), corrections()]);
     fixture.assert_rejected(
         BadRequest,
@@ -162,7 +162,7 @@ fn a_corrections_topic_stores_each_correction_and_nothing_else() {
             (corrections().with("policy.route_only", true), "cannot be route-only"),
             (corrections().with("policy.dedupe_window_ms", 1), "cannot have a dedupe window"),
             (corrections().with("webhook", ("github", "secret")), "cannot receive webhooks"),
-            (binding("b").on("in").out(&["m.corrections"]), "only the broker writes it"),
+            (binding("b").on("in").out(&["m.requests.corrections"]), "only the broker writes it"),
         ],
     );
 }

@@ -53,7 +53,10 @@ fn a_new_deployment_needs_rights_on_all_that_its_name_occupies() {
             (reader("queue..pay..q", "ads.in"), "on topic queue..pay..q"),
             (reader("pay.future", "ads.in"), "on topic pay.future"),
             (reader("pay.jobs", "ads.in"), "on topic pay.jobs"),
-            (consumer("pay.m").on("ads.in").with("dlq", "ads.dlq"), "on topic pay.m.corrections"),
+            (
+                consumer("pay.m").on("ads.in").with("dlq", "ads.dlq"),
+                "on topic pay.m.requests.corrections",
+            ),
         ],
     );
 }

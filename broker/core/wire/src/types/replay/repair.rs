@@ -1,9 +1,9 @@
 //! The preview and the confirmation of a repair, which is a replay whose result is applied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use logmill_model::{Offset, TopicName, named_enum};
+use logmill_model::{Offset, Timestamp, TopicName, named_enum};
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -28,11 +28,33 @@ pub struct RepairSummary {
     /// The kinds of state whose earlier names the lanes have updated, but the active version never touches. A kind is the first
     /// word of a key or of an entry's name, and is empty if that does not begin with a letter.
     pub unread_state: BTreeSet<String>,
-    /// The readers of the output topics that this repair or an earlier one in its range has corrected.
+    /// Why records could not be handled in their right place; at most [`CAUSES_MAX`](Self::CAUSES_MAX). These are the
+    /// [withheld additions](RepairRemainder::withheld_additions) and the [unmoved records](RepairRemainder::unmoved_records).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_inserted: Vec<StillFailing>,
+    /// The start that would admit the [late records before the start](RepairRemainder::late_before_start).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_for_late: Option<Timestamp>,
+    /// Set if the sources have corrections that precede the repair's start, to the start that would apply them all. It
+    /// is zero if retention has removed some.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_for_corrections: Option<Timestamp>,
+    /// By host, the safe calls that a repair without `refetch` would have to send. It is an estimate, since each response
+    /// may lead to further calls.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unanswered_calls: BTreeMap<String, u64>,
+    /// The output topics that this repair or an earlier one in its range has corrected.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub corrected_topics: BTreeSet<TopicName>,
+    /// The readers of those topics.
     pub readers: BTreeSet<Downstream>,
+    /// The topics for which this repair writes corrections.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub topics_with_corrections: BTreeSet<TopicName>,
     /// The compacted topics that get new last values.
     pub rewritten_topics: BTreeSet<TopicName>,
-    /// The sources in which a repair of an earlier stage has found wrong or missing records.
+    /// The inputs with corrections that this repair does not apply: tables, compacted sources, and sources that another repair
+    /// has corrected since this one began.
     pub corrected_sources: BTreeSet<TopicName>,
     /// The first keys that differ, by shard, lane and key.
     pub state_examples: Vec<StateDifference>,
@@ -53,7 +75,20 @@ pub struct RepairCounts {
     pub outputs_added: u64,
     /// Outputs that were wrong, except in compacted topics.
     pub outputs_retracted: u64,
-    /// The outputs of timers that have fired only in the repair, and that a reader which [acts](Downstream::acts) misses.
+    /// Outputs that were right, but belong in another place of their topic.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub outputs_moved: u64,
+    /// Corrections that have no known place, so that corrected reads and later stages reject them. Those of delayed outputs are
+    /// not counted.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub unplaced_corrections: u64,
+    /// Late records that are now handled where they would have been on time.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub late_admitted: u64,
+    /// Safe HTTP calls that were new or had changed, and were sent.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub calls_refetched: u64,
+    /// The outputs of timers that have fired only in the repair, and that a queue, webhook, binding or consumer group misses.
     pub missed_timer_outputs: u64,
     /// Keys of compacted output topics that get a new last value or a tombstone.
     pub last_values: u64,
@@ -73,7 +108,7 @@ pub struct RepairCounts {
     pub dead_letters_updated: u64,
     /// Records and timers that fail now, and did not before.
     pub new_failures: u64,
-    /// Idempotency keys that are claimed now.
+    /// Idempotency keys that are claimed now, or released.
     pub claims: u64,
 }
 
@@ -86,8 +121,27 @@ pub struct RepairRemainder {
     pub withheld_for_readers: u64,
     /// Failed records that stay dead letters, because another record took their idempotency key outside the window.
     pub probable_duplicates: u64,
-    /// Records and timers that another version has failed on, and that await a retry or a redrive.
+    /// Records and timers that await a retry, a redrive or a response, and that another version has failed on or whose content
+    /// the repair would change.
     pub awaiting_retry: u64,
+    /// Records that a correction has added to a source, and that the module fails on or cannot handle in the past.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub withheld_additions: u64,
+    /// Late or moved records that keep their recorded attempt, because they cannot be handled in their right place.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub unmoved_records: u64,
+    /// Records that were dropped for an idempotency key which a corrected record of another partition no longer claims.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub false_duplicates: u64,
+    /// Records that were late behind a watermark which a wrong event time of a corrected record may have raised.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub behind_wrong_watermark: u64,
+    /// Corrected records that are skipped, because they had failed and their dead letters are no longer retained.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub forgotten_failures: u64,
+    /// Late records that would be admitted, but whose place precedes the repair's start.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub late_before_start: u64,
     /// Open dead letters with the reason `unsent` or `conflicting`, including those that this repair adds.
     pub withheld_requests: u64,
     /// The withheld requests that have the reason `conflicting`.
@@ -131,6 +185,10 @@ pub struct Downstream {
     /// Whether the records that it reads leave the broker, directly or through later stages. A record that it misses
     /// is then an action that never happens. False if only other versions write the topic.
     pub acts: bool,
+    /// Whether it is a module that acts only through its own HTTP requests and those of later stages. Their repairs report each
+    /// request that is missed.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub acts_only_by_http: bool,
 }
 
 named_enum! {
@@ -172,6 +230,8 @@ named_enum! {
         /// A redrive sends a request although a wrong one with the same record key may have succeeded. Or a repair uses the
         /// response to an unsafe call that the active version makes differently.
         ConflictingRequests = "conflicting-requests",
+        /// A repair starts after some corrections of its sources, so the deployment never gets those.
+        SkippedCorrections = "skipped-corrections",
         /// A redrive processes a record although it, or another with its idempotency key, has had effects.
         ProbableDuplicates = "probable-duplicates",
         /// A redrive forgets the HTTP calls that a record has sent, so their effects may be repeated.
@@ -181,12 +241,13 @@ named_enum! {
 
 impl RepairImpact {
     /// The impacts that a repair can have.
-    pub const OF_REPAIR: [Self; 5] = [
+    pub const OF_REPAIR: [Self; 6] = [
         Self::NewFailures,
         Self::UnreadState,
         Self::NewLastValues,
         Self::MissedOutputs,
         Self::ConflictingRequests,
+        Self::SkippedCorrections,
     ];
     /// The impacts that a redrive can have.
     pub const OF_REDRIVE: [Self; 3] =
@@ -208,6 +269,10 @@ impl RepairCounts {
         self.keys_removed += more.keys_removed;
         self.outputs_added += more.outputs_added;
         self.outputs_retracted += more.outputs_retracted;
+        self.outputs_moved += more.outputs_moved;
+        self.unplaced_corrections += more.unplaced_corrections;
+        self.late_admitted += more.late_admitted;
+        self.calls_refetched += more.calls_refetched;
         self.missed_timer_outputs += more.missed_timer_outputs;
         self.last_values += more.last_values;
         self.requests_added += more.requests_added;
@@ -228,6 +293,12 @@ impl RepairRemainder {
         self.withheld_for_readers += more.withheld_for_readers;
         self.probable_duplicates += more.probable_duplicates;
         self.awaiting_retry += more.awaiting_retry;
+        self.withheld_additions += more.withheld_additions;
+        self.unmoved_records += more.unmoved_records;
+        self.false_duplicates += more.false_duplicates;
+        self.behind_wrong_watermark += more.behind_wrong_watermark;
+        self.forgotten_failures += more.forgotten_failures;
+        self.late_before_start += more.late_before_start;
         self.withheld_requests += more.withheld_requests;
         self.conflicting_requests += more.conflicting_requests;
         self.changed_calls += more.changed_calls;
@@ -255,6 +326,17 @@ impl RepairSummary {
         for failing in other.still_failing {
             self.add_still_failing(failing);
         }
+        for failing in other.not_inserted {
+            self.add_not_inserted(failing);
+        }
+        self.start_for_late = self.start_for_late.into_iter().chain(other.start_for_late).min();
+        self.start_for_corrections =
+            self.start_for_corrections.into_iter().chain(other.start_for_corrections).min();
+        for (host, calls) in other.unanswered_calls {
+            *self.unanswered_calls.entry(host).or_default() += calls;
+        }
+        self.corrected_topics.extend(other.corrected_topics);
+        self.topics_with_corrections.extend(other.topics_with_corrections);
         self.changed_calls.extend(other.changed_calls);
         self.changed_calls.truncate(Self::EXAMPLES_MAX);
         let unread = std::mem::take(&mut self.unread_state).into_iter().chain(other.unread_state);
@@ -284,11 +366,20 @@ impl RepairSummary {
 
     /// Adds records that still fail to those with the same cause.
     pub fn add_still_failing(&mut self, failing: StillFailing) {
-        if let Some(same) = self.still_failing.iter_mut().find(|same| same.cause == failing.cause) {
-            same.records += failing.records;
-        } else if self.still_failing.len() < Self::CAUSES_MAX {
-            self.still_failing.push(failing);
-        }
+        add_by_cause(&mut self.still_failing, failing);
+    }
+
+    /// Adds records that could not be inserted to those with the same cause.
+    pub fn add_not_inserted(&mut self, failing: StillFailing) {
+        add_by_cause(&mut self.not_inserted, failing);
+    }
+}
+
+fn add_by_cause(all: &mut Vec<StillFailing>, failing: StillFailing) {
+    if let Some(same) = all.iter_mut().find(|same| same.cause == failing.cause) {
+        same.records += failing.records;
+    } else if all.len() < RepairSummary::CAUSES_MAX {
+        all.push(failing);
     }
 }
 

@@ -1,8 +1,9 @@
 //! The lines in which the command line and the console report a replay.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use logmill_model::TopicName;
+use logmill_model::{StartPosition, Timestamp, TopicName};
 
 use super::{
     Downstream, ReaderKind, RepairChoices, RepairImpact, RepairSummary, ReplayDescription,
@@ -37,13 +38,19 @@ impl ReplayDescription {
         lines.chain(self.removed.iter().map(ToString::to_string)).collect()
     }
 
-    /// The topic with the corrections of a confirmed repair, if it has any.
-    pub fn corrections_topic(&self) -> Option<&TopicName> {
-        let counts = self.choices.as_ref().and(self.repair.as_ref())?.counts;
-        let outputs = counts.outputs_added + counts.outputs_retracted;
-        self.topics
-            .first()
-            .filter(|_| outputs + counts.requests_added + counts.requests_retracted > 0)
+    /// The topics in which a confirmed repair has written corrections.
+    pub fn corrections_topics(&self) -> Vec<&TopicName> {
+        let Some(summary) = self.choices.as_ref().and(self.repair.as_ref()) else {
+            return Vec::new();
+        };
+        let counts = summary.counts;
+        let has_corrections = |topic: &&TopicName| {
+            if **topic == self.name.request_corrections_topic() {
+                return counts.requests_added + counts.requests_retracted > 0;
+            }
+            topic.corrected_topic().is_some_and(|it| summary.topics_with_corrections.contains(&it))
+        };
+        self.topics.iter().filter(has_corrections).collect()
     }
 
     /// The changes of a repair. Empty until they are known, and for other replays.
@@ -74,19 +81,29 @@ impl ReplayDescription {
             left.withheld_for_requests + left.withheld_for_readers + left.probable_duplicates;
         let others = [
             ("dead letters that stay open, although they no longer fail", standing),
+            ("outputs that move to another place", counts.outputs_moved),
+            (
+                "corrections without a place, which --corrected and later stages reject",
+                counts.unplaced_corrections,
+            ),
+            ("late records that are admitted", counts.late_admitted),
+            ("safe calls that were sent again", counts.calls_refetched),
             ("new last values in compacted topics", counts.last_values),
-            ("idempotency keys claimed", counts.claims),
+            ("idempotency keys claimed or released", counts.claims),
             ("retractions whose content is unavailable", counts.without_content),
             ("retracted requests that are withdrawn before they arrive", counts.requests_withdrawn),
             ("dead letters with a new value or reason", counts.dead_letters_updated),
             ("keys that keep a later record of another writer", repair.remaining.overwritten_keys),
-            ("late records, which stay late", repair.remaining.late_records),
+            ("late records, which stay late without --admit-late", repair.remaining.late_records),
         ];
         let others = others.into_iter().filter(|(_, count)| *count > 0);
         lines.extend(others.map(|(what, count)| format!("{what}: {count}")));
 
         for StillFailing { cause, records, example } in &repair.still_failing {
             lines.push(format!("still failing: {records}, such as {example}: {cause}"));
+        }
+        for StillFailing { cause, records, example } in &repair.not_inserted {
+            lines.push(format!("not inserted: {records}, such as {example}: {cause}"));
         }
         lines.extend(self.reader_lines(repair));
         for (impact, text) in repair.impacts() {
@@ -111,8 +128,11 @@ impl ReplayDescription {
                 && !repair.rewritten_topics.contains(topic);
             if misses_corrections {
                 lines.push(format!(
-                    "{reader} does not get the corrections of {topic}; to undo or complete what it has done, read {}.corrections",
-                    self.name
+                    "{reader} does not get the corrections of {topic}; to undo or complete what it has done, read {topic}.corrections"
+                ));
+            } else if repair.readers.contains(reader) && repair.is_repaired_next(reader) {
+                lines.push(format!(
+                    "{reader} reads {topic}, and gets its corrections in a repair of its own"
                 ));
             } else if reader.acts {
                 lines.push(format!("{reader} acts on the records of {topic}"));
@@ -132,6 +152,25 @@ impl ReplayDescription {
 }
 
 impl RepairSummary {
+    /// Whether a reader is a later stage that a repair of its own gives the corrections of its source.
+    fn is_repaired_next(&self, reader: &Downstream) -> bool {
+        reader.kind == ReaderKind::Module
+            && reader.name.is_some()
+            && !self.rewritten_topics.contains(&reader.topic)
+    }
+
+    /// The later stages that have read corrected topics. The pipeline is right only once each has had a repair of its own.
+    pub fn later_stages(&self) -> BTreeSet<&str> {
+        let stages = self.readers.iter().filter(|reader| self.is_repaired_next(reader));
+        stages.filter_map(|stage| stage.name.as_deref()).collect()
+    }
+
+    /// Describes the [safe calls](Self::unanswered_calls) that need consent, such as `12 to api.example.com:443`.
+    pub fn unanswered_calls_text(&self) -> String {
+        let hosts = self.unanswered_calls.iter().map(|(host, calls)| format!("{calls} to {host}"));
+        Vec::from_iter(hosts).join(", ")
+    }
+
     /// The impacts that a confirmation must accept, each with its explanation.
     pub fn impacts(&self) -> Vec<(RepairImpact, String)> {
         let mut impacts = Vec::new();
@@ -163,11 +202,22 @@ impl RepairSummary {
             impacts.push((RepairImpact::ConflictingRequests, text));
         }
 
+        if let Some(start) = self.start_for_corrections {
+            let remedy = match start {
+                Timestamp::ZERO => "retention has removed some".to_owned(),
+                start => format!("they need `--from {}`", StartPosition::Time(start)),
+            };
+            let text = format!(
+                "its sources have corrections from before the start, which it would never get; {remedy}"
+            );
+            impacts.push((RepairImpact::SkippedCorrections, text));
+        }
+
         // A failure stands for the outputs of its own attempt, but its timers fire only later in the replay.
         let missed = self.counts.missed_timer_outputs;
         if missed > 0 {
             let text = format!(
-                "timers that fire only in the repair have outputs that their readers will not get ({missed}); if open dead letters would set those timers, a redrive delivers them"
+                "timers that fire only in the repair have outputs that their readers will not get ({missed}); those are only corrections; if open dead letters would set those timers and are not too late for them, a redrive delivers them"
             );
             impacts.push((RepairImpact::MissedOutputs, text));
         }
@@ -268,12 +318,15 @@ impl RepairSummary {
         ];
 
         let mut reasons = Vec::new();
-        for (count, what, advice) in counted {
+        for (count, what, advice) in self.remaining_input(name).into_iter().chain(counted) {
             if count > 0 {
                 reasons.push(format!("{what}: {count}; {advice}"));
             }
         }
         for stage in self.readers.iter().filter(|reader| reader.kind.is_stage()) {
+            if self.is_repaired_next(stage) {
+                continue;
+            }
             let topic = &stage.topic;
             reasons
                 .push(format!("the later stage {stage} has read {topic} without its corrections"));
@@ -284,6 +337,55 @@ impl RepairSummary {
             ));
         }
         reasons
+    }
+
+    /// What remains of the corrected and the late records. Each row has a number, a description and the next step.
+    fn remaining_input(&self, name: &str) -> [(u64, &'static str, String); 6] {
+        let remaining = self.remaining;
+        [
+            (
+                remaining.withheld_additions,
+                "records that a correction has added to its input, and that it has not handled",
+                self.advice_for_not_inserted(),
+            ),
+            (
+                remaining.unmoved_records,
+                "late or moved records that could not be handled in their right place",
+                self.advice_for_not_inserted(),
+            ),
+            (
+                remaining.false_duplicates,
+                "records that were dropped for an idempotency key which a corrected record of another partition no longer claims",
+                "their keys are free now, so produce them again".to_owned(),
+            ),
+            (
+                remaining.behind_wrong_watermark,
+                "records that were late behind a watermark which a corrected record may have raised",
+                format!("`logmill replay {name} --from POSITION --apply --admit-late` admits them; the watermark itself never moves back"),
+            ),
+            (
+                remaining.forgotten_failures,
+                "corrected records that had failed, and whose dead letters are no longer retained",
+                "they are listed as skipped, since they may have been purged; produce those again that are needed".to_owned(),
+            ),
+            (
+                remaining.late_before_start,
+                "late records that belong before the start",
+                match self.start_for_late {
+                    Some(start) => format!("repair with `--from {}`", StartPosition::Time(start)),
+                    None => format!(
+                        "the history no longer has their place; `logmill dlq show {name}` shows those that have failed"
+                    ),
+                },
+            ),
+        ]
+    }
+
+    fn advice_for_not_inserted(&self) -> String {
+        let Some(StillFailing { cause, example, .. }) = self.not_inserted.first() else {
+            return "the next repair tries again".to_owned();
+        };
+        format!("the next repair tries again; the first is {example}: {cause}")
     }
 }
 

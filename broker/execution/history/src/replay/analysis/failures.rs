@@ -99,6 +99,11 @@ impl FailureHistory {
         self.is_dead_letter || self.final_redrive.is_some_and(|start| csn < start)
     }
 
+    /// Whether the record is a dead letter after all repairs, or has been one until a redrive.
+    pub(in crate::replay) fn has_failed(&self) -> bool {
+        self.is_dead_letter || self.final_redrive.is_some()
+    }
+
     /// Whether retention has removed its dead letter, so that an operator may have purged or edited it unseen.
     pub(in crate::replay) fn is_forgotten(&self) -> bool {
         !self.settled_in.is_empty() && self.dead_letter.is_none() && !self.is_repaired_unedited

@@ -3,7 +3,7 @@
 //! A replay gives a module the recorded table rows and watermarks. If the lane had no such table, or took its watermarks
 //! from another time, the module would compute wrong results from them without failing. So a repair rejects such a range.
 
-use logmill_model::{StreamSpec, format_duration};
+use logmill_model::StreamSpec;
 
 /// Why a repair with the `active` settings cannot cover a commit that was made with the `recorded` ones, and what the user
 /// can do besides starting later. `None` if it can.
@@ -19,12 +19,6 @@ pub(super) fn conflict(active: &StreamSpec, recorded: &StreamSpec) -> Option<Str
                 .to_owned(),
         );
     }
-    if active.grace_ms > recorded.grace_ms && !active.event_time.is_none() {
-        let grace = format_duration(recorded.grace_ms);
-        return Some(format!(
-            "the range has records from before --grace was raised, and those that were late would stay late (to include them, deploy the module under a new name with --from earliest; to repair only its code, deploy it with --grace {grace} first)"
-        ));
-    }
     None
 }
 
@@ -35,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_table_another_event_time_and_a_raised_grace_conflict_with_the_history() {
+    fn a_new_table_and_another_event_time_conflict_with_the_history() {
         let recorded = StreamSpec {
             lanes: 1,
             timers: "m.timers".parse().unwrap(),
@@ -61,6 +55,6 @@ mod tests {
                 .unwrap()
                 .contains("--event-time")
         );
-        assert!(with(|active| active.grace_ms = 6000).unwrap().contains("--grace 5s"));
+        assert_eq!(with(|active| active.grace_ms = 6000), None);
     }
 }

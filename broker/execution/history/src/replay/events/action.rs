@@ -15,6 +15,8 @@ pub(in crate::replay) enum Action {
     Defer,
     /// The module is not called, and the record is reported as skipped.
     Skip(SkipReason),
+    /// The module is not called, because a correction has retracted the record. It then has no outcome.
+    Retract,
 }
 
 /// What is known about a recorded attempt and the later fate of its record.
@@ -25,6 +27,8 @@ pub(super) struct AttemptFacts {
     pub(super) decision: Decision,
     /// Whether the record, or a dead letter that replaces it, can still be read.
     pub(super) is_retained: bool,
+    /// Whether a correction has retracted the record.
+    pub(super) is_retracted: bool,
     /// If the attempt was retried and the record still awaits a retry, the commit of its first attempt.
     pub(super) parked_since: Option<Csn>,
     /// Set if the record was purged, processed again after a reset, or awaits a redrive.
@@ -51,6 +55,9 @@ impl Action {
         }
         if facts.decision.reason() == Some(FailureReason::Expired) {
             return Self::Skip(SkipReason::Expired);
+        }
+        if facts.is_retracted {
+            return Self::Retract;
         }
         if !facts.is_retained {
             return Self::Skip(SkipReason::Removed);
@@ -79,6 +86,7 @@ mod tests {
         csn: Csn(10),
         decision: Decision::Done,
         is_retained: true,
+        is_retracted: false,
         parked_since: None,
         skip_reason: None,
         edited_redrive: None,

@@ -7,13 +7,10 @@ use logmill_wire::{SkipReason, StillFailing};
 
 use super::LaneReplay;
 use crate::replay::Result;
-use crate::replay::compare::ReplayedOutcome;
+use crate::replay::compare::{ReplayedOutcome, headline};
 use crate::replay::downstream::Standing;
 use crate::replay::events::Attempt;
 use crate::replay::history::is_dead_letter;
-
-/// The characters of a failure's details that a preview shows.
-const DETAIL_CHARS_MAX: usize = 200;
 
 /// What a repair knows about a record or timer that its open dead letter may not show.
 #[derive(Default)]
@@ -91,13 +88,23 @@ impl LaneReplay<'_> {
         }
         let Some(stored) = self.letters.record(position)? else { return Ok(()) };
         let letter = stored.record.to_record();
-        let Some(updated) = update.apply(&letter, job.record.version.number) else { return Ok(()) };
+        let is_corrected = attempt.recorded.as_ref().is_some_and(|original| original.is_corrected);
+        let corrected = match attempt.stored.as_ref().filter(|_| is_corrected) {
+            Some(corrected) => with_content(&letter, corrected.record.to_record()),
+            None => letter.clone(),
+        };
+        let updated = update.apply(&corrected, job.record.version.number).unwrap_or(corrected);
+        if updated == letter {
+            return Ok(());
+        }
         let Some(findings) = &mut self.findings else { return Ok(()) };
 
         // Another text alone is no reason to repair. The swap brings it along if there is one.
         let is_duplicate =
             |letter| DeadLetter::from_record(letter).is_some_and(|it| it.is_probable_duplicate());
-        if updated.value != letter.value || is_duplicate(&updated) != is_duplicate(&letter) {
+        if DeadLetter::original(&updated) != DeadLetter::original(&letter)
+            || is_duplicate(&updated) != is_duplicate(&letter)
+        {
             findings.summary.counts.dead_letters_updated += 1;
         }
         let Some(topic) = job.db.views.catalog().topic_name(position.partition.topic).cloned()
@@ -107,6 +114,12 @@ impl LaneReplay<'_> {
         let write = RecordWrite::new(topic, updated, stored.envelope.hops);
         findings.swap.push(&SwapStep::ReplaceLetter(position, write))
     }
+}
+
+/// The dead letter with the corrected content of its record. That does not count as an edit.
+fn with_content(letter: &Record, mut content: Record) -> Record {
+    content.headers.extend(letter.headers.iter().filter(|header| header.is_reserved()).cloned());
+    content
 }
 
 impl LetterUpdate {
@@ -135,11 +148,6 @@ impl LetterUpdate {
         }
         (updated != *letter).then_some(updated)
     }
-}
-
-/// The start of the first line of a failure's details. The other lines are a stack trace, which differs among versions.
-fn headline(detail: &str) -> String {
-    detail.lines().next().unwrap_or_default().chars().take(DETAIL_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

@@ -3,19 +3,27 @@
 
 use bytes::Bytes;
 use logmill_model::{CorrectionCause, FailureReason, Offset, PartitionId, RecordSource, TopicName};
-use logmill_state::internal::ReplaysRecord;
-use logmill_wire::{DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer, SkipReason};
+use logmill_state::internal::{RecordPosition, RecordWrite, ReplaysRecord};
+use logmill_wire::{
+    Decision, DifferenceKind, ReplayDifference, ReplayOutcome, ReplayTimer, ReplayVerdict,
+    SkipReason,
+};
 
 use super::{LaneReplay, Outcomes, examples};
 use crate::replay::Result;
 use crate::replay::amendments::{Amendment, AmendmentKey, OutputsDiff};
 use crate::replay::compare::{
-    EffectiveOutcome, OriginalAttempt, Outcome, ReplayedOutcome, compare, count, count_difference,
+    EffectiveOutcome, InsertionResult, OriginalAttempt, Outcome, ReplayedOutcome, compare, count,
+    count_difference,
 };
+use crate::replay::destinations::CausePlacement;
+use crate::replay::downstream::is_correctable;
 use crate::replay::events::{Action, Attempt, input_of};
 use crate::replay::history::takes_effect;
 use crate::replay::last_values::Presence;
+use crate::replay::output_changes::{Cause, CorrectedOutputs, OutputCorrection, correct};
 use crate::replay::outputs::RecordedOutput;
+use crate::replay::place::LanePlace;
 
 /// The record or timer whose outcomes are compared.
 pub(super) enum Subject<'a> {
@@ -23,6 +31,8 @@ pub(super) enum Subject<'a> {
     Attempt(&'a Attempt),
     /// A timer that the lane has not fired, and that therefore has no offset.
     NewTimer(ReplayTimer),
+    /// A record that one correction has added and a later one has retracted, with its key.
+    RetractedAddition(RecordPosition, Option<Bytes>),
 }
 
 /// The outcome that a subject has today, and the key under which a repair would amend it.
@@ -44,7 +54,7 @@ impl Subject<'_> {
     fn attempt(&self) -> Option<&Attempt> {
         match self {
             Self::Attempt(attempt) => Some(attempt),
-            Self::NewTimer(_) => None,
+            Self::NewTimer(_) | Self::RetractedAddition(..) => None,
         }
     }
 
@@ -52,14 +62,39 @@ impl Subject<'_> {
         self.attempt()?.recorded.as_ref()
     }
 
+    /// `None` for a new timer.
+    fn position(&self) -> Option<RecordPosition> {
+        match self {
+            Self::Attempt(attempt) => Some(attempt.position),
+            Self::RetractedAddition(position, _) => Some(*position),
+            Self::NewTimer(_) => None,
+        }
+    }
+
     pub(super) fn offset(&self) -> Option<Offset> {
-        Some(self.attempt()?.position.offset)
+        Some(self.position()?.offset)
+    }
+
+    /// Describes its decision, or that it has none.
+    fn verdict(&self, decision: Option<Decision>) -> ReplayVerdict {
+        match decision {
+            Some(decision) => decision.into(),
+            None if self.is_timer() => ReplayVerdict::NOT_FIRED,
+            None => ReplayVerdict::ABSENT,
+        }
+    }
+
+    /// Where an outcome takes effect, unless that is the subject's last recorded attempt.
+    fn place_of(&self, replayed: &ReplayedOutcome) -> Option<LanePlace> {
+        let place = replayed.place.lane;
+        self.original().is_none_or(|original| original.place != place).then_some(place)
     }
 
     fn key(&self) -> Option<&[u8]> {
         match self {
             Self::Attempt(attempt) => attempt.key(),
             Self::NewTimer(timer) => Some(&timer.key),
+            Self::RetractedAddition(_, key) => key.as_deref(),
         }
     }
 
@@ -74,13 +109,18 @@ impl Subject<'_> {
     }
 
     fn is_timer(&self) -> bool {
-        self.attempt().is_none_or(|attempt| attempt.timer.is_some())
+        match self {
+            Self::Attempt(attempt) => attempt.timer.is_some(),
+            Self::NewTimer(_) => true,
+            Self::RetractedAddition(..) => false,
+        }
     }
 
     fn to_timer(&self) -> Option<ReplayTimer> {
         match self {
             Self::Attempt(attempt) => attempt.timer.as_deref().map(ReplayTimer::from),
             Self::NewTimer(timer) => Some(timer.clone()),
+            Self::RetractedAddition(..) => None,
         }
     }
 }
@@ -116,7 +156,7 @@ impl LaneReplay<'_> {
         let before = match (&self.baseline, &outcomes.baseline) {
             (None, _) => current.map(Before::Current),
             // The baseline does not read this record's topic.
-            (Some(_), None) if !subject.is_timer() => None,
+            (Some(_), None) if !subject.is_timer() && replayed.is_some() => None,
             (Some(_), baseline) => Some(Before::Baseline(baseline.as_ref())),
         };
         let Some(before) = before else {
@@ -151,6 +191,9 @@ impl LaneReplay<'_> {
             .filter(|replayed| replayed.dead_letter.is_some())
             .and_then(|replayed| replayed.failures.last());
 
+        let insertion = replayed.and_then(|replayed| replayed.insertion.as_deref());
+        let was_inserted = matches!(insertion, Some(InsertionResult::Kept { .. }));
+
         // A state that forgot a real call could repeat it.
         let conflict = match final_failure {
             Some((failure, _)) if failure.reason == FailureReason::UnrecordedCall => {
@@ -159,8 +202,14 @@ impl LaneReplay<'_> {
             Some((failure, _)) if had_pinned_call && took_effect => {
                 Some(format!("has sent an unsafe call, but fails now ({failure})"))
             }
-            None if had_pinned_call && replayed.is_none() => {
+            None if had_pinned_call && replayed.is_none() && subject.is_timer() => {
                 Some("has sent an unsafe call, but no longer fires then".to_owned())
+            }
+            None if had_pinned_call && replayed.is_none() => {
+                Some("has sent an unsafe call, but a correction retracts it".to_owned())
+            }
+            None if had_pinned_call && was_inserted => {
+                Some("has sent an unsafe call, but no longer does in its right place".to_owned())
             }
             _ => None,
         };
@@ -170,9 +219,11 @@ impl LaneReplay<'_> {
         }
 
         let cause = self.cause(subject);
+        let inserted_ts = replayed.map(|replayed| replayed.place.lane.time);
+        let handled_ts = current.key.commit_time().or(inserted_ts).unwrap_or_default();
         let findings = self.findings.as_mut().expect("the replay of a repair has findings");
         if let Some(conflict) = conflict {
-            findings.call_conflicts.add(format!("{cause} {conflict}"), current.key.commit_time());
+            findings.call_conflicts.add(format!("{cause} {conflict}"), handled_ts);
         } else if let Some(changed) = changed {
             findings.summary.add_changed_call(format!("{cause}: {changed}"));
         }
@@ -219,7 +270,15 @@ impl LaneReplay<'_> {
     ) -> Result<()> {
         let old = before.outcome();
         let new = replayed.map_or(Outcome::NOT_FIRED, Outcome::from);
-        let Some(outputs_change) = compare(&old, &new) else { return Ok(()) };
+        let Some(outputs_change) = compare(&old, &new) else {
+            return match (before, replayed) {
+                (Before::Current(current), Some(replayed)) => {
+                    self.amend_if_misplaced(subject, current, replayed)
+                }
+                _ => Ok(()),
+            };
+        };
+        let verdicts = [old.decision, new.decision].map(|decision| subject.verdict(decision));
 
         let (topic, partition) = self.source_of(subject);
         let counts = &mut self.progress.counts;
@@ -230,7 +289,7 @@ impl LaneReplay<'_> {
             partition: partition.index,
             offset,
         });
-        count_difference(counts, old.decision, new.decision, outputs_change, record);
+        count_difference(counts, verdicts[0], verdicts[1], outputs_change, record);
 
         let kind = DifferenceKind::new(old.decision, new.decision, outputs_change);
         let is_example = self.job.examples.admit(kind);
@@ -247,7 +306,9 @@ impl LaneReplay<'_> {
                 Before::Current(_) => examples::from_recorded(old, &old_outputs),
                 Before::Baseline(baseline) => examples::from_replayed(baseline),
             };
-            let example = self.to_example(subject, shown_before, examples::from_replayed(replayed));
+            let mut example =
+                self.to_example(subject, shown_before, examples::from_replayed(replayed));
+            [example.before.verdict, example.after.verdict] = verdicts;
             self.keep_example(partition, example_number, example);
         }
         if let Before::Current(current) = before
@@ -258,10 +319,28 @@ impl LaneReplay<'_> {
         Ok(())
     }
 
+    /// In a repair, amends an outcome that has the recorded hash if its outputs belong in another place, or have inherited another
+    /// create time from a corrected record.
+    fn amend_if_misplaced(
+        &mut self,
+        subject: &Subject<'_>,
+        current: Current<'_>,
+        replayed: &ReplayedOutcome,
+    ) -> Result<()> {
+        if replayed.outputs.is_empty() || !self.job.is_repair() {
+            return Ok(());
+        }
+        let is_corrected = subject.original().is_none_or(|original| original.is_corrected);
+        if !is_corrected && subject.place_of(replayed) == current.effective.place {
+            return Ok(());
+        }
+        let old_outputs = self.read_current_outputs(subject, current.effective)?;
+        self.amend(subject, current, old_outputs, Some(replayed))
+    }
+
     /// The topic and partition of a record, or the lane's timers partition for a timer.
     fn source_of(&self, subject: &Subject<'_>) -> (TopicName, PartitionId) {
-        let partition =
-            subject.attempt().map_or(self.id.source, |attempt| attempt.position.partition);
+        let partition = subject.position().map_or(self.id.source, |position| position.partition);
         let consumer = &self.runner.consumer;
         let input = input_of(consumer, partition).unwrap_or_default();
         (consumer.inputs[input].topic.clone(), partition)
@@ -331,15 +410,28 @@ impl LaneReplay<'_> {
         let Current { key, effective } = current;
         let (_, partition) = self.source_of(subject);
         let cause = self.cause(subject);
+        let outcome = replayed.map_or(Outcome::NOT_FIRED, Outcome::from);
+
+        let topics = &self.job.record.outputs;
         let new_outputs = replayed.map_or(&[][..], |replayed| &replayed.outputs);
-        let OutputsDiff { kept, retracted, added } = OutputsDiff::new(old_outputs, new_outputs);
+        let (new_correctable, new_others): (Vec<_>, Vec<_>) =
+            new_outputs.iter().partition(|write| is_correctable(topics, write));
+        let (old_correctable, old_others) =
+            old_outputs.into_iter().partition(|output| output.is_correctable(topics));
+        let old =
+            CorrectedOutputs { current: old_correctable, retracted: effective.retracted.clone() };
+        let (outputs, corrections) =
+            self.correct_outputs(subject, key, old, &new_correctable, replayed)?;
+        if corrections.is_empty() && compare(&effective.outcome, &outcome).is_none() {
+            return Ok(());
+        }
+        let others = OutputsDiff::new(old_others, new_others);
 
         let were_requests_sent = replayed.is_some_and(|replayed| replayed.were_requests_sent);
         let cursor = self.job.db.views.cursor(self.job.lane(partition));
-        let was_processed_again = cursor.is_some_and(|cursor| {
-            cursor.record.is_reset_since(key.commit_time(), subject.offset())
-        });
-        let delayed = added.iter().filter(|write| write.deliver_at.is_some());
+        let was_processed_again = (cursor.zip(key.commit_time()))
+            .is_some_and(|(cursor, time)| cursor.record.is_reset_since(time, subject.offset()));
+        let delayed = others.added.iter().filter(|write| write.deliver_at.is_some());
         let schedule_ids = delayed.map(|_| self.job.db.schedule_ids.next()).collect();
 
         let amendment = Amendment {
@@ -348,16 +440,17 @@ impl LaneReplay<'_> {
             partition,
             new_timer: match subject {
                 Subject::NewTimer(timer) => Some(timer.clone()),
-                Subject::Attempt(_) => None,
+                Subject::Attempt(_) | Subject::RetractedAddition(..) => None,
             },
             replaced: effective.outcome.decision,
-            outcome: replayed.map_or(Outcome::NOT_FIRED, Outcome::from),
+            outcome,
             had_requests: effective.had_requests || were_requests_sent,
             was_processed_again,
             is_edited: subject.attempt().is_some_and(|attempt| attempt.is_edited),
-            retracted,
-            kept,
-            added,
+            place: replayed.and_then(|replayed| subject.place_of(replayed)),
+            outputs,
+            corrections,
+            others,
             schedule_ids,
             dead_letter: replayed.and_then(|replayed| replayed.dead_letter.clone()),
         };
@@ -365,5 +458,32 @@ impl LaneReplay<'_> {
         let last_failure = replayed.and_then(|replayed| replayed.failures.last());
         let findings = self.findings.as_mut().expect("the replay of a repair has findings");
         findings.add(amendment, open_letter, last_failure.map(|(failure, _)| failure))
+    }
+
+    /// Derives the corrections that turn the `old` outputs of the subject with this key into the `new` ones.
+    fn correct_outputs(
+        &mut self,
+        subject: &Subject<'_>,
+        key: AmendmentKey,
+        old: CorrectedOutputs,
+        new: &[&RecordWrite],
+        replayed: Option<&ReplayedOutcome>,
+    ) -> Result<(CorrectedOutputs, Vec<OutputCorrection>)> {
+        let place = replayed.map(|replayed| replayed.place).unwrap_or_default();
+        let cause = Cause {
+            repair: self.job.id.0,
+            identity: key.identity(self.id),
+            place: place.lane,
+            has_moved: replayed.is_some_and(|replayed| subject.place_of(replayed).is_some()),
+        };
+        let findings = self.findings.as_ref().expect("the replay of a repair has findings");
+        let mut placement = CausePlacement {
+            job: self.job,
+            destinations: &findings.shared.destinations,
+            counts: &mut self.written,
+            place,
+            partition_seed: subject.offset().unwrap_or_default().0,
+        };
+        correct(&cause, old, new, &mut placement)
     }
 }

@@ -95,15 +95,8 @@ mod tests {
 
     fn recorded(value_bytes: usize, create_ms: u64) -> RecordedOutput {
         let value = Some(vec![b'x'; value_bytes].into());
-        let record = Some(Record { value, create_ts: Timestamp(create_ms), ..Record::default() });
-        RecordedOutput {
-            destination: "out".into(),
-            record,
-            deliver_at: None,
-            hash: 0,
-            is_duplicate: false,
-            schedule_id: None,
-        }
+        let record = Record { value, create_ts: Timestamp(create_ms), ..Record::default() };
+        logmill_state::internal::RecordWrite::new("out".parse().unwrap(), record, 1).into()
     }
 
     #[test]

@@ -27,7 +27,7 @@ use crate::replay::claims::ClaimOwners;
 use crate::replay::compare::ReplayedOutcome;
 use crate::replay::events::input_of;
 use crate::replay::runner::{Purpose, Runner};
-use crate::replay::spill::entries;
+use crate::spill::entries;
 
 /// The size of a sample of records or timers.
 const SAMPLE_MAX: usize = 1000;

@@ -26,7 +26,7 @@ use crate::replay::claims::{ClaimOwners, ReplayClaims};
 use crate::replay::clocks::LaneClocks;
 use crate::replay::parked::HeldKeys;
 use crate::replay::runner::{Purpose, Runner};
-use crate::replay::spill::entries;
+use crate::spill::entries;
 use crate::state_value::{decode_value, lane_label};
 
 pub(super) struct TestLane {

@@ -8,17 +8,16 @@ use logmill_state::internal::{RecordPosition, ReplayPeriod, RestartPoint, SwapSt
 use logmill_state::store::scratch_state;
 use logmill_state::views::cursors::LaneCursor;
 use logmill_wire::RepairSummary;
-use parking_lot::Mutex;
 
+use super::inputs::parked_uncorrected;
 use super::state::{LiveStateLoader, StateComparison};
 use crate::Error;
 use crate::replay::analysis::{LaneAnalysis, Window};
 use crate::replay::events::{RestartPlace, Selection};
-use crate::replay::findings::Findings;
+use crate::replay::findings::{Findings, SharedFindings};
 use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
 use crate::replay::lane::LaneReplay;
-use crate::replay::last_values::LastValues;
 use crate::replay::pages::Pages;
 use crate::replay::plan::end_with_state_error;
 use crate::replay::restart::RestartEntry;
@@ -66,10 +65,10 @@ impl<'a> LaneRepair<'a> {
         analysis: &LaneAnalysis,
         version: &Version,
         selection: Selection,
-        last_values: &Arc<Mutex<LastValues>>,
+        shared: &Arc<SharedFindings>,
     ) -> Result<Self> {
         let mut replay = LaneReplay::new(job, analysis, std::slice::from_ref(version), selection)?;
-        replay.findings = Some(Findings::new(job, analysis.plan.source, Arc::clone(last_values)));
+        replay.findings = Some(Findings::new(job, analysis.plan.source, Arc::clone(shared)));
         Ok(Self {
             replay,
             comparison: None,
@@ -103,7 +102,14 @@ impl<'a> LaneRepair<'a> {
         let load = || context.live_state.load(job, lane, end);
         let mut comparison =
             StateComparison::advance(job, self.comparison.take(), lane, end, load)?;
+        for input in &analysis.plan.inputs {
+            let Some(corrected) = analysis.inputs.of(input.source) else { continue };
+            for record in parked_uncorrected(job, input.source, corrected)? {
+                self.findings().add_unsettled(record)?;
+            }
+        }
         self.summary = self.findings().summarize(&job.db)?;
+        self.summary.remaining.awaiting_retry += self.replay.events.pending_insertions() as u64;
         let LaneReplay { runner, findings, .. } = &mut self.replay;
         comparison.compare(job, lane, runner, &mut self.summary, |page| {
             match (context.round, &mut *findings) {
@@ -129,6 +135,7 @@ impl<'a> LaneRepair<'a> {
         let samples = self.sample_updated_names(context.job, state_offset, commits)?;
         self.replay.runner.state().untouched = samples;
         self.play(context.job, analysis)?;
+        self.replay.report_vanished_insertions(analysis)?;
 
         let untouched = std::mem::take(&mut self.replay.runner.state().untouched);
         self.findings().summary.unread_state = untouched.into_keys().collect();
@@ -185,7 +192,7 @@ impl<'a> LaneRepair<'a> {
     fn add_restart_point(
         &mut self,
         job: &Job,
-        RestartPlace { commit, next }: RestartPlace,
+        RestartPlace { commit, next, insertions }: RestartPlace,
     ) -> Result<()> {
         let lane = self.replay.id;
         let load = || job.state_before(lane, commit.csn, commit.append_ts);
@@ -200,6 +207,9 @@ impl<'a> LaneRepair<'a> {
         })?;
         for attempts in runner.unfinished() {
             entries.push(&RestartEntry::Unfinished(Box::new(attempts?)))?;
+        }
+        if let Some(progress) = insertions {
+            entries.push(&RestartEntry::Insertions(progress))?;
         }
         entries.close()?;
         self.comparison = Some(comparison);

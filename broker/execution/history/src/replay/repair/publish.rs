@@ -11,8 +11,8 @@
 use std::time::{Duration, Instant};
 
 use logmill_model::{
-    Correction, CorrectionKind, DeadLetter, FailureReason, Offset, Record, ScheduleId, Timestamp,
-    TopicName,
+    Correction, CorrectionKind, DeadLetter, FailureReason, HttpOutput, Offset, Record,
+    RequestCorrection, ScheduleId, Timestamp, TopicName,
 };
 use logmill_runtime::rules::OnFailure;
 use logmill_runtime::rules::wait::is_permanent;
@@ -21,25 +21,29 @@ use logmill_state::internal::{
     SchedulesRecord,
 };
 
+use crate::replay::Result;
 use crate::replay::amendments::{Amendment, RepairEntry};
-use crate::replay::downstream::is_last_value;
+use crate::replay::destinations::partition_of;
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::{Job, POLL_INTERVAL};
+use crate::replay::output_changes::{OutputCorrection, of_delayed};
 use crate::replay::outputs::RecordedOutput;
 use crate::replay::pages::read_page;
 use crate::replay::pending_commit::PendingCommit;
-use crate::replay::{Result, rejected};
 use crate::{Error, StateError};
 
 /// How long a repair waits for a sender that makes no progress with its withheld requests.
 const SENDER_WAIT: Duration = Duration::from_secs(2);
 
+/// A correction counts as the output of one module.
+const CORRECTION_HOPS: u8 = 1;
+
 /// The smallest part of an entry that is published in one commit.
 enum Item<'a> {
-    /// An output or request that was wrong, and was not delayed.
-    Retract(&'a Amendment, &'a RecordedOutput),
-    /// An output or request that was missing, and is not delayed.
-    Add(&'a Amendment, &'a RecordWrite),
+    /// The correction of an output that is not delayed.
+    Output(&'a OutputCorrection),
+    /// A request that was missing or wrong, and its content.
+    RequestCorrection(&'a Amendment, CorrectionKind, Option<&'a Record>),
     /// All delayed outputs of an amendment, since they may replace each other.
     Delayed(&'a Amendment),
     /// The new verdict, for traces, and the dead letter of a record that fails now.
@@ -61,16 +65,11 @@ struct Page {
 struct Publisher<'a> {
     job: &'a Job,
     repair: RepairRecord,
-    corrections_topic: TopicName,
 }
 
 /// Publishes what remains of a committed repair, whose swap is complete.
 pub(super) fn publish(job: &Job, repair: RepairRecord) -> Result<()> {
-    let Some(corrections_topic) = job.db.views.catalog().corrections_of(&job.record.name).cloned()
-    else {
-        return Err(rejected("its corrections topic is missing"));
-    };
-    let mut publisher = Publisher { job, repair, corrections_topic };
+    let mut publisher = Publisher { job, repair };
 
     let mut has_requests = false;
     while let RepairPhase::Publishing(offset, first_item) = publisher.repair.phase {
@@ -135,16 +134,16 @@ impl Publisher<'_> {
     /// Commits as many of a page's remaining items as fit, together with the new phase, which it returns.
     fn commit_items(&self, page: &Page, on_failure: OnFailure) -> Result<RepairPhase> {
         let now = self.job.db.clock.now();
-        let topics = &self.job.record.outputs;
         let mut pending = PendingCommit::default();
         let mut phase = page.phase_after;
         for (index, item) in page.entries.iter().flat_map(items).enumerate().skip(page.first_item) {
             match item {
-                // The swap has written the last values.
-                Item::Retract(_, output) if output.is_last_value(topics) => {}
-                Item::Add(_, write) if is_last_value(topics, write) => {}
-                Item::Retract(amendment, output) => self.retract(&mut pending, amendment, output),
-                Item::Add(amendment, write) => self.add(&mut pending, amendment, write),
+                Item::Output(OutputCorrection { topic, partition, correction, .. }) => {
+                    self.correct_output(&mut pending, topic, *partition, correction);
+                }
+                Item::RequestCorrection(amendment, kind, request) => {
+                    self.correct_request(&mut pending, amendment, kind, request);
+                }
                 Item::Delayed(amendment) => self.change_delayed(&mut pending, amendment, now),
                 Item::Verdict(amendment) => self.change_verdict(&mut pending, amendment, now),
                 Item::Request(request) => pending.push(request.clone(), 0),
@@ -166,31 +165,43 @@ impl Publisher<'_> {
     /// place. The others become corrections.
     fn change_delayed(&self, pending: &mut PendingCommit, amendment: &Amendment, now: Timestamp) {
         let mut predecessors = Vec::new();
-        for output in &amendment.retracted {
+        for change in
+            amendment.corrections.iter().filter(|it| it.correction.kind != CorrectionKind::Add)
+        {
+            predecessors.push((change.topic.as_str(), Predecessor::Delivered));
+        }
+        for output in &amendment.others.retracted {
             let is_canceled = self.cancel(pending, output);
             if !is_canceled && output.deliver_at.is_some() {
-                self.retract(pending, amendment, output);
+                self.correct_delayed(pending, amendment, CorrectionKind::Retract, output);
             }
             let fate = if is_canceled { Predecessor::Canceled } else { Predecessor::Delivered };
             predecessors.push((output.destination.as_str(), fate));
         }
 
         let catalog = self.job.db.views.catalog();
-        let delayed = amendment.added.iter().filter_map(|write| Some((write, write.deliver_at?)));
+        let delayed =
+            amendment.others.added.iter().filter_map(|write| Some((write, write.deliver_at?)));
         for ((write, due), id) in delayed.zip(&amendment.schedule_ids) {
             let same_topic =
                 predecessors.iter().filter(|(topic, _)| *topic == write.topic.as_str());
             let predecessor = same_topic.map(|(_, fate)| *fate).max();
             match catalog.topic(&write.topic) {
                 Some(topic) if may_schedule(predecessor, due, now) => {
-                    let keyless = partition_seed(amendment) % u64::from(topic.partitions.max(1));
-                    let partition =
-                        if write.record.key.is_none() { u32::try_from(keyless).ok() } else { None };
+                    let keyless = || {
+                        partition_of(&self.job.db, &write.topic, None, partition_seed(amendment))
+                    };
+                    let partition = write.record.key.is_none().then(keyless);
                     let schedule =
                         ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
                     pending.push_schedule(schedule.encode(*id, &write.record), None);
                 }
-                _ => self.add(pending, amendment, write),
+                _ => self.correct_delayed(
+                    pending,
+                    amendment,
+                    CorrectionKind::Add,
+                    &write.clone().into(),
+                ),
             }
         }
     }
@@ -211,38 +222,56 @@ impl Publisher<'_> {
         true
     }
 
-    fn retract(&self, pending: &mut PendingCommit, amendment: &Amendment, output: &RecordedOutput) {
-        let correction = Correction {
-            kind: CorrectionKind::Retract,
-            destination: output.destination.clone(),
-            cause: amendment.cause.clone(),
-            repair: self.job.id.0,
-            deliver_at: output.deliver_at,
-            content: output.record.clone(),
-        };
-        self.push_correction(pending, amendment, &correction);
+    /// Writes a correction to a partition of `TOPIC.corrections`, unless the topic has been deleted since.
+    fn correct_output(
+        &self,
+        pending: &mut PendingCommit,
+        topic: &TopicName,
+        partition: u32,
+        correction: &Correction,
+    ) {
+        if let Some((name, corrections)) = self.job.db.views.catalog().corrections_of(topic)
+            && partition < corrections.partitions
+        {
+            pending.push_to(
+                RecordWrite::new(name, correction.to_record(), CORRECTION_HOPS),
+                partition,
+            );
+        }
     }
 
-    fn add(&self, pending: &mut PendingCommit, amendment: &Amendment, write: &RecordWrite) {
-        let correction = Correction {
-            kind: CorrectionKind::Add,
-            destination: write.topic.to_string(),
-            cause: amendment.cause.clone(),
-            repair: self.job.id.0,
-            deliver_at: write.deliver_at,
-            content: Some(write.record.clone()),
-        };
-        self.push_correction(pending, amendment, &correction);
-    }
-
-    fn push_correction(
+    /// Writes the correction of a delayed output that can no longer be canceled or scheduled.
+    fn correct_delayed(
         &self,
         pending: &mut PendingCommit,
         amendment: &Amendment,
-        correction: &Correction,
+        kind: CorrectionKind,
+        output: &RecordedOutput,
     ) {
-        let hops = 1;
-        let write = RecordWrite::new(self.corrections_topic.clone(), correction.to_record(), hops);
+        let (Ok(topic), Some(due)) = (output.destination.parse(), output.deliver_at) else {
+            return;
+        };
+        let identity = amendment.key.identity(self.job.lane(amendment.partition));
+        let correction = of_delayed(kind, (self.job.id.0, identity), output, due);
+        let key = output.record.as_ref().and_then(|record| record.key.as_deref());
+        let partition = partition_of(&self.job.db, &topic, key, partition_seed(amendment));
+        self.correct_output(pending, &topic, partition, &correction);
+    }
+
+    fn correct_request(
+        &self,
+        pending: &mut PendingCommit,
+        amendment: &Amendment,
+        kind: CorrectionKind,
+        request: Option<&Record>,
+    ) {
+        // The topic exists unless the version that made the request has been removed, and no other may make any.
+        let catalog = self.job.db.views.catalog();
+        let Some(topic) = catalog.request_corrections_of(&self.job.record.name) else { return };
+        let cause = amendment.cause.clone();
+        let correction =
+            RequestCorrection { kind, cause, repair: self.job.id.0, content: request.cloned() };
+        let write = RecordWrite::new(topic.clone(), correction.to_record(), CORRECTION_HOPS);
         pending.push(write, partition_seed(amendment));
     }
 
@@ -253,7 +282,7 @@ impl Publisher<'_> {
         else {
             return;
         };
-        if amendment.replaced == Some(decision) {
+        if amendment.replaced == Some(decision) || Correction::is_added_id(offset) {
             return;
         }
 
@@ -262,7 +291,9 @@ impl Publisher<'_> {
         {
             let mut dead_letter = RecordWrite::clone(dead_letter);
             let topics = &self.job.record.outputs;
-            if amendment.retracted.iter().any(|output| !output.is_last_value(topics)) {
+            let has_retractions = !amendment.corrections.is_empty()
+                || amendment.others.retracted.iter().any(|output| !output.is_last_value(topics));
+            if has_retractions {
                 dead_letter.record = as_probable_duplicate(&dead_letter.record);
             }
             pending.push(dead_letter, partition_seed(amendment));
@@ -293,14 +324,29 @@ fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
     let amendment = match entry {
         RepairEntry::Outcome(_, amendment) => &**amendment,
         RepairEntry::Request(request) => return vec![Item::Request(request)],
-        RepairEntry::Claim(..) | RepairEntry::MayHaveArrived(..) => return Vec::new(),
+        RepairEntry::Claim(..)
+        | RepairEntry::MayHaveArrived(..)
+        | RepairEntry::Admitted(..)
+        | RepairEntry::Response(..) => return Vec::new(),
     };
-    let retracted = amendment.retracted.iter().filter(|output| output.deliver_at.is_none());
-    let added = amendment.added.iter().filter(|write| write.deliver_at.is_none());
+    let mut items = Vec::from_iter(amendment.corrections.iter().map(Item::Output));
 
-    let mut items = Vec::from_iter(retracted.map(|output| Item::Retract(amendment, output)));
-    items.extend(added.map(|write| Item::Add(amendment, write)));
-    if items.len() < amendment.retracted.len() + amendment.added.len() {
+    // The swap has written the last values.
+    for request in
+        amendment.others.retracted.iter().filter(|output| output.destination == HttpOutput::TOPIC)
+    {
+        items.push(Item::RequestCorrection(
+            amendment,
+            CorrectionKind::Retract,
+            request.record.as_ref(),
+        ));
+    }
+    for request in amendment.others.added.iter().filter(|write| write.is_request()) {
+        items.push(Item::RequestCorrection(amendment, CorrectionKind::Add, Some(&request.record)));
+    }
+    let has_delayed = amendment.others.retracted.iter().any(|output| output.deliver_at.is_some())
+        || amendment.others.added.iter().any(|write| write.deliver_at.is_some());
+    if has_delayed {
         items.push(Item::Delayed(amendment));
     }
     items.push(Item::Verdict(amendment));

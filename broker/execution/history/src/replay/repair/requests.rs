@@ -32,7 +32,7 @@ use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
 use crate::replay::outputs::possible_hashes;
 use crate::replay::pages::Pages;
-use crate::replay::spill::{SpillMap, key_of};
+use crate::spill::{SpillMap, key_of};
 
 /// The characters of an earlier request's body that the dead letter of a conflicting one shows.
 const QUOTED_BODY_MAX: usize = 300;

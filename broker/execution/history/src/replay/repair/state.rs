@@ -21,7 +21,7 @@ use crate::replay::Result;
 use crate::replay::history::{Change, HistoryReader};
 use crate::replay::job::Job;
 use crate::replay::runner::{Runner, add_keys};
-use crate::replay::spill::entries;
+use crate::spill::entries;
 use crate::state_value::{decode_value, lane_label};
 
 /// What the comparison of one lane keeps from round to round.

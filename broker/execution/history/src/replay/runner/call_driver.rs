@@ -9,14 +9,18 @@
 //! the next attempt of its key, or at the end of a commit. An attempt of another key proves nothing, since a parked record
 //! holds the timers of its key.
 //!
-//! **HTTP calls.** A call gets its [recorded result](crate::replay::calls). One that has none fails its attempt for good.
+//! **Inserted attempts.** One that fails, or that would have to act in the past, is discarded. A late or moved record then keeps
+//! its recorded attempts, and otherwise those are not repeated.
+//!
+//! **HTTP calls.** A call gets its [recorded result](crate::replay::calls), or a [fetched](crate::replay::refetch) one. One that
+//! has neither fails its attempt for good.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{
-    BatchBuilder, Clocks, FailureReason, HttpCall, LaneId, LogLevel, Offset, Record,
+    BatchBuilder, CallResponse, Clocks, FailureReason, HttpCall, LaneId, LogLevel, Offset, Record,
     RecordView as _, Timer, Timestamp, VerdictRef,
 };
 use logmill_runtime::calls::history::OpenHistory;
@@ -40,14 +44,16 @@ use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::replay::Result;
 use crate::replay::claims::{ClaimLookup, ReplayClaims};
 use crate::replay::compare::{
-    OriginalAttempt, Outcome, ReplayedOutcome, timer_hash, timer_identity,
+    InsertionResult, OriginalAttempt, Outcome, ReplayedOutcome, timer_hash, timer_identity,
 };
 use crate::replay::downstream::{Standing, standing_for};
-use crate::replay::events::{Action, Attempt, Event, Step};
+use crate::replay::events::{Action, Attempt, Event, Insertion, Step};
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
 use crate::replay::module_test::TestResponses;
-use crate::replay::spill::{SpillMap, key_of};
+use crate::replay::place::{EffectPlace, LanePlace};
+use crate::replay::refetch::{Responses, UnansweredCall, call_key};
+use crate::spill::{SpillMap, key_of};
 
 /// The part of a runner that a batch call borrows.
 pub(super) struct CallDriver {
@@ -56,10 +62,16 @@ pub(super) struct CallDriver {
     /// `None` in a module test.
     replay: Option<ReplayContext>,
     /// Answer the HTTP calls in a module test.
-    pub(super) responses: TestResponses,
+    pub(super) test_responses: TestResponses,
+    /// The call that the current run waits for. It is sent between two batch calls, so that the wait counts for no deadline.
+    unanswered: Option<Box<UnansweredCall>>,
     steps: Arc<Vec<Step>>,
     /// The indexes of the steps that are attempts at a timer which the version does not have, in ascending order.
     pub(super) absent_timers: Vec<usize>,
+    /// Likewise, the steps that are first attempts at a timer to which the version has given another value.
+    pub(super) changed_timers: Vec<usize>,
+    /// The place of the last new timer or inserted attempt that has had outputs.
+    last_unrecorded: Option<LanePlace>,
     /// The index of the first step that is not complete.
     next_step: usize,
     /// The call that is next, or in progress.
@@ -82,6 +94,7 @@ pub(super) struct CallDriver {
 struct ReplayContext {
     db: Arc<Database>,
     record: Arc<ReplayRecord>,
+    responses: Arc<Responses>,
 }
 
 /// A final outcome that arose in a step.
@@ -106,9 +119,31 @@ pub(in crate::replay) struct EarlierAttempts {
     own_timer: Option<Record>,
     /// Whether the attempts are at a recorded timer that the version does not have.
     is_timer_absent: bool,
+    /// Set if the record has had an inserted attempt.
+    insertion: Option<Box<InsertionResult>>,
+    /// Whether that is its only attempt so far.
+    awaits_first_recorded: bool,
     /// See [`ReplayedOutcome::sent_calls`].
     #[serde(skip)]
     sent_calls: Vec<(u32, HttpCall)>,
+}
+
+impl EarlierAttempts {
+    /// Keeps the outcome of an inserted attempt, unless that has had no effect and the record has recorded attempts too.
+    fn end_insertion(&mut self, insertion: &Insertion, outcome: ReplayedOutcome) {
+        let result = match outcome.cause_of_failure() {
+            Some(cause) => InsertionResult::Discarded {
+                cause,
+                unanswered_host: outcome.unanswered_host.clone(),
+            },
+            None => InsertionResult::Kept { is_newly_admitted: insertion.is_newly_admitted },
+        };
+        if insertion.added.is_some() || matches!(result, InsertionResult::Kept { .. }) {
+            self.outcome = Some(outcome);
+        }
+        self.insertion = Some(Box::new(result));
+        self.awaits_first_recorded = true;
+    }
 }
 
 struct CurrentCall {
@@ -178,12 +213,19 @@ impl BatchDriver for CallDriver {
 }
 
 impl CallDriver {
-    pub(super) fn new(consumer: Arc<Consumer>, claims: ReplayClaims, job: Option<&Job>) -> Self {
-        let replay = job
-            .map(|job| ReplayContext { db: Arc::clone(&job.db), record: Arc::clone(&job.record) });
+    pub(super) fn new(
+        consumer: Arc<Consumer>,
+        claims: ReplayClaims,
+        job: Option<(&Job, &Arc<Responses>)>,
+    ) -> Self {
+        let replay = job.map(|(job, responses)| ReplayContext {
+            db: Arc::clone(&job.db),
+            record: Arc::clone(&job.record),
+            responses: Arc::clone(responses),
+        });
         let mut state = PrivateState::new(empty_state(replay.as_ref()), claims);
         let mut unfinished = SpillMap::default();
-        if let Some(job) = job {
+        if let Some((job, _)) = job {
             state.store.set_layout(&job.db, consumer.spec().source);
             unfinished = SpillMap::new(&job.db);
         }
@@ -191,7 +233,10 @@ impl CallDriver {
             consumer,
             state,
             replay,
-            responses: TestResponses::default(),
+            test_responses: TestResponses::default(),
+            unanswered: None,
+            changed_timers: Vec::new(),
+            last_unrecorded: None,
             steps: Arc::default(),
             absent_timers: Vec::new(),
             next_step: 0,
@@ -210,6 +255,7 @@ impl CallDriver {
         self.steps = steps;
         self.next_step = 0;
         self.absent_timers.clear();
+        self.changed_timers.clear();
     }
 
     /// Adds a record or timer whose earlier attempts precede the replay's start.
@@ -261,6 +307,10 @@ impl CallDriver {
     pub(super) fn begin_batch(&mut self) -> Result<bool> {
         self.batch_bytes = 0;
         self.batch_ms = 0;
+        if let Some((unanswered, replay)) = self.unanswered.take().zip(self.replay.as_ref()) {
+            let response = replay.responses.fetch(&unanswered)?;
+            self.run_again_with(&response)?;
+        }
         self.begin_next_call()
     }
 
@@ -269,6 +319,7 @@ impl CallDriver {
         self.outcomes.len() >= REPLAY_STEPS_MAX
             || self.batch_bytes >= REPLAY_CHANGES_BYTES
             || self.batch_ms >= REPLAY_CALL_MS
+            || self.unanswered.is_some()
     }
 
     /// Begins the next attempt that needs the module, and settles the attempts before it that do not, such as
@@ -382,6 +433,16 @@ impl CallDriver {
             self.state.mark_requests_sent(&timer.key, &timer.entry.name, timer.at)?;
         }
 
+        if let Some((own, recorded)) = matching.as_ref().zip(attempt.fired_timer())
+            && attempt.continues
+            && own.entry.value != recorded.entry.value
+        {
+            self.changed_timers.push(self.next_step);
+        }
+
+        if attempt.applies_correction() {
+            self.state.store.claims.owners.note_decided_again(attempt.position)?;
+        }
         let Some(call) = self.call_for(attempt, &earlier, matching) else {
             if let Some(timer) = attempt.fired_timer() {
                 self.state.remove_timer(timer)?;
@@ -402,6 +463,12 @@ impl CallDriver {
     ) -> Result<EarlierAttempts> {
         let mut earlier = EarlierAttempts::default();
         if attempt.is_first() {
+            if attempt.timer.is_none()
+                && let Some(inserted) = self.unfinished.remove(&key_of(attempt.position))?
+                && inserted.awaits_first_recorded
+            {
+                earlier = EarlierAttempts { awaits_first_recorded: false, ..inserted };
+            }
             earlier.is_timer_absent = attempt.timer.is_some() && matching.is_none();
             // A timer leaves the state with its first attempt.
             if attempt.continues {
@@ -428,7 +495,8 @@ impl CallDriver {
         matching: Option<Timer>,
     ) -> Option<Call> {
         let has_final_outcome = earlier.outcome.as_ref().is_some_and(ReplayedOutcome::is_final);
-        let is_left_out = matches!(attempt.action, Action::Defer | Action::Skip(_));
+        let is_left_out =
+            matches!(attempt.action, Action::Defer | Action::Skip(_) | Action::Retract);
         if earlier.is_timer_absent || has_final_outcome || is_left_out {
             return None;
         }
@@ -464,7 +532,8 @@ impl CallDriver {
             attempts.position = Some(attempt.position);
             return self.unfinished.insert(&key_of(attempt.position), &attempts);
         }
-        if let Some(outcome) = attempts.outcome.filter(ReplayedOutcome::is_final) {
+        if let Some(mut outcome) = attempts.outcome.filter(ReplayedOutcome::is_final) {
+            outcome.insertion = attempts.insertion;
             self.push_outcome(None, outcome);
         }
         Ok(())
@@ -492,12 +561,62 @@ impl CallDriver {
                 // The module has read its state, which is all that a trial can show.
                 Purpose::Trial => CallOutcome::Dropped(String::new()),
                 Purpose::Step | Purpose::NewTimer => {
+                    if self.try_to_answer()? {
+                        return Ok(());
+                    }
                     CallOutcome::Failed(self.unrecorded_call(), None)
                 }
             },
             outcome => outcome.map_err(Error::blocked)?,
         };
         self.finish_attempt(outcome)
+    }
+
+    /// Prepares the next run if the pending HTTP call has a fetched response, or may be sent. Returns whether there is such a run.
+    fn try_to_answer(&mut self) -> Result<bool> {
+        let (Some(replay), Some(awaited)) = (&self.replay, self.state.store.calls.awaited()) else {
+            return Ok(false);
+        };
+        let (true, Some(request)) = (awaited.stored.is_safe, &awaited.request) else {
+            return Ok(false);
+        };
+        let call = self.call();
+        let record = self.consumer.position(call.at);
+        let key = call_key(call.timer(), record, &awaited.stored);
+        if let Some(response) = replay.responses.get(key)? {
+            self.run_again_with(&response)?;
+            return Ok(true);
+        }
+        if !replay.responses.may_send {
+            return Ok(false);
+        }
+
+        let open = self.state.store.calls.open().expect("a call is pending");
+        let mut history = open.after_call(awaited.stored.clone());
+        history.origin =
+            self.consumer.run_end(call, Decision::Done, self.reset_ts(), Vec::new()).origin;
+        let unanswered = UnansweredCall { key, record, history, request: request.clone() };
+        // The next run of a duplicate makes no call.
+        if !self.state.store.claims.is_contested(ClaimLookup::AllKeys)? {
+            self.unanswered = Some(Box::new(unanswered));
+        }
+        Ok(true)
+    }
+
+    /// Discards the run that has ended with a pending call, and gives the next one this response to it.
+    fn run_again_with(&mut self, response: &CallResponse) -> Result<()> {
+        let calls = &self.state.store.calls;
+        let (open, awaited) = calls.open().zip(calls.awaited()).expect("a call is pending");
+        let record = self.consumer.position(self.call().at);
+        let history = open.with_response(record, awaited.stored.clone(), response);
+
+        self.state.settle(Decision::Waiting)?;
+        let call = &mut self.current.as_mut().expect("an attempt has begun").call;
+        call.history = Some(Arc::new(history));
+        if let Some(stream) = &mut call.stream {
+            stream.is_firing = false;
+        }
+        Ok(())
     }
 
     /// The failure of a replayed attempt whose HTTP call is pending.
@@ -519,7 +638,7 @@ impl CallDriver {
             .read(position, |key| self.state.store.state.get(key))
             .map_err(Error::blocked)?;
 
-        let Some(mut result) = self.responses.take(&name, current.call.record.key()) else {
+        let Some(mut result) = self.test_responses.take(&name, current.call.record.key()) else {
             return Err(Error::InvalidParameter(format!(
                 r#"the call {name:?} ({line}) has no response; supply one on an earlier line of the test file, such as {{"respond": {name:?}, "status": 200, "body": "…"}}"#
             )));
@@ -601,6 +720,12 @@ impl CallDriver {
         if failure_may_stand && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
             outcome = self.standing_outcome(Standing::MakesRequest);
         }
+        if let Some(awaited) = self.state.store.calls.awaited().filter(|it| it.stored.is_safe) {
+            outcome.unanswered_host = Some(awaited.stored.host.clone());
+        }
+        if let Some(step) = steps.get(self.next_step) {
+            outcome.place = self.place_in(step, original.is_some(), &outcome);
+        }
         if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
             self.end_test_attempt_with_calls(outcome.decision)?;
         } else if purpose != Purpose::Trial {
@@ -613,7 +738,10 @@ impl CallDriver {
             current.earlier.outcome = Some(outcome);
             self.current = Some(current);
         } else if let Some(attempt) = attempt {
-            current.earlier.outcome = Some(outcome);
+            match &attempt.insertion {
+                Some(insertion) => current.earlier.end_insertion(insertion, outcome),
+                None => current.earlier.outcome = Some(outcome),
+            }
             self.end_step_attempt(attempt, current.earlier)?;
             self.next_step += 1;
         } else {
@@ -621,6 +749,28 @@ impl CallDriver {
             self.push_outcome(current.call.timer().cloned().map(Box::new), outcome);
         }
         Ok(())
+    }
+
+    /// Where an outcome of a step takes effect. Only a recorded attempt has a place of its own. The new timers and inserted
+    /// attempts before it are numbered as they write outputs.
+    fn place_in(
+        &mut self,
+        step: &Step,
+        is_recorded: bool,
+        outcome: &ReplayedOutcome,
+    ) -> EffectPlace {
+        if is_recorded {
+            return step.place;
+        }
+        let first = LanePlace { extra: 0, ..step.place.lane };
+        let lane = match self.last_unrecorded {
+            Some(last) if last >= first => LanePlace { extra: last.extra + 1, ..last },
+            _ => first,
+        };
+        if outcome.output_count > 0 {
+            self.last_unrecorded = Some(lane);
+        }
+        EffectPlace { lane, log: step.place.log }
     }
 
     /// Why the recorded failure of the current call's record stands, although the version has had this outcome.
@@ -744,8 +894,12 @@ impl CallDriver {
         let Some(ReplayContext { record, .. }) = &self.replay else { return };
         let needs_last_values =
             record.mode == ReplayMode::Repair && !record.outputs.compacted.is_empty();
-        let is_unchanged =
-            compared.is_some_and(|original| original.effective.outcome == Outcome::from(&*outcome));
+        // The hash omits the place of the outputs, and the create time that they inherit from a corrected record.
+        let is_unchanged = compared.is_some_and(|original| {
+            original.effective.outcome == Outcome::from(&*outcome)
+                && original.effective.place.is_none()
+                && !original.is_corrected
+        });
         if is_unchanged && !needs_last_values {
             return;
         }
@@ -791,7 +945,7 @@ impl CallDriver {
 
     /// When the cursor of the current call's partition was last reset.
     fn reset_ts(&self) -> Option<Timestamp> {
-        let ReplayContext { db, record } = self.replay.as_ref()?;
+        let ReplayContext { db, record, .. } = self.replay.as_ref()?;
         let source = self.consumer.inputs[self.call().at.input].source;
         db.views.cursor(LaneId { deployment: record.deployment, source })?.record.reset_ts
     }

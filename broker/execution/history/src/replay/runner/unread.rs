@@ -18,7 +18,7 @@ use logmill_wasm::{CallProgress, Claim, StateBackend, StateError, StateLimitExce
 
 use super::PrivateState;
 use crate::replay::Result;
-use crate::replay::spill::entries;
+use crate::spill::entries;
 
 /// The most kinds that are watched in one lane. If each key is a kind of its own, these are a sample.
 const KINDS_MAX: usize = 1000;

@@ -7,15 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use bytes::Bytes;
-use logmill_model::{Offset, PartitionId, RecordBatch, Timestamp};
+use logmill_model::{LaneId, Offset, PartitionId, RecordBatch};
 use logmill_state::database::Database;
 use logmill_state::database::Discard;
-use logmill_state::delivery::{Delivery, DeliveryPolicy};
+use logmill_state::delivery::{Delivery, DeliveryChanges, DeliveryPolicy};
 use logmill_state::fingerprints::Fingerprint;
 use logmill_state::internal::{
-    KeyPage, RecordPosition, RecordWrite, RepairPhase, RepairRecord, ReplaysRecord, StoredKey,
-    SwapStep,
+    CorrectionsProgress, KeyPage, RecordPosition, RecordWrite, RepairPhase, RepairRecord,
+    ReplaysRecord, StoredKey, SwapStep,
 };
 use logmill_state::{Append, Commit};
 use logmill_wire::DeadLetterStatus;
@@ -110,7 +109,14 @@ impl DeploymentStore {
         for step in steps {
             match step {
                 SwapStep::State(lane, changes) => self.write(db, lane, changes).await?,
-                SwapStep::Claim(key, record, time) => claims.push((key, record, time)),
+                SwapStep::Claim(key, record, time) => {
+                    claims.push(StoredKey {
+                        fingerprint: Fingerprint::from_key(&key),
+                        record,
+                        time,
+                    });
+                }
+                SwapStep::Release(fingerprint) => claims.push(StoredKey::release(fingerprint)),
                 SwapStep::Close(letter) => change_letter(letter, DeadLetterStatus::Redriven, None),
                 SwapStep::ReplaceLetter(letter, replacement) => {
                     change_letter(letter, DeadLetterStatus::Purged, Some(replacement));
@@ -122,6 +128,9 @@ impl DeploymentStore {
                     }
                 }
                 SwapStep::Output(output) => outputs.push(output),
+                SwapStep::Corrections(source, progress) => {
+                    self.apply_corrections(db, source, progress).await?;
+                }
             }
         }
 
@@ -129,6 +138,22 @@ impl DeploymentStore {
         self.withdraw(db, withdrawn).await?;
         change_letters(db, &letters).await?;
         write_outputs(db, &outputs).await
+    }
+
+    /// Notes in the cursor of a source partition how far its corrections are applied. The lanes must be stopped.
+    pub async fn apply_corrections(
+        &self,
+        db: &Database,
+        source: PartitionId,
+        progress: CorrectionsProgress,
+    ) -> Result<(), Error> {
+        let lane = LaneId { deployment: self.deployment(), source };
+        match db.views.cursor(lane) {
+            Some(cursor) => {
+                commit_cursor(db, lane, &Delivery::apply_corrections(&cursor, progress)).await
+            }
+            None => Ok(()),
+        }
     }
 
     /// Discards requests, so that the sender drops them. Those that await a retry leave its lane at once, since they
@@ -147,28 +172,15 @@ impl DeploymentStore {
             if !delivery.has_changes() {
                 continue;
             }
-            let changes = delivery.commit();
-            let batches = RecordBatch::pack(changes.records(lane).map(|record| record.encode()))?;
-            let appends = batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch));
-            let preconditions = vec![changes.precondition(lane)];
-            db.commit(Commit { appends: appends.collect(), preconditions, ..Commit::default() })
-                .await?;
+            commit_cursor(db, lane, &delivery.commit()).await?;
         }
         Ok(())
     }
 
-    async fn claim(
-        &self,
-        db: &Database,
-        keys: &[(Bytes, RecordPosition, Timestamp)],
-    ) -> Result<(), Error> {
+    async fn claim(&self, db: &Database, keys: &[StoredKey]) -> Result<(), Error> {
         let partition = PartitionId::claims_of(self.deployment()).filter(|_| !keys.is_empty());
         let Some(partition) = partition else { return Ok(()) };
-        let records = KeyPage::encode(keys.iter().map(|(key, record, time)| StoredKey {
-            fingerprint: Fingerprint::from_key(key),
-            record: *record,
-            time: *time,
-        }));
+        let records = KeyPage::encode(keys.iter().copied());
         let appends = RecordBatch::pack(records)?
             .into_iter()
             .map(|batch| Append::new(partition, batch))
@@ -234,6 +246,18 @@ async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), E
             result => return Ok(result.map(drop)?),
         }
     }
+}
+
+async fn commit_cursor(
+    db: &Database,
+    lane: LaneId,
+    changes: &DeliveryChanges,
+) -> Result<(), Error> {
+    let batches = RecordBatch::pack(changes.records(lane).map(|record| record.encode()))?;
+    let appends = batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch));
+    let preconditions = vec![changes.precondition(lane)];
+    db.commit(Commit { appends: appends.collect(), preconditions, ..Commit::default() }).await?;
+    Ok(())
 }
 
 async fn commit(db: &Database, records: &[ReplaysRecord]) -> Result<(), Error> {

@@ -58,8 +58,6 @@ impl Links {
         if let Some(settings) = db.views.catalog().settings(&context.spec().deployment) {
             links.outputs.extend(settings.outputs().map(signals));
         }
-        // It may be created while the lane runs.
-        links.outputs.push(signals(&context.spec().deployment.corrections_topic()));
         // A reset may have changed its watermark.
         links.announce();
         let sources = &context.inputs[TIMERS + 1..];

@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 
 use logmill_catalog::dependencies::follows_upstream;
-use logmill_catalog::{Catalog, DeploymentSet, Role};
+use logmill_catalog::{Catalog, DeploymentSet};
 use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentName, LaneId, ShardId, Timestamp, TopicName};
 use logmill_state::Append;
@@ -78,7 +78,7 @@ pub(super) fn slowest_writer_among(
     })
 }
 
-/// The deployments that have a topic as an output, or for their corrections.
+/// The deployments that have a topic as an output.
 fn writers<'a>(
     catalog: &'a Catalog,
     topic: &'a TopicName,
@@ -86,7 +86,7 @@ fn writers<'a>(
     let writers = catalog
         .targeting(topic)
         .filter(move |(_, settings)| settings.outputs().any(|output| output == topic));
-    writers.chain(catalog.users(topic, Role::Corrections)).map(|(name, _)| name)
+    writers.map(|(name, _)| name)
 }
 
 /// The watermark of two sets of writers together.
@@ -138,16 +138,14 @@ fn slowest_local_among(db: &Database, topic: &TopicName, counted: Counted<'_>) -
     slowest
 }
 
-/// The outputs and corrections topics of this shard's stream modules with event time.
+/// The outputs of this shard's stream modules with event time.
 pub fn timed_outputs(catalog: &Catalog, shard: ShardId) -> impl Iterator<Item = &TopicName> {
     catalog
         .deployments_in(DeploymentSet::Modules)
         .filter(move |(_, record)| record.shards.contains(&shard))
-        .filter_map(|(name, record)| Some((record, catalog.settings(name)?)))
-        .filter(|(_, settings)| {
-            settings.stream().is_some_and(|stream| !stream.event_time.is_none())
-        })
-        .flat_map(|(record, settings)| settings.outputs().chain(&record.corrections))
+        .filter_map(|(name, _)| catalog.settings(name))
+        .filter(|settings| settings.stream().is_some_and(|stream| !stream.event_time.is_none()))
+        .flat_map(|settings| settings.outputs())
 }
 
 /// Whether a stream module of any shard takes its watermark from the writers of a topic.

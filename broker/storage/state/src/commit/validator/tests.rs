@@ -59,6 +59,7 @@ fn cursor(revision: u64, condition: u64) -> Commit {
         revision,
         next: Offset(revision),
         counts: Counts::default(),
+        corrections: None,
     };
     Commit {
         appends: vec![Append::new(

@@ -1,4 +1,4 @@
-//! A sorted map that moves to disk when it is large, for whatever grows with the length of a replay.
+//! A sorted map that moves to disk when it is large, for whatever grows with the length of a replay or the number of corrections.
 
 use std::iter::once;
 use std::marker::PhantomData;
@@ -13,27 +13,31 @@ use logmill_state::store::{DiskReads, LaneState, scratch_state};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Result;
 use crate::Error;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_STEPS_MAX};
 
+type Result<T> = std::result::Result<T, Error>;
+
+/// The lowest encoded key after all keys of a map.
+const KEYS_END: &[u8] = &[1];
+
 /// A map whose keys are sequences of numbers, and whose values are stored encoded. It has one writer at a time, and all
 /// methods may block on the disk.
-pub(super) struct SpillMap<V> {
+pub(crate) struct SpillMap<V> {
     state: Arc<LaneState>,
     value: PhantomData<V>,
 }
 
 impl<V: Serialize + DeserializeOwned> SpillMap<V> {
-    pub(super) fn new(db: &Database) -> Self {
+    pub(crate) fn new(db: &Database) -> Self {
         Self { state: scratch_state(db), value: PhantomData }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.state.bytes() == 0
     }
 
-    pub(super) fn get(&self, key: &[u64]) -> Result<Option<V>> {
+    pub(crate) fn get(&self, key: &[u64]) -> Result<Option<V>> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -41,28 +45,47 @@ impl<V: Serialize + DeserializeOwned> SpillMap<V> {
         Ok(self.state.read_for_update(&encode(key), &mut DiskReads::default(), decode)??)
     }
 
-    pub(super) fn insert(&self, key: &[u64], value: &V) -> Result<()> {
+    pub(crate) fn insert(&self, key: &[u64], value: &V) -> Result<()> {
         Ok(self.state.restore([(encode(key), Some(REPAIR_PAGE.encode(value)))])?)
     }
 
-    pub(super) fn remove(&self, key: &[u64]) -> Result<Option<V>> {
+    pub(crate) fn remove(&self, key: &[u64]) -> Result<Option<V>> {
         let Some(value) = self.get(key)? else { return Ok(None) };
         self.state.restore([(encode(key), None)])?;
         Ok(Some(value))
     }
 
     /// The values of the keys that begin with `prefix`, in order.
-    pub(super) fn values(&self, prefix: &[u64]) -> impl Iterator<Item = Result<V>> + use<'_, V> {
+    pub(crate) fn values(&self, prefix: &[u64]) -> impl Iterator<Item = Result<V>> + use<'_, V> {
         let start = encode(prefix);
         let end = StateKey::prefix_end(&start).expect("a key begins with zero");
-        entries(&self.state, start, end.into())
-            .map(|entry| Ok(REPAIR_PAGE.decode(Some(&entry?.1))?.expect("it has a value")))
+        entries(&self.state, start, end.into()).map(|entry| decode(&entry?.1))
+    }
+
+    /// The values of the keys from `start` up to `end`, in order.
+    pub(crate) fn range(
+        &self,
+        start: &[u64],
+        end: &[u64],
+    ) -> impl Iterator<Item = Result<V>> + use<'_, V> {
+        entries(&self.state, encode(start), encode(end)).map(|entry| decode(&entry?.1))
+    }
+
+    /// The value of the lowest key that is `start` or higher.
+    pub(crate) fn first_from(&self, start: &[u64]) -> Result<Option<V>> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+        let start = encode(start);
+        let range = (Bound::Included(&start[..]), Bound::Excluded(KEYS_END));
+        let first = self.state.scan(range, 1, REPLAY_READ_BYTES, &mut DiskReads::default())?;
+        first.first().map(|(_, value)| decode(value)).transpose()
     }
 }
 
 impl<V: Serialize + DeserializeOwned> SpillMap<Vec<V>> {
     /// Changes the list of a key, which is empty at first. `change` must not empty a list that has items.
-    pub(super) fn update(&self, key: &[u64], change: impl FnOnce(&mut Vec<V>)) -> Result<()> {
+    pub(crate) fn update(&self, key: &[u64], change: impl FnOnce(&mut Vec<V>)) -> Result<()> {
         let mut all = self.get(key)?.unwrap_or_default();
         change(&mut all);
         if all.is_empty() { Ok(()) } else { self.insert(key, &all) }
@@ -76,6 +99,10 @@ impl<V> Default for SpillMap<V> {
     }
 }
 
+fn decode<V: DeserializeOwned>(value: &[u8]) -> Result<V> {
+    Ok(REPAIR_PAGE.decode(Some(value))?.expect("it has a value"))
+}
+
 /// Encodes a key so that its bytes sort like its numbers. The leading zero keeps the state store from treating it as an
 /// entry with a due time.
 fn encode(key: &[u64]) -> Bytes {
@@ -83,12 +110,12 @@ fn encode(key: &[u64]) -> Bytes {
 }
 
 /// The key of a record in a [`SpillMap`].
-pub(super) fn key_of(RecordPosition { partition, offset }: RecordPosition) -> [u64; 3] {
+pub(crate) fn key_of(RecordPosition { partition, offset }: RecordPosition) -> [u64; 3] {
     [partition.topic.0, partition.index.into(), offset.0]
 }
 
 /// The keys of a state from `start` up to `end`, in order, with their values.
-pub(super) fn entries(
+pub(crate) fn entries(
     state: &LaneState,
     start: Bytes,
     end: Bytes,

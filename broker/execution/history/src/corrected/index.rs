@@ -1,0 +1,240 @@
+//! The latest correction of each record of one partition.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use logmill_model::{
+    Correction, CorrectionKind, EncodedRecord, Envelope, Offset, PartitionId, Place, RecordBatch,
+    Timestamp, Unplaceable, serialize_as_array,
+};
+use logmill_state::database::Database;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::CORRECTIONS_READ_BYTES;
+use crate::spill::SpillMap;
+use crate::{Error, StateError};
+
+/// Orders the records that were added or moved: the following offset of the log, the time, the three numbers of
+/// [`Place::Inserted::order`], and the record's ID.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct InsertionKey([u64; 6]);
+
+impl InsertionKey {
+    /// The lowest key of the records that are inserted before this offset.
+    pub(crate) fn first_before(offset: Offset) -> Self {
+        Self([offset.0, 0, 0, 0, 0, 0])
+    }
+
+    /// The offset of the log's record that follows.
+    pub(crate) fn before(self) -> Offset {
+        Offset(self.0[0])
+    }
+
+    /// The lowest key after this one.
+    pub(crate) fn next(mut self) -> Self {
+        self.0[5] += 1;
+        self
+    }
+}
+
+/// What the corrected view has for one ID.
+#[derive(Debug, Clone)]
+pub(crate) struct CorrectedRecord {
+    pub(crate) id: Offset,
+    /// The offset of its latest correction.
+    pub(crate) corrected_at: Offset,
+    /// See [`Correction::time`].
+    pub(crate) time: Timestamp,
+    /// Never [`Place::Unknown`].
+    place: Place,
+    hops: u8,
+    /// An [`EncodedRecord`]; `None` if it is retracted.
+    content: Option<Bytes>,
+}
+
+serialize_as_array!(CorrectedRecord [id, corrected_at, time, place, hops, content]);
+
+impl CorrectedRecord {
+    /// Its content; `None` if it is retracted.
+    pub(crate) fn content(&self) -> Option<EncodedRecord> {
+        self.content.clone().map(EncodedRecord::from_own_bytes)
+    }
+
+    /// Its place, if it was added or moved.
+    pub(crate) fn insertion(&self) -> Option<InsertionKey> {
+        match self.place {
+            Place::Inserted { before, order: [first, second, third] } if self.content.is_some() => {
+                Some(InsertionKey([before.0, self.time.0, first, second, third, self.id.0]))
+            }
+            _ => None,
+        }
+    }
+
+    /// The envelope of a batch that has only this record, without the fields that describe the batch's bytes.
+    pub(crate) fn envelope(&self) -> Envelope {
+        Envelope { hops: self.hops, ..Envelope::without_batch(self.id, self.time) }
+    }
+}
+
+/// An index of the corrections of one partition. It moves to disk when it is large, so its lookups may block.
+#[derive(Default)]
+pub(crate) struct CorrectionIndex {
+    by_id: SpillMap<CorrectedRecord>,
+    /// The IDs of the records that were added or moved, by [`InsertionKey`].
+    insertions: SpillMap<Offset>,
+    /// The time of the latest record whose correction has no known place, and the reason. Such corrections are left out.
+    pub(crate) last_unplaceable: Option<(Timestamp, Unplaceable)>,
+}
+
+impl CorrectionIndex {
+    /// Reads these offsets of a partition of `TOPIC.corrections`.
+    pub(super) async fn build(
+        db: &Database,
+        corrections: PartitionId,
+        offsets: Range<Offset>,
+    ) -> Result<Self, Error> {
+        let mut index = Self {
+            by_id: SpillMap::new(db),
+            insertions: SpillMap::new(db),
+            last_unplaceable: None,
+        };
+        let mut unread = offsets;
+        while !unread.is_empty() {
+            let page = read_page(db, corrections, &mut unread).await?;
+            let adding = tokio::task::spawn_blocking(move || {
+                page.into_iter()
+                    .try_for_each(|(offset, correction)| index.add(offset, correction))?;
+                Ok::<_, Error>(index)
+            });
+            index = adding
+                .await
+                .map_err(|_| StateError::Panicked("indexing corrections panicked"))??;
+        }
+        Ok(index)
+    }
+
+    /// Adds the correction at an offset of `TOPIC.corrections`. Corrections must be added in their order.
+    fn add(&mut self, offset: Offset, correction: Correction) -> Result<(), Error> {
+        let Correction { kind, id, time, place, hops, content, .. } = correction;
+        if let Place::Unknown(why) = place {
+            if self.last_unplaceable.is_none_or(|(last, _)| last < time) {
+                self.last_unplaceable = Some((time, why));
+            }
+            if let Some(superseded) = self.get(id)?.and_then(|earlier| earlier.insertion()) {
+                self.insertions.remove(&superseded.0)?;
+            }
+            self.by_id.remove(&[id.0])?;
+            return Ok(());
+        }
+
+        if let Some(superseded) = self.get(id)?.and_then(|earlier| earlier.insertion()) {
+            // IDs of added records are hashes. The chance of a collision is 1 in 10,000 among a million additions.
+            if kind == CorrectionKind::Add {
+                return Err(Error::Uncorrectable(format!("two added records have the ID {id}")));
+            }
+            self.insertions.remove(&superseded.0)?;
+        }
+
+        let content = content.filter(|_| kind != CorrectionKind::Retract);
+        let content = content.map(|record| EncodedRecord::new(&record).into_bytes());
+        let record = CorrectedRecord { id, corrected_at: offset, time, place, hops, content };
+        if let Some(key) = record.insertion() {
+            self.insertions.insert(&key.0, &id)?;
+        }
+        self.by_id.insert(&[id.0], &record)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Whether any record was added or moved.
+    pub(crate) fn has_insertions(&self) -> bool {
+        !self.insertions.is_empty()
+    }
+
+    /// The records that were added or moved, in their order.
+    pub(crate) fn insertions(
+        &self,
+    ) -> impl Iterator<Item = Result<(InsertionKey, CorrectedRecord), Error>> {
+        self.insertions.values(&[]).map(|id| self.insertion_of(id?))
+    }
+
+    fn insertion_of(&self, id: Offset) -> Result<(InsertionKey, CorrectedRecord), Error> {
+        let record = self.get(id)?.expect("an insertion has a record");
+        Ok((record.insertion().expect("its record is inserted"), record))
+    }
+
+    /// The record with this ID, if it has a correction.
+    pub(crate) fn get(&self, id: Offset) -> Result<Option<CorrectedRecord>, Error> {
+        self.by_id.get(&[id.0])
+    }
+
+    /// The corrected records whose IDs are in a range, in the order of their IDs.
+    pub(crate) fn in_range(
+        &self,
+        ids: Range<Offset>,
+    ) -> impl Iterator<Item = Result<CorrectedRecord, Error>> {
+        self.by_id.range(&[ids.start.0], &[ids.end.0])
+    }
+
+    /// The first corrected record whose ID is this one or higher.
+    pub(crate) fn first_from(&self, id: Offset) -> Result<Option<CorrectedRecord>, Error> {
+        self.by_id.first_from(&[id.0])
+    }
+
+    /// The first added or moved record whose key is this one or higher.
+    pub(crate) fn first_insertion_from(
+        &self,
+        key: InsertionKey,
+    ) -> Result<Option<(InsertionKey, CorrectedRecord)>, Error> {
+        self.insertions.first_from(&key.0)?.map(|id| self.insertion_of(id)).transpose()
+    }
+}
+
+/// Passes the corrections at these offsets of a partition of `TOPIC.corrections` to `visit`, in order.
+pub(crate) async fn for_each_correction(
+    db: &Database,
+    corrections: PartitionId,
+    mut offsets: Range<Offset>,
+    mut visit: impl FnMut(Correction),
+) -> Result<(), Error> {
+    while !offsets.is_empty() {
+        for (_, correction) in read_page(db, corrections, &mut offsets).await? {
+            visit(correction);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the first corrections of a range, and removes their offsets from it.
+async fn read_page(
+    db: &Database,
+    corrections: PartitionId,
+    unread: &mut Range<Offset>,
+) -> Result<Vec<(Offset, Correction)>, Error> {
+    let batches = match db.read(corrections, unread.start, CORRECTIONS_READ_BYTES).await {
+        // Retention has removed the first corrections, together with their records.
+        Err(StateError::OffsetOutOfRange { start, .. }) if start > unread.start => {
+            unread.start = start;
+            return Ok(Vec::new());
+        }
+        batches => batches?,
+    };
+
+    let mut page = Vec::new();
+    for stored in &batches {
+        for (delta, record) in stored.batch.decompressed()?.to_records() {
+            let offset = RecordBatch::offset_at(stored.envelope.base_offset, delta);
+            if !unread.contains(&offset) {
+                continue;
+            }
+            let correction = Correction::from_record(&record).ok_or_else(|| {
+                Error::Uncorrectable(format!("the correction at offset {offset} is malformed"))
+            })?;
+            page.push((offset, correction));
+        }
+    }
+    unread.start = batches.last().map_or(unread.end, |last| last.envelope.end_offset());
+    Ok(page)
+}

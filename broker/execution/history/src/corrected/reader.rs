@@ -1,0 +1,370 @@
+//! Merges the log of a partition with its corrections.
+
+use std::sync::Arc;
+
+use logmill_log::StoredBatch;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
+use logmill_model::{
+    BatchBuilder, Envelope, Offset, PartitionId, RecordBatch, StartPosition, Timestamp, TopicName,
+};
+use logmill_state::database::{Database, Isolation};
+use logmill_wire::{CorrectedRead, CorrectedSnapshot};
+
+use super::{CorrectedRecord, CorrectionIndex, CorrectionIndexes, InsertionKey};
+use crate::{Error, StateError};
+
+/// A place in a corrected view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CorrectedPosition {
+    /// The first offset of the log that is still to come.
+    offset: Offset,
+    /// The lowest key of the added and moved records that are still to come.
+    insertion: InsertionKey,
+}
+
+impl CorrectedPosition {
+    /// The place before the records that are inserted before an offset.
+    fn before(offset: Offset) -> Self {
+        Self { offset, insertion: InsertionKey::first_before(offset) }
+    }
+}
+
+/// Reads a fixed part of a partition's corrected view. Clones are cheap.
+#[derive(Clone)]
+pub struct CorrectedReader {
+    db: Arc<Database>,
+    partition: PartitionId,
+    index: Arc<CorrectionIndex>,
+    snapshot: CorrectedSnapshot,
+    /// The offset after the last one of the log that is read.
+    log_end: Offset,
+    /// No record from this key on is inserted.
+    insertions_end: InsertionKey,
+}
+
+impl CorrectedReader {
+    /// Begins or resumes a read of a local partition of `topic`, and returns its first position.
+    ///
+    /// # Errors
+    /// [`StateError::CorrectionsPending`] while a repair writes corrections; [`Error::Uncorrectable`];
+    /// [`StateError::OffsetOutOfRange`].
+    pub async fn open(
+        db: &Arc<Database>,
+        indexes: &CorrectionIndexes,
+        (topic, partition): (&TopicName, PartitionId),
+        from: StartPosition,
+        read: CorrectedRead,
+    ) -> Result<(Self, CorrectedPosition), Error> {
+        let snapshot = match read.snapshot {
+            Some(snapshot) => snapshot,
+            None => take_snapshot(db, topic, partition, from).await?,
+        };
+        indexes.forget_removed(db);
+        let corrections_end = snapshot.corrections_end.min(db.corrections_end(partition));
+        let index = indexes.get(db, partition, corrections_end).await?;
+        if let Some((time, why)) = index.last_unplaceable
+            && time >= snapshot.since
+            && db.views.last_removed_ts(partition).is_none_or(|removed_ts| time > removed_ts)
+        {
+            return Err(Error::Uncorrectable(format!(
+                "{topic}/{} has a correction that cannot be applied, because {}; read it from {}, or apply {topic}.corrections yourself",
+                partition.index,
+                why.explanation(),
+                StartPosition::Time(time.plus_ms(1)),
+            )));
+        }
+
+        // A record that is inserted before `to` belongs to the read that starts there.
+        let end = snapshot.end.min(db.log.end_offset(partition));
+        let (log_end, insertions_end) = match read.to {
+            Some(to) if to <= end => (to, to),
+            _ => (end, end.next()),
+        };
+        let insertions_end = InsertionKey::first_before(insertions_end);
+        let reader =
+            Self { db: Arc::clone(db), partition, index, snapshot, log_end, insertions_end };
+        let position = match read.after {
+            Some(id) => reader.position_after(id).await?,
+            None => CorrectedPosition::before(snapshot.start),
+        };
+        Ok((reader, position))
+    }
+
+    /// What a client needs to resume the read.
+    pub fn snapshot(&self) -> CorrectedSnapshot {
+        self.snapshot
+    }
+
+    /// The position after the record with this ID.
+    ///
+    /// # Errors
+    /// If the index cannot be read.
+    pub async fn position_after(&self, id: Offset) -> Result<CorrectedPosition, Error> {
+        let index = Arc::clone(&self.index);
+        let corrected = blocking(move || index.get(id)).await?;
+        Ok(match corrected.and_then(|record| record.insertion()) {
+            Some(key) => CorrectedPosition { offset: key.before(), insertion: key.next() },
+            None => CorrectedPosition::before(Offset(id.0.saturating_add(1))),
+        })
+    }
+
+    /// Reads about `bytes_max` bytes. Returns the batches, which may be none, and the position after them, which is `None` at
+    /// the end.
+    ///
+    /// # Errors
+    /// [`StateError::OffsetOutOfRange`] if retention has overtaken the read; those of the log.
+    pub async fn read(
+        &self,
+        position: CorrectedPosition,
+        bytes_max: usize,
+    ) -> Result<(Vec<StoredBatch>, Option<CorrectedPosition>), Error> {
+        let db = &self.db;
+        let mut stored = Vec::new();
+        let mut _permit = None;
+        if position.offset < self.log_end {
+            let reading = db.read_limited(
+                &db.reads,
+                Isolation::Committed,
+                self.partition,
+                position.offset,
+                bytes_max,
+            );
+            let (batches, permit) = reading.await?;
+            (stored, _permit) = (batches, Some(permit));
+        }
+        let read_end = match stored.last() {
+            Some(last) => last.envelope.end_offset(),
+            // The offsets up to there were lost, and an operator has accepted that.
+            None => match db.log.after_accepted(self.partition, position.offset) {
+                after if after > position.offset => after,
+                _ => self.log_end,
+            },
+        };
+
+        let reader = self.clone();
+        blocking(move || {
+            let mut merge = Merge::new(&reader, position, bytes_max)?;
+            merge.run(&stored, read_end.min(reader.log_end))?;
+            Ok(merge.finish())
+        })
+        .await
+    }
+}
+
+/// Fixes the records of a new read.
+async fn take_snapshot(
+    db: &Database,
+    topic: &TopicName,
+    partition: PartitionId,
+    from: StartPosition,
+) -> Result<CorrectedSnapshot, Error> {
+    // Corrections that arrive during the check may be a part of a repair.
+    let corrections_end = db.corrections_end(partition);
+    db.require_delivered_corrections(topic, None).await?;
+    if db.corrections_end(partition) != corrections_end {
+        return Err(StateError::CorrectionsPending(topic.clone()).into());
+    }
+
+    let start = db.position(partition, from).await?;
+    let end = db.views.stable_end(partition).max(start);
+    let requested = match from {
+        StartPosition::Time(time) => time,
+        StartPosition::Ago(ms) => db.clock.now().minus_ms(ms),
+        StartPosition::Latest => db.clock.now(),
+        StartPosition::Earliest => Timestamp::ZERO,
+        StartPosition::Offset(offset) => time_of_predecessor(db, partition, offset).await?,
+    };
+    // An added record is removed with the records around it.
+    let retained = db.views.last_removed_ts(partition).unwrap_or_default();
+    Ok(CorrectedSnapshot { start, since: requested.max(retained), end, corrections_end })
+}
+
+/// A lower bound for the times of the records that are inserted before an offset; zero if no record precedes it.
+async fn time_of_predecessor(
+    db: &Database,
+    partition: PartitionId,
+    offset: Offset,
+) -> Result<Timestamp, Error> {
+    // A forwarded record arrives after its commit, and an added one has the time of its commit.
+    const FORWARDING_MS_MAX: u64 = 60_000;
+    if offset <= db.log.start_offset(partition) {
+        return Ok(Timestamp::ZERO);
+    }
+    let batches = db.read(partition, Offset(offset.0 - 1), 1).await?;
+    let previous = batches.first().filter(|first| first.envelope.base_offset < offset);
+    Ok(previous.map_or(Timestamp::ZERO, |it| it.envelope.append_ts.minus_ms(FORWARDING_MS_MAX)))
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|_| StateError::Panicked("a corrected read panicked"))?
+}
+
+/// One step of a read: merges some batches of the log with the corrections among them.
+struct Merge<'a> {
+    reader: &'a CorrectedReader,
+    position: CorrectedPosition,
+    /// The first added or moved record from `position` on, unless the read ends before it.
+    next_insertion: Option<(InsertionKey, CorrectedRecord)>,
+    merged: Vec<StoredBatch>,
+    /// The batch that is being filled, and the envelope of the stored one that its records are from.
+    open: Option<(Envelope, BatchBuilder)>,
+    /// The bytes that may still be added.
+    room: usize,
+}
+
+impl<'a> Merge<'a> {
+    fn new(
+        reader: &'a CorrectedReader,
+        position: CorrectedPosition,
+        bytes_max: usize,
+    ) -> Result<Self, Error> {
+        // Stopping within a stored batch means reading and decompressing it again, so any ordinary one fits.
+        let room = bytes_max.max(SHARED_BATCH_BYTES_MAX);
+        let mut merge =
+            Self { reader, position, next_insertion: None, merged: Vec::new(), open: None, room };
+        merge.find_next_insertion()?;
+        Ok(merge)
+    }
+
+    fn find_next_insertion(&mut self) -> Result<(), Error> {
+        let next = self.reader.index.first_insertion_from(self.position.insertion)?;
+        self.next_insertion = next.filter(|(key, _)| *key < self.reader.insertions_end);
+        Ok(())
+    }
+
+    /// Merges the batches, which have all records of the log before `read_end`.
+    fn run(&mut self, batches: &[StoredBatch], read_end: Offset) -> Result<(), Error> {
+        for stored in batches.iter().filter(|stored| stored.envelope.base_offset < read_end) {
+            if !self.add_batch(stored)? {
+                return Ok(());
+            }
+        }
+        if self.add_insertions_before(read_end)? {
+            self.position.offset = self.position.offset.max(read_end);
+        }
+        Ok(())
+    }
+
+    /// Adds a stored batch with its corrections. Returns false if there is no room for all of it.
+    fn add_batch(&mut self, stored: &StoredBatch) -> Result<bool, Error> {
+        let envelope = stored.envelope;
+        let wanted = self.position.offset.max(envelope.base_offset)
+            ..self.reader.log_end.min(envelope.end_offset());
+        if !self.add_insertions_before(wanted.start)? {
+            return Ok(false);
+        }
+
+        let index = &self.reader.index;
+        let mut corrected = index.in_range(wanted.clone());
+        let mut next_corrected = corrected.next().transpose()?;
+        let is_whole = wanted == (envelope.base_offset..envelope.end_offset());
+        if is_whole && next_corrected.is_none() && self.next_insertion_offset() >= wanted.end {
+            if envelope.records > 0 {
+                self.push(stored.clone());
+            }
+            self.position.offset = wanted.end;
+            return Ok(true);
+        }
+
+        let base = envelope.base_offset;
+        let records =
+            stored.batch.decompressed().map_err(|error| StateError::Unreadable { base, error })?;
+        for record in &records {
+            let offset = RecordBatch::offset_at(base, record.offset_delta);
+            if !wanted.contains(&offset) {
+                continue;
+            }
+            if self.room == 0
+                || (self.next_insertion_offset() <= offset
+                    && !self.add_insertions_before(offset)?)
+            {
+                return Ok(false);
+            }
+            while next_corrected.as_ref().is_some_and(|next| next.id < offset) {
+                next_corrected = corrected.next().transpose()?;
+            }
+            match next_corrected.as_ref().filter(|next| next.id == offset) {
+                None => self.builder(&envelope, record.encoded().len()).copy(&record),
+                Some(moved) if moved.insertion().is_some() => {}
+                Some(correction) => {
+                    if let Some(content) = correction.content() {
+                        let bytes = BatchBuilder::encoded_bytes(&content);
+                        self.builder(&envelope, bytes).copy_to(&content, record.offset_delta);
+                    }
+                }
+            }
+            self.position.offset = offset.next();
+        }
+        self.close_batch();
+        self.position.offset = self.position.offset.max(wanted.end);
+        Ok(true)
+    }
+
+    /// The offset before which the next record is inserted.
+    #[inline]
+    fn next_insertion_offset(&self) -> Offset {
+        self.next_insertion.as_ref().map_or(Offset(u64::MAX), |(key, _)| key.before())
+    }
+
+    /// Adds the records that are inserted before an offset or earlier. Returns false if there is no room for more.
+    fn add_insertions_before(&mut self, offset: Offset) -> Result<bool, Error> {
+        while self.room > 0
+            && let Some((key, record)) =
+                self.next_insertion.take_if(|(key, _)| key.before() <= offset)
+        {
+            if record.time >= self.reader.snapshot.since
+                && let Some(content) = record.content()
+            {
+                self.close_batch();
+                let bytes = BatchBuilder::encoded_bytes(&content);
+                self.builder(&record.envelope(), bytes).copy_to(&content, 0);
+                self.close_batch();
+            }
+            self.position.insertion = key.next();
+            self.find_next_insertion()?;
+        }
+        Ok(self.room > 0)
+    }
+
+    /// The batch to which a record of this size is added.
+    #[inline]
+    fn builder(&mut self, envelope: &Envelope, bytes: usize) -> &mut BatchBuilder {
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|(_, open)| open.encoded_len() + bytes > SHARED_BATCH_BYTES_MAX)
+        {
+            self.close_batch();
+        }
+        self.room = self.room.saturating_sub(bytes);
+        let (_, builder) = self.open.get_or_insert_with(|| (*envelope, BatchBuilder::default()));
+        builder
+    }
+
+    fn close_batch(&mut self) {
+        if let Some((envelope, builder)) = self.open.take() {
+            let batch = builder.seal();
+            let partition = self.reader.partition;
+            self.merged.push(StoredBatch {
+                partition,
+                envelope: envelope.for_batch(&batch),
+                batch,
+            });
+        }
+    }
+
+    fn push(&mut self, stored: StoredBatch) {
+        self.room = self.room.saturating_sub(stored.batch.bytes().len());
+        self.merged.push(stored);
+    }
+
+    fn finish(mut self) -> (Vec<StoredBatch>, Option<CorrectedPosition>) {
+        self.close_batch();
+        let is_at_end =
+            self.position.offset >= self.reader.log_end && self.next_insertion.is_none();
+        (self.merged, (!is_at_end).then_some(self.position))
+    }
+}

@@ -1,0 +1,247 @@
+//! Finds the offset at which an output would have been appended, if its cause had written it.
+//!
+//! Each batch carries the number of the commit that wrote it, also in a shard to which it was forwarded, and a shard's batches
+//! arrive in the order of its commits. So **an added output follows the batches of all earlier commits of its shard, and
+//! precedes those of all later ones**. That keeps the order of each lane's outputs. The batches of other shards between the two
+//! have no order relative to it, and are divided by their append time.
+
+use std::collections::HashMap;
+
+use logmill_model::{
+    Csn, Offset, PartitionId, StartPosition, Timestamp, TopicName, Unplaceable, serialize_as_array,
+};
+use logmill_state::database::Database;
+use logmill_state::internal::RecordWrite;
+use parking_lot::Mutex;
+
+use super::history::HistoryReader;
+use super::job::Job;
+use super::output_changes::Placement;
+use super::outputs::{DestinationReader, WrittenBy, end_of_outputs};
+use super::place::EffectPlace;
+use super::{Result, rejected};
+use crate::spill::SpillMap;
+
+/// The batches that this shard has written to the output partitions of one repair. Its lanes share this, so each partition is
+/// read once, and only if an output is added to it.
+#[derive(Default)]
+pub(super) struct Destinations(HashMap<PartitionId, Destination>);
+
+struct Destination {
+    reader: DestinationReader,
+    /// By commit and offset.
+    batches: SpillMap<OwnBatch>,
+    last: Option<OwnBatch>,
+}
+
+/// A batch that a commit of this shard has written.
+#[derive(Debug, Clone, Copy)]
+struct OwnBatch {
+    csn: Csn,
+    base: Offset,
+    end: Offset,
+    /// The end of this shard's previous batch; zero if that precedes the replay.
+    previous_end: Offset,
+}
+
+serialize_as_array!(OwnBatch [csn, base, end, previous_end]);
+
+/// The offsets between the batches that a shard has written before a commit, and those that it has written since.
+struct Gap {
+    start: Offset,
+    end: Offset,
+}
+
+impl Destination {
+    fn new(db: &Database) -> Self {
+        Self { reader: DestinationReader::default(), batches: SpillMap::new(db), last: None }
+    }
+
+    /// Indexes all batches of the commits up to `csn`. Returns the partition's end if it has no batch of a later commit.
+    fn read_through(
+        &mut self,
+        job: &Job,
+        partition: PartitionId,
+        csn: Csn,
+    ) -> Result<Option<Offset>> {
+        let has_later = |last: Option<OwnBatch>| last.is_some_and(|last| last.csn > csn);
+        if has_later(self.last) {
+            return Ok(None);
+        }
+        let end = job.wait(end_of_outputs(&job.db, partition, csn))?;
+        while !has_later(self.last) || self.reader.has_read_ahead() {
+            job.check()?;
+            let Some((written_by, envelope, _)) =
+                self.reader.next_batch(job, partition, Csn(u64::MAX), end)?
+            else {
+                break;
+            };
+            if let WrittenBy::Commit(csn) = written_by {
+                let previous_end = self.last.map_or(Offset::ZERO, |last| last.end);
+                let batch = OwnBatch {
+                    csn,
+                    base: envelope.base_offset,
+                    end: envelope.end_offset(),
+                    previous_end,
+                };
+                self.batches.insert(&[csn.0, batch.base.0], &batch)?;
+                self.last = Some(batch);
+            }
+        }
+        self.reader.shrink();
+        Ok((!has_later(self.last)).then_some(end))
+    }
+
+    fn gap_before(&mut self, job: &Job, partition: PartitionId, csn: Csn) -> Result<Gap> {
+        let end = self.read_through(job, partition, csn)?;
+        Ok(match self.batches.first_from(&[csn.0])? {
+            Some(next) => Gap { start: next.previous_end, end: next.base },
+            None => {
+                let start = self.last.map_or(Offset::ZERO, |last| last.end);
+                Gap { start, end: end.unwrap_or(start).max(start) }
+            }
+        })
+    }
+
+    /// The offset after the first `count` records that an indexed commit has written; `None` if it has written none.
+    fn after_records(
+        &self,
+        csn: Csn,
+        count: impl FnOnce() -> Result<u64>,
+    ) -> Result<Option<Offset>> {
+        let Some(mut batch) = self.batches.first_from(&[csn.0])?.filter(|first| first.csn == csn)
+        else {
+            return Ok(None);
+        };
+        let mut count = count()?;
+        while count > batch.base.distance_to(batch.end) {
+            count -= batch.base.distance_to(batch.end);
+            match self.batches.first_from(&[csn.0, batch.end.0])?.filter(|next| next.csn == csn) {
+                Some(next) => batch = next,
+                None => return Ok(Some(batch.end)),
+            }
+        }
+        Ok(Some(Offset(batch.base.0 + count)))
+    }
+}
+
+/// Counts the records that the attempts of one commit have written. It keeps the commit that was used last.
+#[derive(Default)]
+pub(super) struct WrittenCounts {
+    /// The offset of the commit in `_decisions`.
+    commit: Option<Offset>,
+    /// For each partition, the attempts that have written to it, each with the number of records up to and including its own.
+    totals: HashMap<PartitionId, Vec<(usize, u64)>>,
+}
+
+impl WrittenCounts {
+    /// The number of records that the first `attempts` of a commit have written to a partition.
+    fn get(
+        &mut self,
+        job: &Job,
+        (commit, attempts): (Offset, usize),
+        partition: PartitionId,
+    ) -> Result<u64> {
+        if self.commit != Some(commit) {
+            self.load(job, commit)?;
+        }
+        let totals = self.totals.get(&partition).map_or(&[][..], Vec::as_slice);
+        let earlier = &totals[..totals.partition_point(|(attempt, _)| *attempt < attempts)];
+        Ok(earlier.last().map_or(0, |(_, total)| *total))
+    }
+
+    fn load(&mut self, job: &Job, offset: Offset) -> Result<()> {
+        self.commit = None;
+        self.totals.clear();
+        let commit = HistoryReader::new(job, offset, Offset::ZERO).next_commit(None, |_| true)?;
+        let decisions = commit.ok_or_else(|| rejected("a replayed commit is missing"))?.decisions;
+        for (index, attempt) in decisions.attempts().enumerate() {
+            for (written, count) in attempt.outputs {
+                let totals = self.totals.entry(decisions.written[*written as usize]).or_default();
+                let before = totals.last().map_or(0, |(_, total)| *total);
+                totals.push((index, before + u64::from(*count)));
+            }
+        }
+        self.commit = Some(offset);
+        Ok(())
+    }
+}
+
+/// Places the outputs of one record or timer.
+pub(super) struct CausePlacement<'a> {
+    pub(super) job: &'a Job,
+    pub(super) destinations: &'a Mutex<Destinations>,
+    pub(super) counts: &'a mut WrittenCounts,
+    /// Where the cause takes effect.
+    pub(super) place: EffectPlace,
+    /// Chooses the partition of an output without a key. As in a lane, it is the offset of the cause.
+    pub(super) partition_seed: u64,
+}
+
+impl Placement for CausePlacement<'_> {
+    fn partition_of(&self, write: &RecordWrite) -> u32 {
+        partition_of(&self.job.db, &write.topic, write.record.key.as_deref(), self.partition_seed)
+    }
+
+    fn first_offset(&mut self, topic: &TopicName, partition: u32) -> Result<Offset> {
+        let Self { job, place: EffectPlace { lane, log }, .. } = *self;
+        let Some(id) = job.db.views.catalog().topic(topic).map(|topic| topic.id) else {
+            return Err(rejected(format!("its output topic {topic} was deleted")));
+        };
+        let partition = PartitionId::new(id, partition);
+
+        let mut destinations = self.destinations.lock();
+        let destination =
+            destinations.0.entry(partition).or_insert_with(|| Destination::new(&job.db));
+        let end = destination.gap_before(job, partition, log.before)?.end;
+        if let Some(attempts) = log.within
+            && let Some(offset) = destination
+                .after_records(log.before, || self.counts.get(job, attempts, partition))?
+        {
+            return Ok(offset);
+        }
+        let start = destination.gap_before(job, partition, log.after.next())?.start.min(end);
+        drop(destinations);
+
+        if start == end {
+            return Ok(start);
+        }
+        Ok(job.wait(offset_at(&job.db, topic, partition, lane.time))?.clamp(start, end))
+    }
+
+    fn why_unplaceable(&self, topic: &TopicName, needs_place: bool) -> Option<Unplaceable> {
+        let catalog = self.job.db.views.catalog();
+        let topic = catalog.topic(topic)?;
+        if topic.policy.dedupe_window_ms.is_some() {
+            return Some(Unplaceable::Deduplicated);
+        }
+        let has_grown_since =
+            topic.grown_ts.is_some_and(|grown_ts| grown_ts > self.place.lane.time);
+        (needs_place && has_grown_since).then_some(Unplaceable::Repartitioned)
+    }
+}
+
+/// The partition of a topic that a lane writes a record with this key to. `seed` chooses it for a record without a key.
+pub(super) fn partition_of(db: &Database, topic: &TopicName, key: Option<&[u8]>, seed: u64) -> u32 {
+    let catalog = db.views.catalog();
+    let Some(topic) = catalog.topic(topic) else { return 0 };
+    let keyless = || u32::try_from(seed % u64::from(topic.partitions.max(1))).unwrap_or_default();
+    topic.partition_for(key).unwrap_or_else(keyless)
+}
+
+/// The first offset that was appended at a time or later, in a partition of any shard.
+async fn offset_at(
+    db: &Database,
+    topic: &TopicName,
+    partition: PartitionId,
+    time: Timestamp,
+) -> Result<Offset> {
+    let at = StartPosition::Time(time);
+    match db.views.catalog().forwarded_to(partition) {
+        Some(shard) => {
+            let offsets = db.peers.offsets(shard, topic.clone(), vec![partition.index], at).await?;
+            Ok(offsets.into_iter().max().unwrap_or_default())
+        }
+        None => Ok(db.log.offset_at(partition, time).await?),
+    }
+}

@@ -1,0 +1,188 @@
+//! Gets the responses to the safe HTTP calls that a replayed version makes, and that its lane did not.
+//!
+//! These are the only requests that a repair sends, and only with `--refetch`. They get today's answers. Each response is logged
+//! in `_repairs` at once, so that a repair which starts over does not send the call again. A committed repair keeps those that
+//! it has used among its amendments, from which all later replays answer the same calls.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
+
+use logmill_model::{CallResponse, DeploymentId, HttpOutput, Offset, Timer};
+use logmill_runtime::lanes::deployment_store::DeploymentStore;
+use logmill_runtime::lanes::status::SharedStatus;
+use logmill_runtime::lanes::stream::fingerprint;
+use logmill_state::database::Database;
+use logmill_state::internal::{CallHistory, REPAIR_PAGE, RecordPosition, StoredCall};
+use logmill_state::seed::key_hash;
+use logmill_wasm::CancelFlag;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::amendments::RepairEntry;
+use super::job::{Job, POLL_INTERVAL};
+use super::pages::{Pages, read_page};
+use super::{Result, rejected};
+use crate::StateError;
+use crate::limits::{REPAIR_RESPONSE_AGE_MS_MAX, REPAIR_STOPPED_CALL_WAIT};
+use crate::spill::{SpillMap, key_of};
+
+/// After this time without a response, the replay shows which call it waits for.
+const SLOW_CALL: Duration = Duration::from_secs(2);
+
+/// Identifies a call in all replays: hashes of its record or timer, of its name, and of its request.
+pub(super) type CallKey = [u64; 3];
+
+/// A safe call that has no known response.
+pub(super) struct UnansweredCall {
+    pub(super) key: CallKey,
+    pub(super) record: RecordPosition,
+    /// The record's history, which awaits the call.
+    pub(super) history: CallHistory,
+    pub(super) request: HttpOutput,
+}
+
+/// The responses that repairs have fetched. All lanes of a replayed version share this.
+pub(super) struct Responses {
+    db: Arc<Database>,
+    runtime: Handle,
+    store: Arc<DeploymentStore>,
+    deployment: DeploymentId,
+    stop: CancelFlag,
+    are_lanes_stopped: Arc<AtomicBool>,
+    /// Shows why the replay waits.
+    status: SharedStatus,
+    /// Whether the replay may send calls.
+    pub(super) may_send: bool,
+    /// Each response, and whether later replays will find it. Otherwise its first use adds it to `unlogged`.
+    known: Mutex<SpillMap<(CallResponse, bool)>>,
+    /// The [`RepairEntry`]s of the responses that this repair has used, until it logs them.
+    pub(super) unlogged: Mutex<Pages>,
+    used: AtomicU64,
+}
+
+/// The key of a call of a timer, or else of the record at this position.
+pub(super) fn call_key(
+    timer: Option<&Timer>,
+    record: RecordPosition,
+    call: &StoredCall,
+) -> CallKey {
+    let hash = |bytes: &[u8]| key_hash(Some(bytes), Offset::ZERO);
+    let cause = match timer {
+        Some(timer) => fingerprint(timer),
+        None => hash(key_of(record).map(u64::to_be_bytes).as_flattened()),
+    };
+    [cause, hash(call.name.as_bytes()), call.digest.hash()]
+}
+
+impl Responses {
+    pub(super) fn new(job: &Job, may_send: bool) -> Self {
+        Self {
+            db: Arc::clone(&job.db),
+            runtime: job.runtime.clone(),
+            store: Arc::clone(&job.store),
+            deployment: job.record.deployment,
+            stop: job.stop.clone(),
+            are_lanes_stopped: Arc::clone(&job.are_lanes_stopped),
+            status: job.status.clone(),
+            may_send,
+            known: Mutex::new(SpillMap::new(&job.db)),
+            unlogged: Mutex::new(Pages::new(&job.db)),
+            used: AtomicU64::new(0),
+        }
+    }
+
+    /// Adds the recent responses of repairs that were interrupted or not confirmed. Call this before [`add_committed`](Self::add_committed).
+    pub(super) fn load_uncommitted(&self, job: &Job) -> Result<()> {
+        let since = job.db.clock.now().minus_ms(REPAIR_RESPONSE_AGE_MS_MAX);
+        for mut page in job.wait(job.db.calls_pages_since(self.deployment, since))? {
+            for entry in read_page(job, &mut page)? {
+                if let RepairEntry::Response(key, response) = entry {
+                    self.known.lock().insert(&key, &(*response, false))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a response that later replays find by themselves: a committed repair has used it, or a lane has recorded it.
+    pub(super) fn add_committed(&self, key: CallKey, response: CallResponse) -> Result<()> {
+        self.known.lock().insert(&key, &(response, true))
+    }
+
+    /// The number of responses that the replay has used, and that no committed repair has.
+    pub(super) fn used_count(&self) -> u64 {
+        self.used.load(Relaxed)
+    }
+
+    /// The response to a call, if a repair has fetched it.
+    pub(super) fn get(&self, key: CallKey) -> Result<Option<CallResponse>> {
+        let Some((response, is_kept)) = self.known.lock().get(&key)? else { return Ok(None) };
+        if !is_kept {
+            self.keep(key, &response)?;
+        }
+        Ok(Some(response))
+    }
+
+    fn keep(&self, key: CallKey, response: &CallResponse) -> Result<()> {
+        self.known.lock().insert(&key, &(response.clone(), true))?;
+        self.used.fetch_add(1, Relaxed);
+        self.unlogged.lock().push(&RepairEntry::Response(key, Box::new(response.clone())))
+    }
+
+    /// Sends a call within the deployment's limits and with its retries, and logs the response.
+    ///
+    /// # Errors
+    /// A rejection if the call gets no response. The module must not see that, since it would replace a result by a failure.
+    pub(super) fn fetch(&self, call: &UnansweredCall) -> Result<CallResponse> {
+        let line = call.request.line_without_query();
+        let failed = |why: &str| {
+            rejected(format!(
+                "the call {line} has failed: {why}; the repair has changed nothing, and repeating it sends only the remaining calls"
+            ))
+        };
+        let Some(sending) = self.store.send_safe_call(call.record, &call.history, &call.request)
+        else {
+            return Err(failed("the deployment is not running"));
+        };
+
+        let began = Instant::now();
+        let mut sending = pin!(sending);
+        let mut is_reported = false;
+        let result = loop {
+            if self.stop.is_canceled() {
+                return Err(StateError::ShuttingDown.into());
+            }
+            if self.are_lanes_stopped.load(Relaxed) && began.elapsed() > REPAIR_STOPPED_CALL_WAIT {
+                return Err(failed("it had no response in time, and the lanes had to be resumed"));
+            }
+            if !is_reported && began.elapsed() > SLOW_CALL {
+                is_reported = true;
+                self.status.report(Some(
+                    format!("the call {line} is slow or failing, and is being retried").into(),
+                ));
+            }
+            if let Ok(result) =
+                self.runtime.block_on(async { timeout(POLL_INTERVAL, &mut sending).await })
+            {
+                break result?;
+            }
+        };
+        if is_reported {
+            self.status.report(None);
+        }
+        let response = result.map_err(|failure| match failure.status {
+            Some(status) => failed(&format!("the receiver responded with {status}")),
+            None => failed(&failure.reason),
+        })?;
+
+        let page =
+            REPAIR_PAGE.encode(&[RepairEntry::Response(call.key, Box::new(response.clone()))]);
+        self.runtime.block_on(self.db.write_calls_page(self.deployment, &page))?;
+        self.keep(call.key, &response)?;
+        Ok(response)
+    }
+}

@@ -1,0 +1,196 @@
+//! What a repair concludes about the corrections of its sources: which of them it misses, and what its cursors note afterward.
+
+use logmill_model::{Correction, Offset, PartitionId, Timestamp};
+use logmill_state::internal::{CorrectionsProgress, RecordPosition};
+use logmill_wire::RepairSummary;
+
+use crate::Error;
+use crate::replay::analysis::Analysis;
+use crate::replay::history::HistoryReader;
+use crate::replay::inputs::{CorrectedInput, corrected_sources, from_option};
+use crate::replay::job::Job;
+use crate::replay::{Result, rejected};
+
+/// The time from which a repair replays the lane that reads a partition; `None` if it replays none.
+fn replayed_since(job: &Job, source: PartitionId) -> Option<Timestamp> {
+    let mut lanes = job.record.order.lanes.iter();
+    let lane = lanes.find(|lane| lane.inputs.iter().any(|input| input.source == source));
+    lane.and_then(|lane| lane.begins_at)
+}
+
+/// Rejects a repair whose range has corrections that it cannot apply.
+pub(super) fn check(job: &Job, analysis: &Analysis) -> Result<()> {
+    for (source, input) in analysis.inputs.iter() {
+        let topic = job.db.views.catalog().display_topic(source.topic);
+        let Some(start) = replayed_since(job, source) else { continue };
+        if let Some((time, why)) = input.unapplied.last_unplaceable
+            && time >= start
+        {
+            return Err(rejected(format!(
+                "{topic} has a correction that cannot be applied, because {}; to go without the corrections up to that one, run `logmill replay {} {} --apply --accept skipped-corrections`",
+                why.explanation(),
+                job.record.name,
+                from_option(time.plus_ms(1)),
+            )));
+        }
+
+        let CorrectionsProgress { is_start_of_reset, start_ts, .. } = input.progress;
+        if is_start_of_reset && start < start_ts && has_insertion_before_reset(input, start)? {
+            let why = format!(
+                "a reset has made it read {topic} again, and records that were added to that topic cannot be inserted into both passes"
+            );
+            return Err(Error::StartTooEarly { why, earliest: start_ts });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects the repair of a later stage if an added record belongs to the time of an earlier version. The range has no attempt of
+/// that version, so nothing shows that the active one would decide the same.
+pub(super) fn check_no_addition_precedes_version(job: &Job, analysis: &Analysis) -> Result<()> {
+    let active = &job.record.version;
+    let catalog = job.db.views.catalog();
+    let Some((_, first)) = catalog.stored_versions(&job.record.name).next() else { return Ok(()) };
+    for (_, input) in analysis.inputs.iter() {
+        for insertion in input.index.insertions() {
+            let (_, record) = insertion?;
+            let is_new =
+                Correction::is_added_id(record.id) && record.corrected_at >= input.progress.applied;
+            if is_new && (first.created_ts..active.version.created_ts).contains(&record.time) {
+                let why =
+                    "an added record belongs to the time before its active version was deployed";
+                return Err(needs_repair_by_name(job, why));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The rejection of a later stage whose repair would apply its active version to the past.
+pub(super) fn needs_repair_by_name(job: &Job, why: &str) -> Error {
+    let start = job.record.order.lanes.iter().filter_map(|lane| lane.begins_at).min();
+    rejected(format!(
+        "{why}; to apply that version to the past too, run `logmill replay {} {} --apply`",
+        job.record.name,
+        from_option(start.unwrap_or_default()),
+    ))
+}
+
+/// Whether a repair from the time `start` would insert a record of a source before the last reset of its cursor.
+fn has_insertion_before_reset(input: &CorrectedInput, start: Timestamp) -> Result<bool> {
+    for insertion in input.index.insertions() {
+        let (key, record) = insertion?;
+        let is_read = record.time >= start || key.before() >= input.progress.start;
+        if is_read && record.time < input.progress.start_ts {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Adds to a summary what the repair leaves of the corrections and late records of its sources.
+pub(super) fn summarize(job: &Job, analysis: &Analysis, summary: &mut RepairSummary) {
+    for (source, input) in analysis.inputs.iter() {
+        if let Some(since) = input.unapplied.since
+            && replayed_since(job, source).is_none_or(|start| since < start)
+        {
+            summary.start_for_corrections =
+                Some(summary.start_for_corrections.map_or(since, |it| it.min(since)));
+        }
+    }
+
+    // Another repair has corrected a source meanwhile, or this one has an end.
+    for (source, _) in corrected_sources(&job.db, job.record.deployment) {
+        let read_end = analysis.inputs.of(source).map_or(Offset::ZERO, |input| input.end);
+        if read_end < job.db.corrections_end(source) {
+            summary
+                .corrected_sources
+                .extend(job.db.views.catalog().topic_name(source.topic).cloned());
+        }
+    }
+
+    let late = analysis.lanes.values().filter_map(|lane| lane.late.before_start);
+    summary.remaining.late_before_start = late.map(|(count, _)| count).sum();
+    summary.remaining.behind_wrong_watermark =
+        analysis.lanes.values().map(|lane| lane.late.behind_wrong_watermark).sum();
+}
+
+/// The latest start from which a repair would admit all late records of its range. `None` if that is before the history.
+pub(super) fn start_for_late(job: &Job, analysis: &Analysis) -> Result<Option<Timestamp>> {
+    let Some(decisions) = PartitionId::decisions_of(job.record.deployment) else { return Ok(None) };
+    let mut start = Timestamp(u64::MAX);
+    for (source, lane) in &analysis.lanes {
+        let Some((_, event_ts)) = lane.late.before_start else { continue };
+        let mut history = HistoryReader::new(job, job.db.log.start_offset(decisions), Offset::ZERO);
+        let mut last_in_time = None;
+        while let Some(commit) = history.next_commit(Some(*source), |_| true)? {
+            job.check()?;
+            if commit.decisions.history_ts != lane.late.history_ts {
+                continue;
+            }
+            if commit.decisions.stream.is_none_or(|stream| stream.start.watermark > event_ts) {
+                break;
+            }
+            last_in_time = Some(commit.append_ts);
+        }
+        let Some(time) = last_in_time else { return Ok(None) };
+        start = start.min(time);
+    }
+    Ok((start < Timestamp(u64::MAX)).then_some(start))
+}
+
+/// The parked records of a source whose next attempt would get content that a correction has superseded.
+pub(super) fn parked_uncorrected(
+    job: &Job,
+    source: PartitionId,
+    input: &CorrectedInput,
+) -> Result<Vec<RecordPosition>> {
+    let mut found = Vec::new();
+    let Some(cursor) = job.db.views.cursor(job.lane(source)) else { return Ok(found) };
+    for (offset, parked) in cursor.parked_records.range(..) {
+        // A redrive reads the dead letter, to which an earlier repair has applied its corrections.
+        if let Some(corrected) = input.index.get(offset)?
+            && (parked.is_in_source() || corrected.corrected_at >= input.progress.applied)
+        {
+            found.push(RecordPosition { partition: source, offset });
+        }
+    }
+    Ok(found)
+}
+
+/// The progress of each source whose cursor must change once the repair is applied.
+pub(super) fn new_progress(
+    job: &Job,
+    analysis: &Analysis,
+    summary: &RepairSummary,
+) -> Vec<(PartitionId, CorrectionsProgress)> {
+    if !job.record.order.is_open_ended {
+        return Vec::new();
+    }
+    let is_incomplete = !summary.incomplete_reasons(job.record.name.as_str()).is_empty();
+    let left = summary.remaining;
+    let has_withheld = left.withheld_additions + left.unmoved_records + left.awaiting_retry > 0;
+    let mut changed = Vec::new();
+    for (source, CorrectedInput { progress, end, .. }) in analysis.inputs.iter() {
+        let start = replayed_since(job, source);
+        // What an earlier repair has left before this one's start remains, unless the user has accepted to skip it.
+        let left_earlier = progress.incomplete_since.filter(|since| {
+            start.is_none_or(|start| *since < start) && summary.start_for_corrections.is_none()
+        });
+        let after = CorrectionsProgress {
+            applied: *end,
+            // Zero would stand for corrections that retention has removed.
+            lacks_since: if has_withheld {
+                start.map(|start| start.max(Timestamp(1)))
+            } else {
+                None
+            },
+            incomplete_since: left_earlier.or(if is_incomplete { start } else { None }),
+            ..*progress
+        };
+        if after != *progress {
+            changed.push((source, after));
+        }
+    }
+    changed
+}
