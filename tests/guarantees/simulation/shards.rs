@@ -22,6 +22,7 @@ mod events;
 pub(crate) mod growth;
 mod ledger;
 mod model;
+mod pipeline;
 pub(crate) mod processed;
 mod queue_settings;
 mod repair;

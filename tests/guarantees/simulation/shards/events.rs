@@ -20,6 +20,13 @@ impl Events {
         *self.0.get_mut(event).unwrap() += 1;
     }
 
+    /// Like [`count`](Self::count), for an event that only some of the scenarios which share this code require.
+    pub(super) fn count_if_required(&mut self, event: &str) {
+        if let Some(count) = self.0.get_mut(event) {
+            *count += 1;
+        }
+    }
+
     fn is_covered(&self) -> bool {
         self.0.values().all(|count| *count > 0)
     }
