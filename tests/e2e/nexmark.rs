@@ -1,5 +1,6 @@
 //! `examples/nexmark`: every query equals its SQL in DuckDB, also after crashes and retries.
 
+mod pipelines;
 mod repair;
 
 use std::fs::{self, File};
