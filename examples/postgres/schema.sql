@@ -12,9 +12,14 @@ CREATE TABLE outbox (
 -- The sink's rows. Nothing here would reject a duplicate.
 CREATE TABLE events (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    topic text NOT NULL,
+    partition integer NOT NULL,
+    -- The record's offset, or the ID that a repair has given it. Its corrections name it by this.
+    record_id bigint NOT NULL,
     key text,
     payload jsonb
 );
+CREATE INDEX ON events (topic, partition, record_id);
 
 -- How far each program has got in each partition.
 CREATE TABLE logmill_offsets (

@@ -122,3 +122,35 @@ def test_each_event_is_stored_once(system: System) -> None:
         count += 3000
         system.until(lambda: query("SELECT 1"))
     assert_stored(system, count)
+
+
+@pytest.mark.skipif("SCRIPTED_MODULE" not in os.environ, reason="needs tests/guests/stream")
+def test_the_table_has_the_corrected_view(system: System) -> None:
+    def logmill(*arguments: str) -> None:
+        subprocess.run([os.environ.get("LOGMILL", "logmill"), *arguments], check=True)
+
+    def repair(*flags: str) -> None:
+        logmill("module", "deploy", "m", os.environ["SCRIPTED_MODULE"], *flags)
+        logmill("replay", "m", "--from", "earliest", "--apply", "--yes")
+
+    def has_rows(*numbers: int) -> bool:
+        return query("SELECT payload FROM events ORDER BY 1") == [[number] for number in numbers]
+
+    # The module outputs its key and the word after `say`, which makes a JSON array. It runs the
+    # `old` steps unless it is fixed, and then the `new` ones.
+    deploy = ["module", "deploy", "m", os.environ["SCRIPTED_MODULE"], "--world", "consumer"]
+    logmill(*deploy, "--on", "scripts", "--out", "events")
+    for script in ["say 1]", "old say 2]", "new say 3]", "old say 4]; new say 5]"]:
+        logmill("produce", "scripts", script, "--key", "[")
+    system.until(lambda: has_rows(1, 2, 4))
+    repair("--config", "fixed=1")
+    system.until(lambda: has_rows(1, 3, 5))
+
+    # A new sink gets the records and the corrections of two repairs at the same time.
+    system.kill("sink")
+    repair("--remove-config", "fixed")
+    repair("--config", "fixed=1")
+    query("TRUNCATE events, logmill_offsets")
+    applied = "SELECT next_offset FROM logmill_offsets WHERE topic = 'events.corrections'"
+    system.until(lambda: query(applied) == [9])
+    assert has_rows(1, 3, 5)

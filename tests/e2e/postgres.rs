@@ -1,6 +1,6 @@
 //! `examples/postgres`, whose own test kills each process.
 
-use logmill_tests::{CommandResult, example, require_python};
+use logmill_tests::{CommandResult, example, guest, require_python};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -12,5 +12,6 @@ async fn an_outbox_reaches_a_table_exactly_once() {
     pytest.args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"]).kill_on_drop(true);
     pytest.current_dir(example("postgres")).env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1");
     pytest.env("LOGMILL", PROGRAM.path()).env("XDG_RUNTIME_DIR", "/dev/null");
+    pytest.env("SCRIPTED_MODULE", guest("stream").await);
     CommandResult::run(&mut pytest, b"").await.ok();
 }
