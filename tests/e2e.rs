@@ -42,6 +42,7 @@ mod e2e {
     mod identity;
     mod impaired;
     mod installed;
+    mod invoices;
     mod isolation;
     mod kafka;
     mod kafka_protocol;

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use crate::PROGRAM;
 
 /// Each example, with a part of its results.
-const EXAMPLES: [(&str, &str); 16] = [
+const EXAMPLES: [(&str, &str); 17] = [
     ("patterns/fan-out", "eu."),
     ("patterns/work-queue", "thumbnail of p-4"),
     ("patterns/transactional-outbox", "lamp"),
@@ -25,6 +25,7 @@ const EXAMPLES: [(&str, &str); 16] = [
     ("llm-enrichment", "\"label\":\"documentation\""),
     ("order-saga", "paid"),
     ("payments", "charged o-1"),
+    ("invoices", "tax for bob 2026-03-02 2000"),
     ("nexmark", "\"price\""),
     ("clients", "hello, Ada"),
     ("kafka-clients", "have read 48 records"),

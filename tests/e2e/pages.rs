@@ -45,14 +45,17 @@ fn readme() {
     run_page("README.md");
 }
 
-/// Follows the Rust tabs, and then the guide that continues the tutorial.
+/// Follows the Rust tabs.
 #[test]
-#[ignore = "needs python3"]
 fn tutorial() {
+    run_page("broker/docs/tutorial.md");
+}
+
+#[test]
+#[ignore = "long; needs python3"]
+fn long_running_repairing_a_pipeline() {
     require("python3");
-    let paths = ["broker/docs/tutorial.md", "broker/docs/guides/repair.md"];
-    let markdown = paths.map(|path| fs::read_to_string(repository().join(path)).unwrap()).concat();
-    run(&markdown, DEADLINE).unwrap_or_else(|failure| panic!("{paths:?}:{failure}"));
+    run_in_clone("broker/docs/guides/repair.md", &["examples/invoices"]);
 }
 
 /// Follows the Python tabs.
@@ -61,13 +64,18 @@ fn tutorial() {
 fn long_running_payments_tutorial() {
     require_python("logmill_client");
     require("curl");
-    let path = "broker/docs/tutorial-payments.md";
-    let markdown = &fs::read_to_string(repository().join(path)).unwrap();
+    run_in_clone(
+        "broker/docs/tutorial-payments.md",
+        &["examples/payments", "examples/payments/python"],
+    );
+}
 
-    // The page starts in a clone. It edits the example, so that is a copy, without installed tools.
+/// Runs a page that starts in a clone of the repository. It may edit these directories, so they are copies, without installed tools.
+fn run_in_clone(path: &str, directories: &[&str]) {
+    let markdown = &fs::read_to_string(repository().join(path)).unwrap();
     let root = tempfile::tempdir().unwrap();
     let clone = root.path().join("user");
-    for dir in ["examples/payments", "examples/payments/python"] {
+    for dir in directories {
         fs::create_dir_all(clone.join(dir)).unwrap();
         let files = fs::read_dir(repository().join(dir)).unwrap().map(Result::unwrap);
         for file in files.filter(|file| file.path().is_file()) {
