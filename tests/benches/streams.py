@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures restarts with large module state, timers and repairs.
 
-    python3 tests/benches/streams.py target/release/logmill [state|history|timers|repair|swap]...
+    python3 tests/benches/streams.py target/release/logmill [state|history|timers|repair|swap|pipeline]...
 
 Needs Linux and a Rust toolchain. Runs the guest `tests/guests/stream` in one lane, and prints a table.
 
@@ -9,13 +9,14 @@ LOGMILL_BENCH_KEYS sets the keys (10,000,000) and LOGMILL_BENCH_UPDATES the rand
 LOGMILL_BENCH_TIMERS sets the timers that stay pending (1,000,000), while LOGMILL_BENCH_RATE more (10,000) are due in
 each of LOGMILL_BENCH_SECONDS (20); LOGMILL_BENCH_LEAD is the seconds allowed for setting them (1 for each 40,000, and 5).
 LOGMILL_BENCH_RECORDS sets the records of `repair` (500,000), and LOGMILL_BENCH_DIFFERING the keys that `swap` changes (1,000,000).
-LOGMILL_BENCH_DIR sets the place for data (5 GB).
+LOGMILL_BENCH_PIPELINE_RECORDS sets the records of `pipeline` (10,000,000). LOGMILL_BENCH_DIR sets the place for data (10 GB).
 """
 
 import contextlib
 import json
 import pathlib
 import random
+import resource
 import shutil
 import subprocess
 import sys
@@ -33,6 +34,7 @@ SECONDS = setting("SECONDS", 20)
 LEAD_S = setting("LEAD", (TIMERS + RATE * SECONDS) // 40_000 + 5)
 RECORDS = setting("RECORDS", 500_000)
 DIFFERING = setting("DIFFERING", 1_000_000)
+PIPELINE_RECORDS = setting("PIPELINE_RECORDS", 10_000_000)
 TRICKLE_S = 0.01
 REPAIR = ("replay", "s", "--from", "earliest", "--apply", "--yes")
 
@@ -215,8 +217,93 @@ def swap(program):
         row(f"repair, {DIFFERING:,} keys differ: longest gap in processing", f"{gap_ms:,} ms")
 
 
+def pipeline_scripts():
+    """Yields the records of three stages: one changes the key, one stores it and changes it again, and one has windows.
+
+    The first stage fails on 0.5 % of them, and gives another 0.5 % a wrong value.
+    """
+    indexes, start_ms = random.Random(0), now_ms() - PIPELINE_RECORDS
+    keys = [key(index) for index in range(1000)]
+    for number in range(PIPELINE_RECORDS):
+        first, second, third = indexes.choices(keys, k=3)
+        fault = {0: "old fail 1; ", 100: f"old forward {second} forward {first} window 10000; "}.get(number % 200, "")
+        script = f"{fault}forward {second} set last {number}; forward {third} window 10000"
+        yield record(first, script, start_ms + number)
+
+
+def measure_read(setup, broker, topic, *flags):
+    """Reads a topic with the CLI. Returns the CPU seconds of the broker, and those of both processes."""
+
+    def children_cpu_s():
+        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return usage.ru_utime + usage.ru_stime
+
+    # A new process has no index of the corrections yet.
+    broker.kill()
+    broker.start()
+    with setup.measure(PIPELINE_RECORDS, broker.process) as sample:
+        before = children_cpu_s()
+        with broker.spawn("consume", topic, *flags, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as reader:
+            verify("exit status of the reader", reader.wait(), 0)
+        client_s = children_cpu_s() - before
+    return sample.cpu_s, sample.cpu_s + client_s
+
+
+def pipeline(program):
+    module, setup = component(program), Setup(program)
+    stages = ("first", "second", "third")
+    with setup.serve() as broker:
+
+        def deploy(prefix, *flags):
+            source, event_time = "in", "create-time"
+            for name in (prefix + stage for stage in stages):
+                settings = ("--on", source, "--out", name, "--event-time", event_time, "--max-attempts", 1)
+                with broker.cached_code(module):
+                    broker.run("module", "deploy", name, module, "--paused", *settings, *flags)
+                source, event_time = name, "upstream"
+
+        def process(prefix):
+            def is_finished():
+                broker.process.settle(seconds_max=3)
+                described = (broker.run("module", "describe", prefix + stage)[0] for stage in stages)
+                return not any(lane["lag"] for stage in described for lane in stage["lanes"])
+
+            for stage in stages:
+                broker.run("module", "resume", prefix + stage)
+            until("the pipeline", is_finished)
+
+        def measure(work):
+            broker.kill()
+            broker.start()
+            with setup.measure(PIPELINE_RECORDS, broker.process) as sample:
+                work()
+            return sample
+
+        def windows(topic, *flags):
+            return sorted(found["value"] for found in broker.run("consume", topic, *flags))
+
+        deploy("correct-", "--config", "fixed=1")
+        deploy("")
+        broker.produce(pipeline_scripts())
+        live = measure(lambda: process("correct-"))
+        process("")
+        broker.run("module", "deploy", "first", module, "--config", "fixed=1")
+        repaired = measure(lambda: broker.run("replay", "first", *REPAIR[2:]))
+        verify("corrected windows", windows("third", "--corrected"), windows("correct-third"))
+        verify("state", *(broker.run("module", "state", name, "ls") for name in ("second", "correct-second")))
+
+        ratio = f"{repaired.cpu_s / live.cpu_s:.2f} ({repaired.cpu_s:.1f} s ÷ {live.cpu_s:.1f} s)"
+        row("repair of three stages: CPU time ÷ live", ratio)
+        row("repair of three stages: peak memory", f"{repaired.peak_bytes >> 20:,} MiB (live: {live.peak_bytes >> 20:,} MiB)")
+        for _ in range(3):
+            plain, corrected = (measure_read(setup, broker, "first", *flags) for flags in ((), ("--corrected",)))
+            for who, plain_s, corrected_s in zip(("the broker", "the broker and the reader"), plain, corrected):
+                ratio = f"{corrected_s / plain_s:.2f} ({corrected_s:.2f} s ÷ {plain_s:.2f} s)"
+                row(f"corrected read ÷ plain read: CPU time of {who}", ratio)
+
+
 def main():
-    benches = {"state": state, "history": history, "timers": timers, "repair": repair, "swap": swap}
+    benches = {"state": state, "history": history, "timers": timers, "repair": repair, "swap": swap, "pipeline": pipeline}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(benches):
         sys.exit(__doc__)
     print("| | measured |\n|---|---:|")
