@@ -2,7 +2,7 @@
 //!
 //! The log is never rewritten, so a repair writes [corrections](logmill_model::Correction) to the same partition of
 //! `TOPIC.corrections`. They come in the order of the repairs, not of the records, and a later one may supersede an earlier
-//! one. So they are first gathered in an [index](CorrectionIndex), which has the latest correction of each record, and the
+//! one. So they are first gathered in an index, which has the latest correction of each record, and the
 //! order of the records that were added or moved. Two kinds of readers use that index:
 //!
 //! - A [`CorrectedReader`] merges it with the log, for clients.

@@ -411,7 +411,7 @@ async fn a_deployment_without_lanes_shows_no_counts() {
     assert!(page.contains(r#"data-as="records">–<"#), "{page}");
 }
 
-const PAGES: [&str; 24] = [
+const PAGES: [&str; 25] = [
     "/",
     "/topology",
     "/topology?focus=triage&steps=1",
