@@ -79,7 +79,7 @@ pub(crate) struct Args {
     /// Maximum number of records per second
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// Handle each late record where it would have been on time [default: only those that the version's --grace covers]
+    /// Handle each late record where it would have been on time [default: only those that the version's grace period covers]
     #[arg(long)]
     admit_late: bool,
     /// Repair the deployment with the result, and then its later stages

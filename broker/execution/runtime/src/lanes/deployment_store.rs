@@ -6,17 +6,16 @@ pub mod swap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use logmill_model::{DeploymentId, PartitionId};
+use futures_util::future::BoxFuture;
+use logmill_model::{CallResult, DeploymentId, HttpOutput, PartitionId, Timestamp};
 use logmill_state::database::Database;
+use logmill_state::internal::{CallHistory, CallPart, RecordPosition};
 use logmill_state::store::{DeploymentState, LaneState};
 
 use crate::Error;
 use crate::calls::pending::{OutgoingCall, PendingCalls};
 use crate::lanes::claims::Claims;
-use crate::outbox::calls::CallSender;
 use crate::requests::tries::RequestTries;
-use logmill_model::{CallResult, HttpOutput, Timestamp};
-use logmill_state::internal::{CallHistory, CallPart, RecordPosition};
 use swap::Swaps;
 
 /// The module state and the claims of a deployment.
@@ -29,11 +28,15 @@ pub struct DeploymentStore {
     pub request_tries: Arc<RequestTries>,
     /// The HTTP calls that the deployment's records wait for.
     pub calls: Arc<PendingCalls>,
-    /// A copy of the sender that was last started for those calls.
+    /// Uses the sender that was last started for those calls.
     #[debug(skip)]
-    pub(crate) call_sender: parking_lot::Mutex<Option<CallSender>>,
+    pub(crate) call_sender: parking_lot::Mutex<Option<SendAlone>>,
     claims: OnceLock<Arc<Claims>>,
 }
+
+/// Sends a call that no lane waits for, and returns its result.
+pub(crate) type SendAlone =
+    Arc<dyn Fn(OutgoingCall) -> BoxFuture<'static, CallResult> + Send + Sync>;
 
 impl DeploymentStore {
     /// Creates an empty store, to be filled by [`recover`](Self::recover).
@@ -62,14 +65,14 @@ impl DeploymentStore {
         history: &CallHistory,
         request: &HttpOutput,
     ) -> Option<impl Future<Output = Result<CallResult, Error>> + use<>> {
-        let sender = self.call_sender.lock().clone()?;
+        let send_alone = self.call_sender.lock().clone()?;
         let state = LaneState::in_memory();
         let call = OutgoingCall::new(record.partition, &state, record, history, Timestamp::ZERO)?;
         let chunks = CallPart::Request(&call.name).chunks(record, request);
         let stored = state.restore(chunks.map(|(key, chunk)| (key.into(), Some(chunk))));
         Some(async move {
             stored?;
-            Ok(sender.send_alone(call).await)
+            Ok(send_alone(call).await)
         })
     }
 

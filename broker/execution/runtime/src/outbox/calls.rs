@@ -28,6 +28,7 @@ use super::request_key::RequestKeys;
 use super::{HttpClient, HttpError, HttpResponse, Outbox, WAIT_MAX};
 use crate::StateError;
 use crate::calls::pending::{Choice, NextTry, OutgoingCall, PendingCalls, TakenCall, TryInFlight};
+use crate::lanes::deployment_store::SendAlone;
 use crate::lanes::status::SharedStatus;
 use crate::limits::{CALL_RETRY_AFTER_MS_MAX, LANE_RETRY_WAIT, SENDER_KIB_MAX};
 
@@ -82,13 +83,17 @@ impl CallSender {
         join_all(self.requests.gates().map(|gate| self.serve(gate))).await;
     }
 
-    /// Sends a call that no lane waits for, and returns its result. It shares this sender's limits, even if that has stopped.
-    pub(crate) async fn send_alone(&self, call: OutgoingCall) -> CallResult {
+    /// Returns a function that sends calls for which no lane waits. It shares this sender's limits, even if that has stopped.
+    pub(crate) fn to_send_alone(&self) -> SendAlone {
+        let sender = self.clone();
+        Arc::new(move |call| Box::pin(sender.clone().send_alone(call)))
+    }
+
+    async fn send_alone(self, call: OutgoingCall) -> CallResult {
         let calls = Arc::<PendingCalls>::default();
         let (inbox, record, ticket) = (calls.inbox(call.lane), call.record, call.ticket);
         calls.replace(record, Some(call));
-        let sender =
-            Self { calls: Arc::clone(&calls), status: SharedStatus::default(), ..self.clone() };
+        let sender = Self { calls: Arc::clone(&calls), status: SharedStatus::default(), ..self };
 
         let result = async {
             loop {

@@ -279,7 +279,7 @@ impl<'a> Launcher<'a> {
         let retries = CallRetries { max_tries: *max_attempts, backoff: backoff.clone() };
         let status = self.lanes.calls_status.clone();
         let Some(sender) = sender.for_calls(calls, retries, status) else { return };
-        *store.call_sender.lock() = Some(sender.clone());
+        *store.call_sender.lock() = Some(sender.to_send_alone());
         let sending = self.stop.clone().run_until_cancelled_owned(async move {
             loader.wait().await;
             Arc::new(sender).run().await;

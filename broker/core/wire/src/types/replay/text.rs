@@ -83,7 +83,7 @@ impl ReplayDescription {
             ("dead letters that stay open, although they no longer fail", standing),
             ("outputs that move to another place", counts.outputs_moved),
             (
-                "corrections without a place, which --corrected and later stages reject",
+                "corrections without a place, which corrected reads and later stages reject",
                 counts.unplaced_corrections,
             ),
             ("late records that are admitted", counts.late_admitted),

@@ -1,3 +1,5 @@
+//! The corrections that a repair derives from the old and the new outputs of a record.
+
 use super::*;
 
 /// Places all outputs in partition 0, where the cause would have begun to write at offset 100.
