@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 
 BENCHES = pathlib.Path(__file__).resolve().parent
 REPOSITORY = BENCHES.parents[1]
@@ -118,8 +119,14 @@ class Process(subprocess.Popen):
         return time.clock_gettime_ns(~self.pid << 3 | 2) / 1e9
 
     def peak_bytes(self):
+        return self._memory_bytes("VmHWM")
+
+    def resident_bytes(self):
+        return self._memory_bytes("VmRSS")
+
+    def _memory_bytes(self, field):
         status = pathlib.Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.partition("VmHWM:")[2].split()[0]) * 1024
+        return int(status.partition(f"{field}:")[2].split()[0]) * 1024
 
     def settle(self, seconds_max=20):
         """Waits until it is quiet. Unlike a request, this costs it nothing."""
@@ -160,6 +167,10 @@ class Sample:
     rate: float | None = None
     # What every other system must also get for this workload.
     results: object = None
+    # The percentiles of each kind of latency, as in `latencies_ms["ack"]["p99"]`.
+    latencies_ms: dict | None = None
+    # By how much the log has grown.
+    stored_bytes: int | None = None
 
     def subtract(self, startup):
         self.cpu_s -= startup.cpu_s
@@ -228,11 +239,34 @@ class Setup:
             finally:
                 broker.kill()
 
-    def build(self, source):
-        """Returns the cached component of a file in `languages`, or of a directory of Rust sources.
+    def build(self, source, appended=""):
+        """Returns the cached component of a file in `languages`, or of a directory of Rust sources. `appended` is added to the file."""
+        with self._new_project(source, appended) as (language, new):
+            files = sorted(file for file in new.rglob("*") if file.is_file())
+            digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+        component = CACHE / f"{language}-{digest:.16}.wasm"
+        if not component.exists():
+            with self.project(source, appended) as project:
+                note(f"building {source}")
+                copy_once(run(self.client or self.program, "module", "build", project)[0]["path"], component)
+        return component
 
-        The project comes from `logmill module new`, so it has the SDK of the binary.
-        """
+    @contextlib.contextmanager
+    def project(self, source, appended=""):
+        """Yields the directory of a project with this source. The builds of a language share it, so that its tools are installed once."""
+        with self._new_project(source, appended) as (language, new):
+            project = CACHE / language
+            project.mkdir(parents=True, exist_ok=True)
+            with project.with_suffix(".lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                for part in ("src", "vendor"):
+                    shutil.rmtree(project / part, ignore_errors=True)
+                shutil.copytree(new, project, copy_function=shutil.copy, dirs_exist_ok=True)
+                yield project
+
+    @contextlib.contextmanager
+    def _new_project(self, source, appended):
+        """Yields the language and a temporary project. That comes from `logmill module new`, so it has the SDK of the binary."""
         path = BENCHES / "languages" / source
         language = "rust" if path.is_dir() else source.partition("/")[0]
         lang, sdk, entry = TEMPLATES[language]
@@ -243,7 +277,7 @@ class Setup:
             if path.is_dir():
                 shutil.copytree(path, new / "src", dirs_exist_ok=True)
             else:
-                shutil.copy(path, new / entry)
+                (new / entry).write_text(path.read_text() + appended)
             if self.checkout:
                 ignore = shutil.ignore_patterns(".*", "__pycache__", "node_modules", "target", "dist", "test", "tests", "*.md")
                 for part in ("wit", sdk):
@@ -251,23 +285,7 @@ class Setup:
             if language == "rust":
                 manifest = new / "Cargo.toml"
                 manifest.write_text(re.sub("logmill-module = .*", RUST_DEPENDENCIES, manifest.read_text()))
-            files = sorted(file for file in new.rglob("*") if file.is_file())
-            digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
-            component = CACHE / f"{language}-{digest:.16}.wasm"
-            if component.exists():
-                return component
-            # The builds of a language share a project, so that its tools are installed once.
-            project = CACHE / language
-            project.mkdir(parents=True, exist_ok=True)
-            with project.with_suffix(".lock").open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                if not component.exists():
-                    note(f"building {source}")
-                    for part in ("src", "vendor"):
-                        shutil.rmtree(project / part, ignore_errors=True)
-                    shutil.copytree(new, project, copy_function=shutil.copy, dirs_exist_ok=True)
-                    copy_once(run(self.client or self.program, "module", "build", project)[0]["path"], component)
-        return component
+            yield language, new
 
 
 def copy_once(source, target):
@@ -308,17 +326,22 @@ class Broker:
     @contextlib.contextmanager
     def cached_code(self, component):
         """Lets the block deploy a component without compiling it again, which takes long and leaves memory behind."""
-        pattern = f"{hashlib.sha256(pathlib.Path(component).read_bytes()).hexdigest()}-*.code"
-        for file in CACHE.glob(pattern):
+        content = pathlib.Path(component).read_bytes()
+        # Components that differ only in their last section, which has an interpreter's program, share their code.
+        shared = content.rpartition(b"\x0elogmill:source")[0][:-8] or content
+        saved = CACHE / f"code-{hashlib.sha256(shared).hexdigest():.16}"
+        for file in saved.glob("*.code"):
             copy_once(file, self.data / "cache" / file.name)
+        before = set((self.data / "cache").glob("*.code"))
         yield
-        for file in (self.data / "cache").glob(pattern):
-            copy_once(file, CACHE / file.name)
+        for file in set((self.data / "cache").glob("*.code")) - before:
+            if not file.is_symlink():
+                copy_once(file, saved / file.name)
 
-    def deploy(self, component, *flags, on=("in",)):
-        """Deploys `s` with one lane."""
+    def deploy(self, component, *flags, on=("in",), partitions=1):
+        """Deploys `s`, with a lane for each partition."""
         for topic in on:
-            self.run("topic", "create", topic, "--partitions", 1)
+            self.run("topic", "create", topic, "--partitions", partitions)
         with self.cached_code(component):
             self.run("module", "deploy", "s", component, "--on", *on, "--out", "out", *flags)
 
@@ -353,6 +376,12 @@ class Broker:
             return is_read and found["counts"]["outputs"] >= outputs
 
         until("the module", is_finished)
+
+    def metric(self, name):
+        """The value of a metric without labels."""
+        headers = {"Authorization": f"Bearer {self.connection['token']}"}
+        with urllib.request.urlopen(urllib.request.Request(f"http://{self.connection['http']}/metrics", None, headers)) as response:
+            return float(re.search(rf"^{name}\S* (\S+)$", response.read().decode(), re.MULTILINE)[1])
 
     def end(self, topic="out"):
         return self.run("topic", "describe", topic)[0]["partitions"][0]["end"]

@@ -23,12 +23,18 @@ from functools import partial
 import brokers
 import chart
 from harness import Missing, Setup, note, row, verify
-from workloads import modules, nexmark, payments, produce
+from workloads import live, modules, nexmark, payments, produce
 
 
 def for_each_load(prefix, workload, **arguments):
     return {f"{prefix}-{name}": partial(workload, load=load, **arguments) for name, load in produce.LOADS.items()}
 
+
+# Payments per second.
+LIVE_RATES = (100, 1000, 5000)
+REPLAY_PARTITIONS = (1, 16, 64)
+# The ways in which the rival's worker can read, and their names in a title.
+RIVALS = {"group": "Redis + worker in a group", "position": "Redis + worker with its own position"}
 
 # A workload is a generator that takes a `Setup`, and yields a verified `Sample` for each round.
 WORKLOADS = {
@@ -45,6 +51,16 @@ WORKLOADS = {
     **for_each_load("xadd", produce.acknowledged, peer=brokers.Redis(), listener="redis"),
     **for_each_load("amqp", produce.acknowledged, peer=brokers.RabbitMq(), listener="amqp"),
     "idle": modules.idle,
+    **{f"live-{rate}": partial(live.logmill, rate=rate) for rate in LIVE_RATES},
+    "live-rust": partial(live.logmill, rate=1000, language="rust"),
+    **{f"lanes-{count}": partial(live.logmill, rate=3000, partitions=count) for count in (1, 64)},
+    **{f"backlog-{count}": partial(live.backlog, partitions=count) for count in (1, 8)},
+    **{f"replay-{count}": partial(live.replay, partitions=count, is_live=True) for count in REPLAY_PARTITIONS},
+    **{f"replay-batched-{count}": partial(live.replay, partitions=count, is_live=False) for count in REPLAY_PARTITIONS},
+    "looping": partial(live.neighbor, is_looping=True),
+    "not-looping": partial(live.neighbor, is_looping=False),
+    **{f"restart-{count}": partial(live.restart, modules=count) for count in (1, 10)},
+    "edit": live.edit,
     **{task: partial(payments.logmill, task=task) for task in payments.TASKS},
     **{query: partial(nexmark.logmill, query=query) for query in nexmark.FLINK_QUERIES},
 }
@@ -54,6 +70,7 @@ ON_REQUEST = {"q7"}
 PEERS = {
     "cpython": modules.cpython,
     "node": modules.node,
+    **{f"rival-{mode}-{rate}": partial(live.rival, rate=rate, mode=mode) for mode in RIVALS for rate in LIVE_RATES},
     **for_each_load("redis", produce.acknowledged, peer=brokers.Redis()),
     **for_each_load("rabbitmq", produce.acknowledged, peer=brokers.RabbitMq()),
     **{f"quix-{task}": partial(payments.quix, task=task) for task in payments.TASKS},
@@ -66,11 +83,13 @@ PEERS = {
 MEASURED, BASELINE, PEER = "measured", "baseline", "peer"
 # The sections of the README's chart.
 MODULES, BROKER = "Modules: events per CPU second", "Broker: records per second, each synced before its ack"
+LIVE = "Live payments through a Python ledger, from 50 clients"
 # One client and many, each with and without pipelining.
 CHARTED_LOADS = ("single", "many", "small", "large-many")
 # The targets for the rate of a workload, divided by its peer's rate.
 RATE_TARGETS = {
     "quic-single": "≥ 0.85",
+    "quic-many": "≥ 0.6",
     "xadd-small": "≥ 0.8",
     "xadd-small-many": "≥ 0.8",
     "xadd-large": "≥ 1",
@@ -93,6 +112,19 @@ def rate(sample):
 
 def megabytes(sample):
     return sample.peak_bytes and sample.peak_bytes / 1e6
+
+
+def seconds(sample):
+    return 1 / sample.rate
+
+
+def stored_bytes(sample):
+    return sample.stored_bytes and sample.stored_bytes / sample.count
+
+
+def latency(kind, percentile):
+    """Returns the metric for a percentile of the milliseconds from a payment to its `ack` or its `balance`."""
+    return lambda sample: sample.latencies_ms and sample.latencies_ms[kind][percentile]
 
 
 @dataclasses.dataclass
@@ -124,10 +156,25 @@ def flink_rows(query, task):
     rows = []
     for backend, name in nexmark.FLINK_BACKENDS.items():
         title = f"Nexmark {query}: events per CPU second ÷ {name}"
-        # The target is for equal capabilities: only with RocksDB may Flink's state exceed its memory.
-        target = "≥ 3" if backend == "rocksdb" else ""
+        # Only with RocksDB may Flink's state exceed its memory, as Logmill's may.
+        target = "≥ 3" if backend == "rocksdb" else "≥ 1.25" if query in ("q5", "q11") else ""
         bar = None if query in ON_REQUEST else (MODULES, name, f"Rust, {task} ({query})")
         rows.append(Row(query, title, efficiency, f"flink-{backend}-{query}", target, bar))
+    return rows
+
+
+def live_rows(rate):
+    """Compares the Python ledger with each rival, at a number of payments per second."""
+    rows = []
+    for mode, name in RIVALS.items():
+        sides = partial(Row, f"live-{rate}", divisor=f"rival-{mode}-{rate}")
+        title = f"{rate:,} payments per second ÷ {name}"
+        if rate == min(LIVE_RATES):
+            rows.append(sides(f"{title}: log bytes", stored_bytes, target="≤ 1.2"))
+            continue
+        bar = (LIVE, "Redis + worker") if mode == "group" else None
+        rows.append(sides(f"{title}: CPU", cost, target="≤ 1", bar=bar and (*bar, f"CPU time at {rate:,}/s")))
+        rows.append(sides(f"{title}: p99", latency("balance", "p99"), target="≤ 1.2", bar=bar and (*bar, f"p99 at {rate:,}/s")))
     return rows
 
 
@@ -175,6 +222,20 @@ GROUPS = [
         for task in payments.TASKS
     ],
     *(broker_rows(name, load) for name, load in produce.LOADS.items()),
+    *(live_rows(rate) for rate in LIVE_RATES),
+    [Row("live-rust", "The Rust ledger at 1,000 payments per second: µs per payment", cost, None)],
+    [Row("lanes-64", "Python at 3,000 payments per second: p99 on 64 partitions ÷ 1", latency("balance", "p99"), "lanes-1", "≤ 2")],
+    [Row("backlog-8", "Python backlog: rate on 8 partitions ÷ 1", rate, "backlog-1", "≥ 1.6")],
+    *(
+        [Row(f"replay-{count}", f"Replay of live ÷ batched history, on {count} partitions", cost, f"replay-batched-{count}", "≤ 4")]
+        for count in REPLAY_PARTITIONS
+    ),
+    [Row("looping", "Ack p99 next to a module that loops on 8 partitions ÷ without", latency("ack", "p99"), "not-looping", "≤ 2")],
+    [
+        Row("restart-10", "Ten Python modules ÷ one: memory", megabytes, "restart-1", "≤ 2"),
+        Row("restart-10", "The same: time from a restart to all outputs", seconds, "restart-1", "≤ 3"),
+    ],
+    [Row("edit", "Build and deploy of an edited Python module: time ÷ baseline", seconds, BASELINE, "≤ 0.2")],
     [Row("idle", "1,000 idle stream modules: % of a core", lambda sample: 100 / efficiency(sample), None, "≤ 1")],
 ]
 
@@ -248,7 +309,11 @@ class Results:
             # Flink's rounds share a JVM, whose peak grows with each job. So the lowest round is the fairest.
             ours, theirs = (min(map(megabytes, self.samples[side])) for side in of.sides(MEASURED))
             memory = f"{ours:,.0f} / {theirs:,.0f} MB"
-        return chart.Bar(section, peer, task, self.values(of, MEASURED), memory)
+        ratios = self.values(of, MEASURED)
+        if section == LIVE:
+            # These rows are costs, but a bar to the right means that Logmill is better.
+            ratios = [1 / ratio for ratio in ratios]
+        return chart.Bar(section, peer, task, ratios, memory)
 
     def cell(self, of, binary):
         sides = of.sides(binary)
@@ -269,6 +334,19 @@ class Results:
         for side, samples in self.samples.items():
             if side not in self.problems:
                 row(*side, *(summary([metric(sample) for sample in samples]) for metric in (cost, rate, megabytes)))
+        self.print_latencies()
+
+    def print_latencies(self):
+        live_sides = {side: samples for side, samples in self.samples.items() if samples[0].latencies_ms}
+        if not live_sides:
+            return
+        columns = {f"{kind} {name}, ms": latency(kind, name) for kind in ("ack", "balance") for name in ("p50", "p99", "p999")}
+        columns["log bytes per payment"] = stored_bytes
+        print()
+        row("workload", "", *columns)
+        print("|---|---|" + "---:|" * len(columns))
+        for side, samples in live_sides.items():
+            row(*side, *(summary([metric(sample) for sample in samples]) for metric in columns.values()))
 
 
 def options():

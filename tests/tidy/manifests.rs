@@ -166,8 +166,8 @@ const EDGES: [(&str, &[&str]); 28] = [
 ];
 
 /// These may depend on any package.
-const TEST_PACKAGES: [&str; 4] =
-    ["logmill-tests", "logmill-guarantees", "logmill-benches", "logmill-fuzz"];
+const TEST_PACKAGES: [&str; 5] =
+    ["logmill-tests", "logmill-guarantees", "logmill-benches", "logmill-load", "logmill-fuzz"];
 
 /// Additional dependencies of tests: fakes and test data from other packages.
 const TEST_EDGES: [(&str, &str); 5] = [
