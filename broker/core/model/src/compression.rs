@@ -79,11 +79,13 @@ pub enum Compression {
 }
 
 impl Compression {
-    pub(crate) fn code(self) -> u8 {
+    /// Its number in stored and sent bytes.
+    pub fn code(self) -> u8 {
         self as u8
     }
 
-    pub(crate) fn from_code(code: u8) -> Option<Self> {
+    /// The compression with this [code](Self::code), if there is one.
+    pub fn from_code(code: u8) -> Option<Self> {
         [Self::None, Self::Lz4, Self::Zstd].get(usize::from(code)).copied()
     }
 

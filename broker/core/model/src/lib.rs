@@ -65,6 +65,7 @@ mod stream;
 mod text;
 mod topic;
 mod transaction;
+pub mod varint;
 mod webhook;
 
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};

@@ -19,7 +19,8 @@ pub enum TransactionRole {
 }
 
 impl TransactionRole {
-    pub(crate) fn from_code(code: u8) -> Option<Self> {
+    /// The role whose discriminant is `code`, if there is one.
+    pub fn from_code(code: u8) -> Option<Self> {
         [Self::Records, Self::Copies, Self::Commit, Self::Abort]
             .into_iter()
             .find(|role| *role as u8 == code)

@@ -8,14 +8,12 @@ mod layout;
 mod mark;
 mod version;
 
-use logmill_model::ENVELOPE_BYTES;
-
-pub(crate) use coverage::Coverage;
+pub(crate) use coverage::{COVERAGE_BYTES, Coverage};
 pub(crate) use entry::{
-    ALIGNMENT, BatchError, DecodedHead, ENTRY_HEADER_BYTES, EntryError, EntryHeader, Head, Kind,
-    MAGIC, Row, SealReason, Table,
+    ALIGNMENT, BatchError, DecodedHead, ENTRY_HEADER_BYTES, EntryBody, EntryError, EntryHeader,
+    EntryStamp, Head, Kind, MAGIC, ROW_BYTES_MAX, ROW_BYTES_MIN, Row, SealReason,
 };
-pub use entry::{entry_bytes, fuzzing};
+pub use entry::{entry_bytes_max, fuzzing};
 pub(crate) use file_header::{
     DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, FileKind, Salt, StartIdentity, random_bytes,
 };
@@ -28,6 +26,3 @@ pub(crate) use layout::{array_at, u32_at, u64_at};
 pub(crate) use mark::{Newest, mark};
 pub(crate) use version::SHARDS_FILE;
 pub use version::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, require_json_format};
-
-/// The size of a row of the table of appends.
-pub(crate) const ROW_BYTES: usize = 16 + ENVELOPE_BYTES;

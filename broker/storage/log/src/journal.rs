@@ -57,7 +57,7 @@ impl LogWriter for Journal {
         assert_eq!(csn, self.last_csn.next(), "entries are numbered without gaps");
         assert!(appends.len() <= limits::APPENDS_MAX, "an entry has too many appends");
         let pending = Pending::new(csn, time, appends, done);
-        assert!(pending.table.entry_bytes().0 <= limits::COMMIT_BYTES_MAX, "an entry is too large");
+        assert!(pending.body.entry_bytes() <= limits::COMMIT_BYTES_MAX, "an entry is too large");
         self.last_csn = csn;
         self.queue.push(pending).map_err(|pending| {
             drop(pending);

@@ -57,7 +57,9 @@ pub use damage::scrubber::Scrubber;
 pub use error::{Error, Stopped};
 #[doc(hidden)]
 pub use format::fuzzing;
-pub use format::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, entry_bytes, require_json_format};
+pub use format::{
+    CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, entry_bytes_max, require_json_format,
+};
 pub use journal::preallocate::OnDiskLevel;
 pub use objects::{MemoryObjects, ObjectFiles, Objects};
 pub use offload::offload;

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use logmill_log::faulty::FaultyStorage;
-use logmill_log::{Cost, Error, Finding, JournalLog, Log as _};
-use logmill_model::{Offset, PartitionId, RecordBatch, TopicId};
+use logmill_log::{Cost, Error, Finding, JournalLog, Log as _, StoredBatch};
+use logmill_model::{Offset, PartitionId, RecordBatch};
 
 use crate::cleaning;
 use crate::cleaning::cuts::prepared;
@@ -138,19 +138,15 @@ fn hit(file: &[u8], at: usize) -> Vec<(PartitionId, Range<Offset>)> {
     let Some((begin, _)) = entries_of(file).0.into_iter().rfind(|(begin, _)| *begin <= at) else {
         return Vec::new();
     };
-    let u32_at = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().unwrap());
-    let u64_at = |at: usize| u64::from_le_bytes(file[at..at + 8].try_into().unwrap());
-    if at >= begin + u32_at(begin + 16) as usize {
+    let length = u32::from_le_bytes(file[begin + 16..begin + 20].try_into().unwrap()) as usize;
+    if at >= begin + length {
         return Vec::new();
     }
-    let rows = (0..u32_at(begin + 20) as usize).map(|row| begin + 64 + row * 80);
-    let range = |row: usize| {
-        let id = PartitionId::new(TopicId(u64_at(row)), u32_at(row + 8));
-        let base = u64_at(row + 16);
-        let last_delta = u32_at(row + 16 + 44);
-        (id, Offset(base)..Offset(base + u64::from(last_delta) + 1))
+    let batches = logmill_log::fuzzing::decode_entry(&file[begin..begin + length]).unwrap();
+    let range = |batch: StoredBatch| {
+        (batch.partition, batch.envelope.base_offset..batch.envelope.end_offset())
     };
-    rows.map(range).collect()
+    batches.into_iter().map(range).collect()
 }
 
 impl Flip {

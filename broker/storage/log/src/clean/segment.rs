@@ -13,9 +13,9 @@ use super::Throttle;
 use crate::error::IoContext as _;
 use crate::files::{EntryLocation, IndexBuilder, Seal};
 use crate::format::{
-    ALIGNMENT, Coverage, ENTRY_HEADER_BYTES, EntryHeader, FileHeader, FileKind, Kind, Newest,
-    ROW_BYTES, Row, SEGMENT_FOLDER, Salt, SealReason, SegmentName, StartIdentity, entry_bytes,
-    mark,
+    COVERAGE_BYTES, Coverage, ENTRY_HEADER_BYTES, EntryBody, EntryHeader, EntryStamp, FileHeader,
+    FileKind, Kind, Newest, ROW_BYTES_MAX, SEGMENT_FOLDER, Salt, SealReason, SegmentName,
+    StartIdentity, mark,
 };
 use crate::journal::preallocate::spare;
 use crate::storage::{Storage, StorageFile, SyncSite};
@@ -28,8 +28,9 @@ const HEADERS_BYTES: u64 = 16 * 1024;
 /// The bytes between two syncs: other syncs wait while these are written.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
-const _: () = assert!(BLOCK_BYTES + ROW_BYTES + limits::BATCH_BYTES_MAX < limits::COMMIT_BYTES_MAX);
-const _: () = assert!(BLOCK_BYTES / ROW_BYTES < limits::APPENDS_MAX);
+const _: () =
+    assert!(BLOCK_BYTES + ROW_BYTES_MAX + limits::BATCH_BYTES_MAX < limits::COMMIT_BYTES_MAX);
+const _: () = assert!(BLOCK_BYTES / ROW_BYTES_MAX < limits::APPENDS_MAX);
 
 /// The source of a segment, and the broker run that writes it.
 #[derive(Debug, Clone, Copy)]
@@ -57,8 +58,10 @@ pub(super) struct SegmentWriter<'a> {
 
 #[derive(Default)]
 struct Block {
-    rows: Vec<Row>,
-    batches: Vec<u8>,
+    /// Copies, so that they do not keep the buffers in memory that they were read from.
+    appends: Vec<StoredBatch>,
+    /// An upper bound for the size of its table and batches.
+    bytes: usize,
 }
 
 /// A complete and durable segment.
@@ -116,8 +119,9 @@ impl<'a> SegmentWriter<'a> {
         if self.block.is_full() || self.block.partition() != Some(*partition) {
             self.flush()?;
         }
-        self.block.rows.push(Row { partition: *partition, envelope: *envelope });
-        self.block.batches.extend_from_slice(batch.bytes());
+        let batch = batch.unshared();
+        self.block.bytes += ROW_BYTES_MAX + batch.bytes().len();
+        self.block.appends.push(StoredBatch { partition: *partition, envelope: *envelope, batch });
         Ok(())
     }
 
@@ -125,7 +129,7 @@ impl<'a> SegmentWriter<'a> {
     pub(super) fn finish(mut self, coverage: &[Coverage]) -> Result<Written, Error> {
         self.flush()?;
         for part in coverage.chunks(limits::APPENDS_MAX) {
-            let mut table = Vec::with_capacity(part.len() * ROW_BYTES);
+            let mut table = Vec::with_capacity(part.len() * COVERAGE_BYTES);
             part.iter().for_each(|row| row.encode(&mut table));
             self.write_entry(Kind::Coverage, &table, &[])?;
             part.iter().for_each(|row| self.index.cover(row));
@@ -143,20 +147,22 @@ impl<'a> SegmentWriter<'a> {
     }
 
     fn flush(&mut self) -> Result<(), Error> {
-        if self.block.rows.is_empty() {
+        let Block { appends, .. } = std::mem::take(&mut self.block);
+        if appends.is_empty() {
             return Ok(());
         }
-        let Block { mut rows, mut batches } = std::mem::take(&mut self.block);
-        let mut table = Vec::with_capacity(rows.len() * ROW_BYTES);
-        rows.iter().for_each(|row| row.encode(&mut table));
-        let location = self.write_entry(Kind::Block, &table, &batches)?;
-        rows.iter().for_each(|row| self.index.add(row.partition, location, &row.envelope));
-        rows.clear();
-        batches.clear();
-        self.block = Block { rows, batches };
+        let Newest { csn, time, .. } = self.origin.newest;
+        let body = EntryBody::new(EntryStamp { csn, time }, &appends);
+        let mut batches = body.batches.concat();
+        batches.extend(body.padding());
+        let location = self.write_entry(Kind::Block, &body.table, &batches)?;
+        for append in appends {
+            self.index.add(append.partition, location, &append.envelope);
+        }
         Ok(())
     }
 
+    /// Writes an entry. `batches` includes the padding.
     fn write_entry(
         &mut self,
         kind: Kind,
@@ -164,14 +170,13 @@ impl<'a> SegmentWriter<'a> {
         batches: &[u8],
     ) -> Result<EntryLocation, Error> {
         let Origin { prev_crc, newest, .. } = self.origin;
-        let appends = table.len() / ROW_BYTES;
-        let bytes = entry_bytes(appends, batches.len());
+        let bytes = ENTRY_HEADER_BYTES + table.len() + batches.len();
         let header = EntryHeader {
             kind,
             shard: self.header.shard,
             prev_crc,
             length: u32::try_from(bytes).expect("at most COMMIT_BYTES_MAX"),
-            appends: u32::try_from(appends).expect("at most APPENDS_MAX"),
+            table_bytes: u32::try_from(table.len()).expect("a part of the entry"),
             csn: newest.csn,
             epoch: self.header.epoch,
             time: newest.time,
@@ -180,8 +185,7 @@ impl<'a> SegmentWriter<'a> {
         };
         let location = EntryLocation::new(self.position, header.length);
         let (head, _) = header.encode(self.header.salt);
-        let padding = bytes - ENTRY_HEADER_BYTES - table.len() - batches.len();
-        self.write(&[&head, table, batches, &[0; ALIGNMENT][..padding]])?;
+        self.write(&[&head, table, batches])?;
         Ok(location)
     }
 
@@ -206,10 +210,10 @@ impl<'a> SegmentWriter<'a> {
 
 impl Block {
     fn partition(&self) -> Option<PartitionId> {
-        self.rows.first().map(|row| row.partition)
+        self.appends.first().map(|first| first.partition)
     }
 
     fn is_full(&self) -> bool {
-        self.rows.len() * ROW_BYTES + self.batches.len() >= BLOCK_BYTES
+        self.bytes >= BLOCK_BYTES
     }
 }

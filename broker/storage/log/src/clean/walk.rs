@@ -52,7 +52,7 @@ impl Walk<'_> {
                 self.throttle.take(bytes.len() as u64)?;
                 for (row, batch) in head.batch_bytes(&bytes) {
                     if wanted(row.partition) {
-                        let batch = row.envelope.check_batch(batch);
+                        let batch = row.check_batch(batch);
                         let corrupt = |error| self.corrupt(position, error);
                         visit(row, batch.map_err(corrupt)?)?;
                     }

@@ -11,7 +11,7 @@ use logmill_model::{PartitionId, limits};
 use parking_lot::Mutex;
 
 use super::accepted::AcceptedLosses;
-use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES};
+use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES_MIN};
 use crate::{Error, OffsetRange};
 
 /// Maximum recorded corruptions; a failing disk would add them without bound.
@@ -25,9 +25,9 @@ const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::SHARED_BATCH_BYTE
 /// Upper bound of the size of missing files whose size is unknown, in bytes.
 pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
 /// The size of the smallest entry with a record.
-const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES + BATCH_BYTES_MIN) as u64;
-/// The size of the smallest batch: its header.
-const BATCH_BYTES_MIN: usize = 16;
+const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
+/// The size of the smallest batch: its packed header, which has two tags and the version.
+const BATCH_BYTES_MIN: usize = 3;
 
 /// A corrupt region of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Corruption {
     pub(crate) fn offsets_max(&self) -> u64 {
         let by_entries = self.entries_max().saturating_mul(limits::APPENDS_MAX as u64);
         let bytes = if self.is_cut { MISSING_BYTES_MAX } else { self.bytes };
-        let by_bytes = bytes / (ROW_BYTES + BATCH_BYTES_MIN) as u64;
+        let by_bytes = bytes / (ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
         by_entries.min(by_bytes).saturating_mul(limits::BATCH_RECORDS_MAX as u64)
     }
 }

@@ -84,7 +84,7 @@ impl FileCheck {
     }
 
     /// Assigns the missing offsets before this batch to the last corruption.
-    fn follow(&mut self, Row { partition, envelope }: &Row) {
+    fn follow(&mut self, Row { partition, envelope, .. }: &Row) {
         let base = envelope.base_offset;
         let end = envelope.end_offset();
         if let Some(from) = self.ends.insert(*partition, end).filter(|from| *from < base)

@@ -10,7 +10,7 @@
 //! |---:|---:|---|
 //! | 0 | 80 | header |
 //! | 80 | 80 × partitions | a row for each partition, by topic and partition; header and rows are the *summary* |
-//! | | 24 × points | the points of the first partition, then those of the second, and so on |
+//! | | 28 × points | the points of the first partition, then those of the second, and so on |
 //!
 //! | at | bytes | header |
 //! |---:|---:|---|
@@ -50,6 +50,7 @@
 //! | 8 | 8 | append time of that batch |
 //! | 16 | 4 | where in the file the entry with that batch begins |
 //! | 20 | 4 | bytes from there to the end of the point's last entry |
+//! | 24 | 4 | bytes of its batches and their envelopes |
 //!
 //! A point represents adjacent batches of one partition. Their entries all lie within its byte
 //! range, which spans at most 32 KiB or a single entry.
@@ -91,7 +92,10 @@ pub(crate) struct IndexEntry {
     pub(crate) base: Offset,
     pub(crate) time: Timestamp,
     pub(crate) position: u32,
+    /// The length of the part of the file that has the batches. It also has those of other partitions.
     pub(crate) bytes: u32,
+    /// The size of the batches, by [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    pub(crate) batch_bytes: u32,
 }
 
 impl IndexEntry {
@@ -136,19 +140,24 @@ impl PartitionIndex {
     pub(crate) fn add(&mut self, entry: EntryLocation, envelope: &Envelope) {
         self.end = envelope.end_offset();
         self.records += u64::from(envelope.records);
-        self.bytes += ENVELOPE_BYTES as u64 + u64::from(envelope.bytes);
+        let batch_bytes = envelope.bytes.saturating_add(ENVELOPE_BYTES as u32);
+        self.bytes += u64::from(batch_bytes);
         self.last_time = envelope.append_ts;
         match self.points.last_mut() {
             // The entry has two appends to the partition.
-            Some(point) if point.end() > u64::from(entry.position) => {}
+            Some(point) if point.end() > u64::from(entry.position) => {
+                point.batch_bytes = point.batch_bytes.saturating_add(batch_bytes);
+            }
             Some(point) if entry.end() - point.begin() <= POINT_SPAN_BYTES => {
                 point.bytes = entry.position + entry.bytes - point.position;
+                point.batch_bytes = point.batch_bytes.saturating_add(batch_bytes);
             }
             _ => self.points.push(IndexEntry {
                 base: envelope.base_offset,
                 time: envelope.append_ts,
                 position: entry.position,
                 bytes: entry.bytes,
+                batch_bytes,
             }),
         }
     }

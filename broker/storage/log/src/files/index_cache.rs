@@ -72,7 +72,13 @@ mod tests {
     use super::*;
 
     fn points(count: u64) -> Vec<IndexEntry> {
-        let point = |n| IndexEntry { base: Offset(n), time: Timestamp(n), position: 0, bytes: 1 };
+        let point = |n| IndexEntry {
+            base: Offset(n),
+            time: Timestamp(n),
+            position: 0,
+            bytes: 1,
+            batch_bytes: 1,
+        };
         (0..count).map(point).collect()
     }
 

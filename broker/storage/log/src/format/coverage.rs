@@ -19,9 +19,10 @@
 
 use logmill_model::{Offset, PartitionId, Timestamp, TopicId};
 
-use super::ROW_BYTES;
 use super::layout::{u32_at, u64_at};
 
+/// The size of a row of the table of a coverage entry.
+pub(crate) const COVERAGE_BYTES: usize = 80;
 const FIELDS_BYTES: usize = 48;
 
 /// What a segment covers of one partition.
@@ -37,7 +38,7 @@ pub(crate) struct Coverage {
 
 impl Coverage {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let end = out.len() + ROW_BYTES;
+        let end = out.len() + COVERAGE_BYTES;
         out.extend(self.partition.topic.0.to_le_bytes());
         out.extend(self.partition.index.to_le_bytes());
         out.extend([0; 4]);
@@ -48,7 +49,7 @@ impl Coverage {
     }
 
     /// `None` when the bytes are invalid.
-    pub(crate) fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8; COVERAGE_BYTES]) -> Option<Self> {
         let base = Offset(u64_at(bytes, 16));
         let end = Offset(u64_at(bytes, 24));
         let is_zero = bytes[FIELDS_BYTES..].iter().all(|byte| *byte == 0);
@@ -77,7 +78,7 @@ mod tests {
         };
         let mut bytes = Vec::new();
         coverage.encode(&mut bytes);
-        let mut golden = [0; ROW_BYTES];
+        let mut golden = [0; COVERAGE_BYTES];
         (golden[0], golden[8]) = (0x11, 0x22);
         (golden[16], golden[24], golden[32], golden[40]) = (0x33, 0x44, 0x55, 0x66);
         assert_eq!(bytes, golden);

@@ -5,8 +5,8 @@
 //! | at | bytes | entry |
 //! |---:|---:|---|
 //! | 0 | 64 | header |
-//! | 64 | 80 × appends | table: a row for each append |
-//! | | | the batches, in the order of the rows, one after another |
+//! | 64 | | table: a [row](row) for each append |
+//! | | | the batches, in the order of the rows, one after another. Small ones are [packed](packing) |
 //! | | 0–7 | zeros up to a multiple of 8 |
 //!
 //! | at | bytes | header |
@@ -18,20 +18,13 @@
 //! | 8 | 4 | header CRC: CRC-32C of the file's salt and all the header but this field |
 //! | 12 | 4 | entry CRC of the commit before, 0 for the first |
 //! | 16 | 4 | length of the entry in bytes, a multiple of 8 |
-//! | 20 | 4 | appends |
+//! | 20 | 4 | length of the table in bytes |
 //! | 24 | 8 | CSN; that of the commit before for other kinds |
 //! | 32 | 8 | epoch |
 //! | 40 | 8 | time, ms since the Unix epoch |
 //! | 48 | 8 | durable CSN: the newest commit known durable when this was written |
 //! | 56 | 4 | key id, 0: not encrypted |
 //! | 60 | 4 | CRC-32C of the table |
-//!
-//! | at | bytes | row |
-//! |---:|---:|---|
-//! | 0 | 8 | topic |
-//! | 8 | 4 | partition |
-//! | 12 | 4 | 0 |
-//! | 16 | 64 | envelope, with the batch's length and checksum |
 //!
 //! The *entry CRC* identifies a commit: it is the CRC-32C of its header without header CRC and
 //! durable CSN (bytes 0–7, 12–47, 56–63), and includes all content through the table's CRC. It is the
@@ -48,17 +41,20 @@
 //! have the entry CRC of the commit before those files. A segment is live only once it is durable.
 
 mod batches;
+mod body;
 pub mod fuzzing;
+mod packing;
+mod row;
 
-use logmill_model::{Csn, Envelope, Epoch, PartitionId, ShardId, Timestamp, TopicId, limits};
+use logmill_model::{Csn, Epoch, ShardId, Timestamp, limits};
 
-use super::ROW_BYTES;
-use super::coverage::Coverage;
+use super::coverage::{COVERAGE_BYTES, Coverage};
 use super::file_header::Salt;
 use super::layout::{array_at, u16_at, u32_at, u64_at};
-use crate::{OffsetRange, StoredBatch};
 
 pub(crate) use batches::BatchError;
+pub(crate) use body::EntryBody;
+pub(crate) use row::{EntryStamp, ROW_BYTES_MAX, ROW_BYTES_MIN, Row};
 
 /// The size of an entry's header. Marks consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
@@ -66,15 +62,16 @@ pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
 pub(crate) const ALIGNMENT: usize = 8;
 pub(crate) const MAGIC: [u8; 4] = *b"LMEN";
 const VERSION: u8 = 1;
+const TABLE_BYTES_MAX: usize = limits::APPENDS_MAX * ROW_BYTES_MAX;
 
 const _: () = assert!(limits::COMMIT_BYTES_MAX.is_multiple_of(ALIGNMENT));
-const _: () = assert!(limits::APPENDS_MAX * ROW_BYTES < limits::COMMIT_BYTES_MAX);
+const _: () = assert!(TABLE_BYTES_MAX < limits::COMMIT_BYTES_MAX);
 
-/// The size of an entry with this many appends and bytes of batches; at most
-/// [`limits::COMMIT_BYTES_MAX`] may be appended.
+/// An upper bound for the size of an entry with this many appends and bytes of batches. An entry may be appended only if that is
+/// at most [`limits::COMMIT_BYTES_MAX`].
 #[must_use]
-pub const fn entry_bytes(appends: usize, batch_bytes: usize) -> usize {
-    (ENTRY_HEADER_BYTES + appends * ROW_BYTES + batch_bytes).next_multiple_of(ALIGNMENT)
+pub const fn entry_bytes_max(appends: usize, batch_bytes: usize) -> usize {
+    (ENTRY_HEADER_BYTES + appends * ROW_BYTES_MAX + batch_bytes).next_multiple_of(ALIGNMENT)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,7 +131,7 @@ pub(crate) struct EntryHeader {
     pub(crate) shard: ShardId,
     pub(crate) prev_crc: u32,
     pub(crate) length: u32,
-    pub(crate) appends: u32,
+    pub(crate) table_bytes: u32,
     pub(crate) csn: Csn,
     pub(crate) epoch: Epoch,
     pub(crate) time: Timestamp,
@@ -155,7 +152,7 @@ impl EntryHeader {
         bytes[6..8].copy_from_slice(&self.shard.0.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.prev_crc.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.length.to_le_bytes());
-        bytes[20..24].copy_from_slice(&self.appends.to_le_bytes());
+        bytes[20..24].copy_from_slice(&self.table_bytes.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.csn.0.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.epoch.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.time.0.to_le_bytes());
@@ -185,7 +182,7 @@ impl EntryHeader {
             shard: ShardId(u16_at(raw, 6)),
             prev_crc: u32_at(raw, 12),
             length: u32_at(raw, 16),
-            appends: u32_at(raw, 20),
+            table_bytes: u32_at(raw, 20),
             csn: Csn(u64_at(raw, 24)),
             epoch: Epoch(u64_at(raw, 32)),
             time: Timestamp(u64_at(raw, 40)),
@@ -201,8 +198,8 @@ impl EntryHeader {
         if length > limits::COMMIT_BYTES_MAX || !length.is_multiple_of(ALIGNMENT) {
             return Err(EntryError::Length);
         }
-        if self.appends as usize > limits::APPENDS_MAX || length < self.head_bytes() {
-            return Err(EntryError::TooManyAppends);
+        if self.table_bytes as usize > TABLE_BYTES_MAX || length < self.head_bytes() {
+            return Err(EntryError::TableLength);
         }
         match self.kind {
             Kind::Commit | Kind::Block => Ok(()),
@@ -216,7 +213,11 @@ impl EntryHeader {
 
     /// The size of header and table.
     fn head_bytes(&self) -> usize {
-        ENTRY_HEADER_BYTES + self.appends as usize * ROW_BYTES
+        ENTRY_HEADER_BYTES + self.table_bytes as usize
+    }
+
+    fn stamp(&self) -> EntryStamp {
+        EntryStamp { csn: self.csn, time: self.time }
     }
 }
 
@@ -235,66 +236,6 @@ fn header_crc(salt: Salt, header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
     input[16..24].copy_from_slice(&header[..8]);
     input[24..].copy_from_slice(&header[12..]);
     crc32c::crc32c(&input)
-}
-
-/// A row of the table of appends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Row {
-    pub(crate) partition: PartitionId,
-    pub(crate) envelope: Envelope,
-}
-
-impl Row {
-    pub(crate) fn offsets(&self) -> OffsetRange {
-        let from = self.envelope.base_offset;
-        let to = self.envelope.end_offset();
-        OffsetRange { partition: self.partition, from, to }
-    }
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.partition.topic.0.to_le_bytes());
-        out.extend(self.partition.index.to_le_bytes());
-        out.extend([0; 4]);
-        self.envelope.encode(out);
-    }
-
-    pub(crate) fn decode(bytes: &[u8; ROW_BYTES]) -> Option<Self> {
-        let has_unknown_flags = u32_at(bytes, 12) != 0;
-        if has_unknown_flags {
-            return None;
-        }
-        let envelope = Envelope::decode(&array_at(bytes, 16)).ok()?;
-        let partition = PartitionId::new(TopicId(u64_at(bytes, 0)), u32_at(bytes, 8));
-        Some(Self { partition, envelope })
-    }
-}
-
-/// The encoded table of a commit's appends.
-#[derive(Debug)]
-pub(crate) struct Table {
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) crc: u32,
-    /// The size of all batches.
-    batch_bytes: usize,
-}
-
-impl Table {
-    pub(crate) fn new(appends: &[StoredBatch]) -> Self {
-        let mut bytes = Vec::with_capacity(appends.len() * ROW_BYTES);
-        let mut batch_bytes = 0;
-        for StoredBatch { partition, envelope, batch } in appends {
-            Row { partition: *partition, envelope: *envelope }.encode(&mut bytes);
-            batch_bytes += batch.bytes().len();
-        }
-        Self { crc: crc32c::crc32c(&bytes), bytes, batch_bytes }
-    }
-
-    /// The size of the entry, and how much of it is padding.
-    pub(crate) fn entry_bytes(&self) -> (usize, usize) {
-        let bare = ENTRY_HEADER_BYTES + self.bytes.len() + self.batch_bytes;
-        let whole = bare.next_multiple_of(ALIGNMENT);
-        (whole, whole - bare)
-    }
 }
 
 /// The header and table of an entry, with valid checksums.
@@ -323,8 +264,8 @@ pub(crate) enum EntryError {
     UnknownKind,
     #[error("the entry has an invalid length")]
     Length,
-    #[error("the entry has more appends than fit into it")]
-    TooManyAppends,
+    #[error("the entry's table has an invalid length")]
+    TableLength,
     #[error("the entry's length does not match its kind")]
     KindLength,
     #[error("entry table checksum mismatch")]
@@ -357,18 +298,29 @@ impl Head {
         if crc32c::crc32c(table) != header.table_crc {
             return DecodedHead::Bad(EntryError::TableChecksum);
         }
-        let mut table = table.as_chunks::<ROW_BYTES>().0.iter();
         let mut head = Self { header, entry_crc, rows: Vec::new(), coverage: Vec::new() };
-        let read = if header.kind == Kind::Coverage {
-            table.try_for_each(|row| Coverage::decode(row).map(|row| head.coverage.push(row)))
-        } else {
-            head.rows = Vec::with_capacity(table.len());
-            table.try_for_each(|row| Row::decode(row).map(|row| head.rows.push(row)))
+        let read = match header.kind {
+            Kind::Coverage => head.read_coverage(table),
+            _ => head.read_rows(table),
         };
         match read {
             Some(()) => DecodedHead::Head(head),
             None => DecodedHead::Bad(EntryError::Table),
         }
+    }
+
+    fn read_rows(&mut self, mut table: &[u8]) -> Option<()> {
+        self.rows.reserve(limits::APPENDS_MAX.min(table.len() / ROW_BYTES_MIN));
+        while !table.is_empty() && self.rows.len() < limits::APPENDS_MAX {
+            self.rows.push(Row::decode(self.header.stamp(), &mut table)?);
+        }
+        table.is_empty().then_some(())
+    }
+
+    fn read_coverage(&mut self, table: &[u8]) -> Option<()> {
+        let (rows, rest) = table.as_chunks::<COVERAGE_BYTES>();
+        self.coverage = rows.iter().map(Coverage::decode).collect::<Option<_>>()?;
+        rest.is_empty().then_some(())
     }
 }
 

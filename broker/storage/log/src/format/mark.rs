@@ -32,7 +32,7 @@ pub(crate) fn mark(
         shard: header.shard,
         prev_crc: newest.entry_crc,
         length: u32::try_from(ENTRY_HEADER_BYTES).expect("a header is 64 bytes"),
-        appends: 0,
+        table_bytes: 0,
         csn: newest.csn,
         epoch: header.epoch,
         time: newest.time,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use logmill_model::{Csn, Timestamp};
 use parking_lot::{Condvar, Mutex};
 
-use crate::format::Table;
+use crate::format::{EntryBody, EntryStamp};
 use crate::{Completion, Durability, StoredBatch};
 
 /// How long [`Queue::roll`] waits for a writer that may itself be waiting for space.
@@ -21,7 +21,7 @@ pub(crate) struct Pending {
     pub(crate) csn: Csn,
     pub(crate) time: Timestamp,
     pub(crate) appends: Vec<StoredBatch>,
-    pub(crate) table: Table,
+    pub(crate) body: EntryBody,
     done: Option<Completion>,
 }
 
@@ -32,7 +32,8 @@ impl Pending {
         appends: Vec<StoredBatch>,
         done: Completion,
     ) -> Self {
-        Self { csn, time, table: Table::new(&appends), appends, done: Some(done) }
+        let body = EntryBody::new(EntryStamp { csn, time }, &appends);
+        Self { csn, time, body, appends, done: Some(done) }
     }
 
     /// Reports that the entry is durable and visible.

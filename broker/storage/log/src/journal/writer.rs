@@ -17,9 +17,7 @@ use super::preallocate::{FilePool, Preallocator};
 use super::queue::{Pending, Queue, Work};
 use super::tail::TailRing;
 use crate::files::EntryLocation;
-use crate::format::{
-    ALIGNMENT, ENTRY_HEADER_BYTES, EntryHeader, Kind, Newest, SealReason, StartIdentity,
-};
+use crate::format::{ENTRY_HEADER_BYTES, EntryHeader, Kind, Newest, SealReason, StartIdentity};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageLock, SyncSite};
 use crate::{Error, OnPanic, Settings};
@@ -125,7 +123,7 @@ impl Writer {
 
     fn write_entries(&mut self) -> Result<Room, Error> {
         while let Some(next) = self.in_flight.front() {
-            let bytes = next.table.entry_bytes().0 as u64;
+            let bytes = next.body.entry_bytes() as u64;
             let begins_file = next.time < self.newest.time;
             if self.make_room(bytes, begins_file)? == Room::Closed {
                 return Ok(Room::Closed);
@@ -161,7 +159,7 @@ impl Writer {
     }
 
     fn grow(&mut self, entry_bytes: u64) -> Result<bool, Error> {
-        let all = self.in_flight.iter().map(|entry| entry.table.entry_bytes().0 as u64).sum();
+        let all = self.in_flight.iter().map(|entry| entry.body.entry_bytes() as u64).sum();
         Ok(self.current.file.grow(all)? || self.current.file.grow(entry_bytes)?)
     }
 
@@ -185,7 +183,7 @@ impl Writer {
         let durable_csn = self.visible.durable_csn();
         let mut positions = Vec::with_capacity(self.in_flight.len());
         for entry in &self.in_flight {
-            let (bytes, padding) = entry.table.entry_bytes();
+            let bytes = entry.body.entry_bytes();
             let position = self.current.file.position() + self.group.bytes();
             let begins_file = entry.time < self.newest.time && !positions.is_empty();
             if begins_file || !self.current.file.has_room(position, bytes as u64) {
@@ -196,18 +194,18 @@ impl Writer {
                 shard: self.identity.shard,
                 prev_crc: self.newest.entry_crc,
                 length: u32::try_from(bytes).expect("at most COMMIT_BYTES_MAX"),
-                appends: u32::try_from(entry.appends.len()).expect("at most APPENDS_MAX"),
+                table_bytes: u32::try_from(entry.body.table.len()).expect("a part of the entry"),
                 csn: entry.csn,
                 epoch: self.identity.epoch,
                 time: entry.time,
                 durable_csn,
-                table_crc: entry.table.crc,
+                table_crc: entry.body.table_crc,
             };
             let (head, entry_crc) = header.encode(self.current.file.salt());
             self.group.gather(&head);
-            self.group.gather(&entry.table.bytes);
-            entry.appends.iter().for_each(|append| self.group.push_batch(append.batch.bytes()));
-            self.group.gather(&[0; ALIGNMENT][..padding]);
+            self.group.gather(&entry.body.table);
+            entry.body.batches.iter().for_each(|batch| self.group.push_batch(batch));
+            self.group.gather(entry.body.padding());
             self.newest = Newest { csn: entry.csn, entry_crc, time: entry.time };
             positions.push(position);
         }
@@ -229,7 +227,7 @@ impl Writer {
     /// Makes durable entries visible.
     fn publish(&mut self, positions: &[u64]) {
         for (entry, position) in self.in_flight.iter_mut().zip(positions) {
-            let bytes = u32::try_from(entry.table.entry_bytes().0);
+            let bytes = u32::try_from(entry.body.entry_bytes());
             let location = EntryLocation::new(*position, bytes.expect("at most COMMIT_BYTES_MAX"));
             for append in std::mem::take(&mut entry.appends) {
                 self.current.index.add(append.partition, location, &append.envelope);

@@ -221,7 +221,7 @@ impl State {
             && first + ranges.len() == self.spans.len()
         {
             let points = points_from(&active.index.points, from);
-            let is_wanted = |point: &&IndexEntry| wanted(u64::from(point.bytes));
+            let is_wanted = |point: &&IndexEntry| wanted(u64::from(point.batch_bytes));
             let count = points.iter().take_while(is_wanted).count();
             if count > 0 {
                 ranges.push(active.range(&points[..count]));

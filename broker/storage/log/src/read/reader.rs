@@ -147,10 +147,9 @@ pub(crate) fn point_after(
     spare_bytes: u64,
 ) -> Result<Option<Offset>, Error> {
     let points = points(files, partition, range)?;
-    // The entries of a point are at least as large as its batches.
     let mut bytes = 0;
     let is_spare = |point: &&IndexEntry| {
-        bytes += u64::from(point.bytes);
+        bytes += u64::from(point.batch_bytes);
         bytes <= spare_bytes
     };
     let spare = points.iter().take_while(is_spare).count();
@@ -334,10 +333,10 @@ impl BatchRef<'_> {
     /// The batch, or its loss when it is corrupt.
     fn read(self) -> Result<Result<RecordBatch, CorruptRead>, Error> {
         let envelope = self.row.envelope;
-        let length = envelope.bytes as usize;
+        let length = self.row.stored_bytes();
         let mut batch = self.buffer.at(self.batch_at, length)?;
         batch.truncate(length);
-        Ok(envelope.check_batch(batch).map_err(|error| {
+        Ok(self.row.check_batch(batch).map_err(|error| {
             let from = envelope.base_offset;
             let to = envelope.end_offset();
             let path = self.file.path.as_str().into();

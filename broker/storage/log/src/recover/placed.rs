@@ -34,7 +34,7 @@ impl Placed {
     pub(super) fn index(&self, index: &mut IndexBuilder) -> Result<Vec<OffsetRange>, Overlap> {
         let location = EntryLocation::new(self.position, self.length);
         let mut missing = Vec::new();
-        for Row { partition, envelope } in &self.rows {
+        for Row { partition, envelope, .. } in &self.rows {
             let base = envelope.base_offset;
             let partition = *partition;
             let end = index.partition(partition).map_or(base, |indexed| indexed.end);

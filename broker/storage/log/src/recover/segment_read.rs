@@ -10,12 +10,12 @@ use logmill_model::{Offset, PartitionId, limits};
 use super::directory::JournalFile;
 use crate::files::{EntryLocation, IndexBuilder};
 use crate::format::{
-    Coverage, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest, ROW_BYTES,
+    COVERAGE_BYTES, Coverage, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest,
 };
 use crate::{Corruption, Error, OffsetRange};
 
 /// The size of a coverage entry that another one follows.
-const FULL_COVERAGE_BYTES: u64 = (limits::APPENDS_MAX * ROW_BYTES) as u64;
+const FULL_COVERAGE_BYTES: u64 = (limits::APPENDS_MAX * COVERAGE_BYTES) as u64;
 
 pub(super) struct SegmentRead {
     pub(super) index: IndexBuilder,

@@ -148,7 +148,7 @@ pub(super) fn create_file(
     current.file.write_mark(Kind::Recovered, history.newest, proven.csn, SyncSite::COMPLETION)?;
     let unproven = history.tail.iter().flat_map(|tail| &tail.unproven);
     for (placed, position) in unproven.zip(positions) {
-        for Row { partition, envelope } in &placed.rows {
+        for Row { partition, envelope, .. } in &placed.rows {
             history.losses.find_gap(*partition, envelope.base_offset, visible);
         }
         publish_copy(&mut current, EntryLocation::new(position, placed.length), placed, visible)?;
@@ -163,7 +163,7 @@ fn publish_copy(
     placed: &Placed,
     visible: &VisibleLog,
 ) -> Result<(), Error> {
-    for Row { partition, envelope } in &placed.rows {
+    for Row { partition, envelope, .. } in &placed.rows {
         let state = visible.partition_or_new(*partition);
         let base = envelope.base_offset;
         let end = state.end();

@@ -12,8 +12,8 @@
 //! Each number is the wrapping difference to that of the previous key, or to 0, as a zigzag varint of Protocol
 //! Buffers. A key usually takes 16 to 20 bytes.
 
-use bytes::{Buf, BufMut};
-use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId};
+use bytes::BufMut;
+use logmill_model::{Error, Offset, PartitionId, Record, RecordBatch, Timestamp, TopicId, varint};
 
 use super::{Kind, RecordPosition};
 use crate::fingerprints::Fingerprint;
@@ -74,7 +74,7 @@ impl KeyPage {
             for key in keys.by_ref().take(PAGE_KEYS_MAX) {
                 body.put_slice(&key.fingerprint.0);
                 for (number, previous) in key.numbers().into_iter().zip(&mut previous) {
-                    put_varint(&mut body, number.wrapping_sub(*previous).cast_signed());
+                    put_zigzag(&mut body, number.wrapping_sub(*previous).cast_signed());
                     *previous = number;
                 }
             }
@@ -106,7 +106,7 @@ impl KeyPage {
             let (fingerprint, rest) = body.split_first_chunk()?;
             body = rest;
             for number in &mut numbers {
-                *number = number.wrapping_add_signed(get_varint(&mut body)?);
+                *number = number.wrapping_add_signed(get_zigzag(&mut body)?);
             }
             let [time, topic, index, offset] = numbers;
             let partition = PartitionId::new(TopicId(topic), u32::try_from(index).ok()?);
@@ -120,25 +120,13 @@ impl KeyPage {
     }
 }
 
-fn put_varint(bytes: &mut Vec<u8>, number: i64) {
-    let mut rest = (number << 1 ^ number >> 63).cast_unsigned();
-    while rest >= 0x80 {
-        bytes.push(rest as u8 | 0x80);
-        rest >>= 7;
-    }
-    bytes.push(rest as u8);
+fn put_zigzag(bytes: &mut Vec<u8>, number: i64) {
+    varint::put(bytes, (number << 1 ^ number >> 63).cast_unsigned());
 }
 
-fn get_varint(bytes: &mut &[u8]) -> Option<i64> {
-    let mut zigzag = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = bytes.try_get_u8().ok()?;
-        zigzag |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed());
-        }
-    }
-    None
+fn get_zigzag(bytes: &mut &[u8]) -> Option<i64> {
+    let zigzag: u64 = varint::get(bytes)?;
+    Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ const VERSION: u8 = 1;
 /// The size of the header, which contains the size of the summary.
 pub(crate) const SUMMARY_HEADER_BYTES: usize = 80;
 const ROW_BYTES: usize = 80;
-const POINT_BYTES: usize = 24;
+const POINT_BYTES: usize = 28;
 const CRC_AT: usize = 12;
 
 impl IndexBuilder {
@@ -58,6 +58,7 @@ fn encode_point(point: IndexEntry, out: &mut Vec<u8>) {
     out.extend(point.time.0.to_le_bytes());
     out.extend(point.position.to_le_bytes());
     out.extend(point.bytes.to_le_bytes());
+    out.extend(point.batch_bytes.to_le_bytes());
 }
 
 /// Reads the points of one partition; `None` when they are corrupt or out of order.
@@ -71,6 +72,7 @@ pub(crate) fn decode_points(bytes: &[u8], range: IndexRange) -> Option<Vec<Index
         time: Timestamp(u64_at(raw, 8)),
         position: u32_at(raw, 16),
         bytes: u32_at(raw, 20),
+        batch_bytes: u32_at(raw, 24),
     };
     let points: Vec<IndexEntry> = raw.iter().map(decode).collect();
     let is_ascending = |[a, b]: &[IndexEntry; 2]| a.base < b.base && a.end() <= b.begin();

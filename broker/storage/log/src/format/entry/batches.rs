@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use logmill_model::RecordBatch;
 
-use super::{Head, Row, entry_bytes};
+use super::{ALIGNMENT, Head, Row, packing};
 use crate::{OffsetRange, StoredBatch};
 
 type Checked = Result<RecordBatch, logmill_model::Error>;
@@ -19,28 +19,41 @@ pub(crate) enum BatchError {
     Invalid(#[from] logmill_model::Error),
 }
 
+impl Row {
+    /// Restores and checks the row's batch, given its [stored bytes](Self::stored_bytes).
+    pub(crate) fn check_batch(&self, stored: Bytes) -> Checked {
+        if self.packed_bytes.is_none() {
+            return self.envelope.check_batch(stored);
+        }
+        match packing::unpack(&stored, self.envelope.bytes as usize) {
+            Some(batch) => self.envelope.check_batch(batch.into()),
+            None => Err(logmill_model::Error::Batch { what: "it does not unpack to its length" }),
+        }
+    }
+}
+
 impl Head {
     /// Where each batch begins in the entry.
     pub(crate) fn batch_positions(&self) -> impl Iterator<Item = usize> + '_ {
         let mut at = self.header.head_bytes();
         self.rows.iter().map(move |row| {
             let begin = at;
-            at += row.envelope.bytes as usize;
+            at += row.stored_bytes();
             begin
         })
     }
 
-    /// The bytes of each batch of the entry, unchecked.
+    /// The stored bytes of each batch of the entry. Pass them to [`Row::check_batch`].
     pub(crate) fn batch_bytes(&self, entry: &Bytes) -> impl Iterator<Item = (&Row, Bytes)> {
         self.rows.iter().zip(self.batch_positions()).map(|(row, at)| {
-            let end = (at + row.envelope.bytes as usize).min(entry.len());
+            let end = (at + row.stored_bytes()).min(entry.len());
             (row, entry.slice(at.min(end)..end))
         })
     }
 
     /// Each batch of the entry, checked.
     pub(crate) fn checked(&self, entry: &Bytes) -> impl Iterator<Item = (&Row, Checked)> {
-        self.batch_bytes(entry).map(|(row, bytes)| (row, row.envelope.check_batch(bytes)))
+        self.batch_bytes(entry).map(|(row, bytes)| (row, row.check_batch(bytes)))
     }
 
     /// The offsets of the corrupt batches.
@@ -49,18 +62,17 @@ impl Head {
         self.checked(entry).filter_map(bad).collect()
     }
 
-    /// The batches of the entry, as zero-copy slices of `entry`, which must be the complete entry.
+    /// The batches of the entry. `entry` must have all its bytes, and the batches that are not packed are slices of it.
     pub(crate) fn batches(&self, entry: &Bytes) -> Result<Vec<StoredBatch>, BatchError> {
-        let batch_bytes: usize = self.rows.iter().map(|row| row.envelope.bytes as usize).sum();
-        // A coverage entry has appends without batches.
-        if entry_bytes(self.header.appends as usize, batch_bytes) != entry.len() {
+        let end = self.header.head_bytes() + self.rows.iter().map(Row::stored_bytes).sum::<usize>();
+        if end.next_multiple_of(ALIGNMENT) != entry.len() {
             return Err(BatchError::Lengths);
         }
-        if entry[self.header.head_bytes() + batch_bytes..].iter().any(|byte| *byte != 0) {
+        if entry[end..].iter().any(|byte| *byte != 0) {
             return Err(BatchError::Padding);
         }
         let stored = |(row, batch): (&Row, Checked)| {
-            let Row { partition, envelope } = *row;
+            let Row { partition, envelope, .. } = *row;
             Ok(StoredBatch { partition, envelope, batch: batch? })
         };
         self.checked(entry).map(stored).collect()

@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::{DecodedHead, ENTRY_HEADER_BYTES, Head, Salt, header_crc, u32_at};
 use crate::StoredBatch;
-use crate::format::ROW_BYTES;
 
 const SALT: Salt = Salt([0; 16]);
 
@@ -17,7 +16,7 @@ const SALT: Salt = Salt([0; 16]);
 pub fn decode_entry(input: &[u8]) -> Option<Vec<StoredBatch>> {
     let mut entry = input.to_vec();
     if let Some((header, rest)) = entry.split_first_chunk_mut::<ENTRY_HEADER_BYTES>() {
-        let table_bytes = (u32_at(header, 20) as usize * ROW_BYTES).min(rest.len());
+        let table_bytes = (u32_at(header, 20) as usize).min(rest.len());
         header[60..].copy_from_slice(&crc32c::crc32c(&rest[..table_bytes]).to_le_bytes());
         let crc = header_crc(SALT, header);
         header[8..12].copy_from_slice(&crc.to_le_bytes());

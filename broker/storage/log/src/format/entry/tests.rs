@@ -1,10 +1,13 @@
 //! Golden bytes, round trips, and invalid bytes.
 
 use bytes::Bytes;
-use logmill_model::{Compression, Offset, ProducerStamp, Record, RecordBatch};
+use logmill_model::{
+    Compression, Envelope, Offset, PartitionId, ProducerStamp, Record, RecordBatch, TopicId,
+};
 use proptest::prelude::*;
 
 use super::*;
+use crate::StoredBatch;
 
 const SALT: Salt = Salt([7; 16]);
 
@@ -30,13 +33,13 @@ fn stored(partition: PartitionId, offset: u64, csn: Csn, value: &[u8]) -> Stored
     StoredBatch { partition, envelope, batch }
 }
 
-fn header(kind: Kind, length: usize, appends: usize, table_crc: u32) -> EntryHeader {
+fn header(kind: Kind, length: usize, table_bytes: usize, table_crc: u32) -> EntryHeader {
     EntryHeader {
         kind,
         shard: ShardId(0x11),
         prev_crc: 0x22,
         length: u32::try_from(length).unwrap(),
-        appends: u32::try_from(appends).unwrap(),
+        table_bytes: u32::try_from(table_bytes).unwrap(),
         csn: Csn(0x33),
         epoch: Epoch(0x44),
         time: Timestamp(0x55),
@@ -50,13 +53,10 @@ fn encode(appends: &[StoredBatch], salt: Salt) -> (Vec<u8>, u32) {
 }
 
 fn encode_as(kind: Kind, appends: &[StoredBatch], salt: Salt) -> (Vec<u8>, u32) {
-    let table = Table::new(appends);
-    let (whole, padding) = table.entry_bytes();
-    let (head, crc) = header(kind, whole, appends.len(), table.crc).encode(salt);
-    let mut bytes = head.to_vec();
-    bytes.extend(&table.bytes);
-    appends.iter().for_each(|append| bytes.extend(append.batch.bytes()));
-    bytes.extend(vec![0; padding]);
+    let body = EntryBody::new(EntryStamp { csn: Csn(0x33), time: Timestamp(0x55) }, appends);
+    let header = header(kind, body.entry_bytes(), body.table.len(), body.table_crc);
+    let (head, crc) = header.encode(salt);
+    let bytes = [&head, &body.table[..], &body.batches.concat(), body.padding()].concat();
     (bytes, crc)
 }
 
@@ -76,18 +76,19 @@ fn the_layout_is_the_documented_one() {
     let (bytes, crc) = encode(std::slice::from_ref(&append), SALT);
     #[rustfmt::skip]
     let golden = [
-        b'L', b'M', b'E', b'N', 1, 1, 0x11, 0,  0x24, 0x94, 0x48, 0x13,  0x22, 0, 0, 0,
-        192, 0, 0, 0,  1, 0, 0, 0,  0x33, 0, 0, 0, 0, 0, 0, 0,  0x44, 0, 0, 0, 0, 0, 0, 0,
-        0x55, 0, 0, 0, 0, 0, 0, 0,  0x32, 0, 0, 0, 0, 0, 0, 0,  0, 0, 0, 0,  0x96, 0x02, 0xc0, 0x83,
-        0x77, 0, 0, 0, 0, 0, 0, 0,  0x66, 0, 0, 0,  0, 0, 0, 0,
-        0x88, 0, 0, 0, 0, 0, 0, 0,  9, 0, 0, 0, 0, 0, 0, 0,
+        // The header.
+        b'L', b'M', b'E', b'N', 1, 1, 0x11, 0, 0xc5, 0x7b, 0xde, 0x71, 0x22, 0, 0, 0,
+        0x60, 0, 0, 0, 0x11, 0, 0, 0, 0x33, 0, 0, 0, 0, 0, 0, 0, 0x44, 0, 0, 0, 0, 0, 0, 0,
+        0x55, 0, 0, 0, 0, 0, 0, 0, 0x32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x92, 0x46, 0x87, 2,
+        // The row: flags, topic, partition, offset, records, bytes and CRC; packed bytes, producer, and commit.
+        0x25, 0x77, 0x66, 0x88, 1, 1, 0x2f, 0x88, 0x2a, 0x23, 0x9c,
+        0x0f, 1, 2, 3, 0, 0x4c,
+        // The packed batch. This entry needs no padding.
+        0x11, 1, 1, 0x10, 0x1f, 1, 0x1b, 0, 1, 2, 0x71, 3, 0x61, 0x62, 0x63,
     ];
-    assert_eq!(bytes[..golden.len()], golden);
-    assert_eq!(crc, 0x03fb_4cf1);
-    let batch = append.batch.bytes();
-    assert_eq!(bytes[144..144 + batch.len()], batch[..]);
-    assert_eq!(bytes[144 + batch.len()..], [0]);
-    assert_eq!(entry_bytes(1, batch.len()), bytes.len());
+    assert_eq!(bytes, golden);
+    assert_eq!(crc, 0x3197_287c);
+    assert!(bytes.len() <= entry_bytes_max(1, append.batch.bytes().len()));
 }
 
 #[test]
@@ -121,11 +122,12 @@ fn a_block_has_the_layout_of_a_commit() {
 
 #[test]
 fn a_coverage_is_a_table_of_partitions() {
-    let mut row = [0; ROW_BYTES];
+    let mut row = [0; COVERAGE_BYTES];
     (row[0], row[8], row[16], row[24]) = (0x77, 0x66, 0x11, 0x22);
     let table = [row, row].concat();
     let length = ENTRY_HEADER_BYTES + table.len();
-    let (head, _) = header(Kind::Coverage, length, 2, crc32c::crc32c(&table)).encode(SALT);
+    let (head, _) =
+        header(Kind::Coverage, length, table.len(), crc32c::crc32c(&table)).encode(SALT);
     assert_eq!(head[5], 8);
     let bytes = [&head[..], &table].concat();
     let DecodedHead::Head(head) = Head::decode(&bytes, SALT) else { panic!("it is a coverage") };
@@ -137,7 +139,8 @@ fn a_coverage_is_a_table_of_partitions() {
         last_time: Timestamp(0),
     };
     assert_eq!((head.rows.len(), head.coverage), (0, vec![expected; 2]));
-    let (short, _) = header(Kind::Coverage, length + 8, 2, crc32c::crc32c(&table)).encode(SALT);
+    let (short, _) =
+        header(Kind::Coverage, length + 8, table.len(), crc32c::crc32c(&table)).encode(SALT);
     let bytes = [&short[..], &table, &[0; 8]].concat();
     assert!(matches!(Head::decode(&bytes, SALT), DecodedHead::Bad(_)));
 }
@@ -174,8 +177,9 @@ fn a_truncated_entry_requests_the_missing_bytes() {
     let append = stored(PartitionId::CATALOG, 0, Csn(0x33), b"x");
     let (bytes, _) = encode(std::slice::from_ref(&append), SALT);
     assert_eq!(Head::decode(&bytes[..63], SALT), DecodedHead::Needs(64));
-    assert_eq!(Head::decode(&bytes[..143], SALT), DecodedHead::Needs(144));
-    assert!(matches!(Head::decode(&bytes[..144], SALT), DecodedHead::Head(_)));
+    let head_bytes = ENTRY_HEADER_BYTES + u32_at(&bytes, 20) as usize;
+    assert_eq!(Head::decode(&bytes[..head_bytes - 1], SALT), DecodedHead::Needs(head_bytes));
+    assert!(matches!(Head::decode(&bytes[..head_bytes], SALT), DecodedHead::Head(_)));
 }
 
 proptest! {
