@@ -93,6 +93,70 @@ macro_rules! serialize_as_array {
     )*};
 }
 
+/// Serializes a struct as a map from field numbers to values, as Protocol Buffers does. Use it for a struct that is stored
+/// with every commit and has many fields that are rarely set. Unlike an [array](serialize_as_array), it can gain fields.
+///
+/// An `optional` field is left out if it has its default value. `as Layout` stores a field as another type, which converts from
+/// and into the field's. A reader skips unknown numbers. **Never reuse a number.**
+#[macro_export]
+macro_rules! serialize_as_numbered_fields {
+    ($name:ident {
+        required { $($required_number:literal: $required:ident),* $(,)? }
+        optional { $($number:literal: $optional:ident $(as $layout:ident)?),* $(,)? }
+    }) => {
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeMap as _;
+
+                let required: &[u8] = &[$($required_number),*];
+                let set = 0 $(+ usize::from(!$crate::is_default(&self.$optional)))*;
+                let mut map = serializer.serialize_map(Some(required.len() + set))?;
+                $(map.serialize_entry::<u8, _>(&$required_number, &self.$required)?;)*
+                $(if !$crate::is_default(&self.$optional) {
+                    map.serialize_entry::<u8, _>(&$number, &$($layout::from)?(self.$optional))?;
+                })*
+                map.end()
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+                use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
+
+                struct Fields;
+
+                impl<'de> Visitor<'de> for Fields {
+                    type Value = $name;
+
+                    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                        formatter.write_str(concat!("the fields of ", stringify!($name)))
+                    }
+
+                    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<$name, M::Error> {
+                        $(let mut $required = None;)*
+                        $(let mut $optional = Default::default();)*
+                        while let Some(number) = map.next_key::<u8>()? {
+                            match number {
+                                $($required_number => $required = Some(map.next_value()?),)*
+                                $($number => $optional = map.next_value()$(.map($layout::into))??,)*
+                                _ => {
+                                    map.next_value::<IgnoredAny>()?;
+                                }
+                            }
+                        }
+                        Ok($name {
+                            $($required: $required.ok_or_else(|| M::Error::missing_field(stringify!($required)))?,)*
+                            $($optional,)*
+                        })
+                    }
+                }
+
+                source.deserialize_map(Fields)
+            }
+        }
+    };
+}
+
 /// Whether a value is its type's default, for `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

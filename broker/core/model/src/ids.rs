@@ -173,8 +173,7 @@ impl fmt::Display for TopicId {
 }
 
 /// One partition of one topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[derive(Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{topic}/{index}")]
 pub struct PartitionId {
     /// The topic.
@@ -182,6 +181,8 @@ pub struct PartitionId {
     /// The partition's number in its topic, from 0.
     pub index: u32,
 }
+
+crate::serialize_as_array!(PartitionId [topic, index]);
 
 impl PartitionId {
     /// The offset of the `_catalog` record that created it; None for partitions that always exist.

@@ -1,7 +1,8 @@
 //! The records of the broker's internal topics.
 //!
 //! The record's type determines the form of its key. Its value begins with two bytes, type and
-//! version, followed by a CBOR map (RFC 8949) with the struct's field names. A record
+//! version, followed by a CBOR map (RFC 8949) with the struct's field names. The structs that every commit
+//! of a lane writes have [field numbers](logmill_model::serialize_as_numbered_fields) instead. A record
 //! without a value deletes its key.
 //!
 //! | type | struct | topic | key |
@@ -115,6 +116,11 @@ pub use transactions::{
 
 /// Bytes of a partition in a key or value.
 const PARTITION_BYTES: usize = 12;
+
+/// The lane that a record of `_decisions` or `_state` belongs to, given its key. `None` if the key is too short.
+pub fn lane_of_key(key: &[u8]) -> Option<PartitionId> {
+    key.get(..PARTITION_BYTES).map(|mut bytes| get_partition(&mut bytes))
+}
 
 /// Appends a partition, big-endian.
 fn put_partition(bytes: &mut Vec<u8>, partition: PartitionId) {

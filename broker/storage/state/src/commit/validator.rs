@@ -239,7 +239,7 @@ impl CommitValidator {
         if appends > limits::APPENDS_MAX {
             return Err(Rejection::TooManyAppends { appends, max: limits::APPENDS_MAX });
         }
-        let bytes = logmill_log::entry_bytes(appends, commit.batch_bytes() + plan_bytes);
+        let bytes = logmill_log::entry_bytes_max(appends, commit.batch_bytes() + plan_bytes);
         if bytes > limits::COMMIT_BYTES_MAX {
             return Err(Rejection::TooLarge { bytes, max: limits::COMMIT_BYTES_MAX });
         }

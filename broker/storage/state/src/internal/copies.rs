@@ -217,7 +217,7 @@ mod tests {
         let golden: [&[u8]; 3] = [
             b"\x3c\x01\x82\x01\x00",
             b"v",
-            b"\x3d\x01\x86\xa2\x65topic\x18\x21\x65index\x02\x05\x01\xf4\xf6\x81\x83\x00\x01\xf6",
+            b"\x3d\x01\x86\x82\x18\x21\x02\x05\x01\xf4\xf6\x81\x83\x00\x01\xf6",
         ];
         assert_eq!(
             Vec::from_iter(records.iter().map(|record| record.value.as_deref().unwrap())),

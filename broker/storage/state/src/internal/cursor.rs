@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 use logmill_model::{
     ChangedCalls, Clocks, Counts, DeploymentId, Due, Error, LaneId, Offset, PartitionId, Record,
-    TimeDomain, Timestamp, TopicId, is_default, serialize_as_array,
+    TimeDomain, Timestamp, TopicId, is_default, serialize_as_array, serialize_as_numbered_fields,
 };
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -35,15 +35,13 @@ const LEASE_KEY_BYTES: usize = PARKED_KEY_BYTES + 8;
 const PART_OFFSETS: u64 = 32;
 
 /// A lane's cursor. Committed together with the outcome that moves it.
-#[skip_serializing_none]
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorRecord {
     /// How often an operator reset the cursor, from 1.
     pub generation: u32,
     /// How often it was committed, from 1.
     pub revision: u64,
     /// How often its parked and leased records were discarded.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub resets: u32,
     /// The first offset that the lane has not fetched. Earlier records have their outcome, except
     /// parked ones.
@@ -72,35 +70,117 @@ pub struct CursorRecord {
     pub corrections: Option<Box<CorrectionsProgress>>,
 }
 
+serialize_as_numbered_fields!(CursorRecord {
+    required { 0: generation, 1: revision }
+    optional {
+        2: next,
+        3: counts as StoredCounts,
+        4: resets,
+        5: reset_ts,
+        6: removed_ts,
+        7: event_ts,
+        8: stream,
+        9: history_start,
+        10: last_lost,
+        11: passes,
+        12: delays,
+        13: corrections,
+    }
+});
+
+/// The stored form of [`Counts`]: a list without its trailing zeros. The counts that are most often zero come last.
+#[derive(Serialize, Deserialize)]
+struct StoredCounts(Vec<u64>);
+
+impl StoredCounts {
+    /// The counts, in their stored order.
+    fn fields(counts: &mut Counts) -> [&mut u64; 13] {
+        let Counts {
+            done,
+            outputs,
+            duplicates,
+            dropped,
+            calls,
+            retried,
+            errors,
+            dead_lettered,
+            failed_calls,
+            expired,
+            timed_out,
+            trapped,
+            lost,
+        } = counts;
+        [
+            done,
+            outputs,
+            duplicates,
+            dropped,
+            calls,
+            retried,
+            errors,
+            dead_lettered,
+            failed_calls,
+            expired,
+            timed_out,
+            trapped,
+            lost,
+        ]
+    }
+}
+
+impl From<Counts> for StoredCounts {
+    fn from(mut counts: Counts) -> Self {
+        let mut list = Self::fields(&mut counts).map(|count| *count).to_vec();
+        while list.last() == Some(&0) {
+            list.pop();
+        }
+        Self(list)
+    }
+}
+
+impl From<StoredCounts> for Counts {
+    fn from(StoredCounts(list): StoredCounts) -> Self {
+        let mut counts = Self::default();
+        for (field, count) in StoredCounts::fields(&mut counts).into_iter().zip(list) {
+            *field = count;
+        }
+        counts
+    }
+}
+
 /// How far the repairs of a consumer have applied the corrections of one source partition. A lane reads the log as it was
 /// written, so only a repair gives it the corrections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CorrectionsProgress {
     /// The first offset in the partition of `TOPIC.corrections` that no repair has read.
-    #[serde(skip_serializing_if = "is_default")]
     pub applied: Offset,
     /// Set if the lane lacks some of those corrections all the same, to the time from which a repair must give them to it. Either
     /// its last repair has withheld records, or a reset has made it read uncorrected ones again.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub lacks_since: Option<Timestamp>,
     /// The start of the lane's last repair, if that was incomplete. Repeating the command repeats that repair, and so lists
     /// what remains again.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub incomplete_since: Option<Timestamp>,
     /// The offset at which the lane began to read, or to which it was last reset backward.
-    #[serde(skip_serializing_if = "is_default")]
     pub start: Offset,
     /// When that happened. Zero for a lane that began at offset 0.
-    #[serde(skip_serializing_if = "is_default")]
     pub start_ts: Timestamp,
     /// Of the records that a repair adds just before `start`, the lane would have read those from this time on.
-    #[serde(skip_serializing_if = "is_default")]
     pub reads_since: Timestamp,
     /// Whether it was a reset.
-    #[serde(skip_serializing_if = "is_default")]
     pub is_start_of_reset: bool,
 }
+
+serialize_as_numbered_fields!(CorrectionsProgress {
+    required { 0: applied }
+    optional {
+        1: lacks_since,
+        2: incomplete_since,
+        3: start,
+        4: start_ts,
+        5: reads_since,
+        6: is_start_of_reset,
+    }
+});
 
 impl CorrectionsProgress {
     /// Whether the lane has read records without their corrections, which end at this offset.
@@ -159,7 +239,7 @@ pub struct Pass {
 serialize_as_array!(Pass [reset_ts, offsets, skipped_span, skipped]);
 
 /// The point at which a lane was last without state: its creation, or a reset that deleted the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HistoryStart {
     /// The end of the deployment's partition of `_decisions`.
     pub decisions: Offset,
@@ -167,36 +247,45 @@ pub struct HistoryStart {
     pub time: Timestamp,
 }
 
+serialize_as_array!(HistoryStart [decisions, time]);
+
 /// The state of a stream module's lane besides its entries and cursors. Each commit of the lane has it.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StreamProgress {
     /// The lane's clocks.
     pub clocks: Clocks,
     /// No later output has an earlier event time, unless its cause was late.
     pub output_watermark: Timestamp,
     /// The time of the lane's first run since its creation or reset.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_ts: Option<Timestamp>,
     /// An operator's request that has yet to take effect.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advance: Option<WatermarkAdvance>,
     /// The number of records and timers that the lane has parked.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub arrivals: u64,
     /// The next offset to copy of each partition of the lane's tables, in order.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<(PartitionId, Offset)>,
     /// The [`Partitioner`](logmill_model::Partitioner)s that the deployment's keys have ruled out, as
     /// a bit for each index.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub excluded_partitioners: u8,
     /// The number of records whose event time was too far ahead of their append time to move a watermark.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub future_records: u64,
     /// The number of records that were behind the watermark when they arrived, whatever their outcome.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub late_records: u64,
 }
+
+serialize_as_numbered_fields!(StreamProgress {
+    required { 0: clocks }
+    optional {
+        1: output_watermark,
+        2: started_ts,
+        3: advance,
+        4: arrivals,
+        5: tables,
+        6: excluded_partitioners,
+        7: future_records,
+        8: late_records,
+    }
+});
 
 /// A request to advance a lane's watermark. It is due like a processing-time timer, so it overtakes no earlier record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -640,7 +729,7 @@ mod tests {
     #[test]
     fn a_cursor_has_golden_bytes() {
         let next = Offset(3);
-        let counts = Counts::default();
+        let counts = Counts { done: 3, duplicates: 1, ..Counts::default() };
         let cursor = CursorRecord {
             reset_ts: None,
             removed_ts: None,
@@ -665,9 +754,7 @@ mod tests {
         );
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x04\x01\xa4\x6ageneration\x01\x68revision\x02\x64next\x03\x66counts\xaa\
-               \x64done\x00\x67outputs\x00\x67retried\x00\x6ddead_lettered\x00\x67dropped\x00\
-               \x6aduplicates\x00\x66errors\x00\x67trapped\x00\x69timed_out\x00\x64lost\x00"[..]
+            &b"\x04\x01\xa4\x00\x01\x01\x02\x02\x03\x03\x83\x03\x00\x01"[..]
         );
         assert_eq!(decoded(&record), Ok(cursor));
         let ended = CursorsRecord::Cursor(lane(), None);
@@ -708,7 +795,7 @@ mod tests {
         assert_eq!(
             record.value.as_deref().unwrap(),
             &b"\x0c\x01\xa2\x63key\x08\x65place\xa2\
-               \x69partition\xa2\x65topic\x14\x65index\x03\x66offset\x15"[..]
+               \x69partition\x82\x14\x03\x66offset\x15"[..]
         );
         assert_eq!(decoded(&record), Ok(parked));
     }

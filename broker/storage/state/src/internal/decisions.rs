@@ -6,16 +6,16 @@
 
 use logmill_model::{
     Clocks, Error, Offset, PartitionId, Record, Timestamp, TopicId, TopicName, serialize_as_array,
+    serialize_as_numbered_fields,
 };
 use logmill_wire::Decision;
-use serde::{Deserialize, Serialize};
 
 use super::{Kind, RecordPosition};
 
 const DECISIONS: Kind = Kind(23, "decisions record");
 
 /// The outcomes in one commit of a lane.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecisionsRecord {
     /// The lane's source; for a stream module, the lane's timers partition.
     pub source: PartitionId,
@@ -24,49 +24,56 @@ pub struct DecisionsRecord {
     /// The partitions that the commit wrote to.
     pub written: Vec<PartitionId>,
     /// The outcomes, in the order of the decisions.
-    #[serde(rename = "stretches")]
     pub ranges: Vec<DecisionRange>,
     /// The time that the module was given in all calls of the run.
     pub time: Timestamp,
     /// A hash of the outputs of each `done` record that has outputs, in the order of the decisions.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hashes: Vec<u32>,
     /// A hash of each output of the `done` records that have several, by which a replay finds it in its topic.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub output_hashes: Vec<u32>,
     /// The topic and due time of each delayed output.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delayed: Vec<(TopicId, Timestamp)>,
     /// The records that were reprocessed as redriven dead letters, unless `stream` has them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redriven: Vec<Offset>,
     /// The repair that has changed the verdicts of the records; None for a lane.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<u64>,
     /// The outputs that the dedupe windows of their topics dropped, in the order of the commit. The
     /// sequencer adds them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateOutput>,
     /// Set in the commits of a stream module's lane.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<StreamDecisions>,
     /// Whether the lane had any state before the commit. If not, a replay can start here without state history.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_state: bool,
     /// As [`CursorRecord::history_ts`](super::CursorRecord::history_ts). It changes when the state is forgotten.
-    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub history_ts: Timestamp,
     /// The results of the module's own claims, in the order of the decisions. `_claims` keeps only the
     /// successful ones, and only within the window.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub claims: Vec<RecordedClaim>,
     /// The dead letter that each redriven attempt of a module has read, in the order of the decisions.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<RecordedDeadLetter>,
     /// The attempts that have used a call history, in the order of the decisions.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub calls: Vec<RecordedCalls>,
 }
+
+serialize_as_numbered_fields!(DecisionsRecord {
+    required { 0: source, 1: version, 2: time }
+    optional {
+        3: written,
+        4: ranges,
+        5: hashes,
+        6: output_hashes,
+        7: delayed,
+        8: redriven,
+        9: replay,
+        10: duplicates,
+        11: stream,
+        12: had_state,
+        13: history_ts,
+        14: claims,
+        15: dead_letters,
+        16: calls,
+    }
+});
 
 /// The [`AttemptCalls`] of one run, with the position of that run among the decisions. Takes at most 440 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,26 +138,34 @@ impl RecordedClaim {
 }
 
 /// The partitions and clocks of the attempts in one commit of a stream module's lane.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamDecisions {
     /// The lane's clocks before the commit.
     pub start: Clocks,
     /// Whether any record was parked then.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_parked: bool,
     /// After the commit, no entry is due by these clocks and no parked record is behind them. Its
     /// watermark is the lane's output watermark.
     pub settled: Clocks,
     /// After the commit, only the entries of keys that await a retry are due by these clocks. `None` unless
     /// they are ahead of `settled`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swept: Option<Clocks>,
     /// The topics that the names of the tables stood for.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<(TopicName, TopicId)>,
     sources: Vec<PartitionId>,
     steps: Vec<Step>,
 }
+
+serialize_as_numbered_fields!(StreamDecisions {
+    required { 0: start, 1: settled }
+    optional {
+        2: had_parked,
+        3: swept,
+        4: tables,
+        5: sources,
+        6: steps,
+    }
+});
 
 /// The partition and clocks of the ranges from one index up to that of the next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -692,12 +707,15 @@ mod tests {
         assert_eq!(record.key, Some(DecisionsRecord::key_of(decisions.source).into()));
         assert_eq!(
             record.value.as_deref().unwrap(),
-            &b"\x17\x01\xa5\x66source\xa2\x65topic\x10\x65index\x03\x67version\x02\x67written\x82\
-               \xa2\x65topic\x11\x65index\x00\xa2\x65topic\x12\x65index\x01\x69stretches\x82\
-               \x85\x05\x02\x01\x82\x00\x00\x81\x82\x00\x01\x85\x08\x01\x03\x82\x03\x03\x81\x82\x01\x01\x64time\x00"[..]
+            &b"\x17\x01\xa5\x00\x82\x10\x03\x01\x02\x02\x00\x03\x82\x82\x11\x00\x82\x12\x01\x04\x82\
+               \x85\x05\x02\x01\x82\x00\x00\x81\x82\x00\x01\x85\x08\x01\x03\x82\x03\x03\x81\x82\x01\x01"[..]
         );
         assert_eq!(DecisionsRecord::decode(record.value.as_deref()), Ok(decisions));
         assert!(DecisionsRecord::decode(None).is_err());
+        assert!(
+            DecisionsRecord::decode(Some(b"\x17\x01\xa0")).is_err(),
+            "it lacks required fields"
+        );
         assert!(DecisionsRecord::decode(Some(b"\x17\x02\xa0")).is_err());
     }
 

@@ -341,7 +341,7 @@ mod tests {
         let record = |value| TransactionsRecord::Participant(7, value);
         let expected =
             b"\x33\x01\xa7\x68revision\x01\x62id\x63a/b\x65epoch\x02\x66number\x04\x66result\
-            \x65abort\x6astarted_ts\x05\x6apartitions\x81\xa2\x65topic\x11\x65index\x02";
+            \x65abort\x6astarted_ts\x05\x6apartitions\x81\x82\x11\x02";
         check(&record(Some(participant)), "participant/7", expected, &record(None));
     }
 
