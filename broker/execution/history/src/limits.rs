@@ -44,6 +44,8 @@ pub(crate) const CORRECTION_INDEX_BUILDS_MAX: usize = 2;
 
 /// Bytes that a replay reads ahead in each partition.
 pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
+/// Bytes of decisions or state changes that a replay reads at once for all its lanes.
+pub(crate) const REPLAY_BLOCK_BYTES: usize = 1 << 20;
 /// Bytes of changes that a replay collects before it applies them to its copy of the state.
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
 /// How often a replay commits its progress.

@@ -54,6 +54,7 @@ mod repair;
 mod request;
 mod restart;
 mod runner;
+mod shared_scan;
 mod stateless;
 mod version;
 

@@ -17,13 +17,14 @@ use logmill_runtime::lanes::run::OpenBatch;
 use logmill_runtime::lanes::store::{Kept, kept};
 use logmill_state::database::Database;
 use logmill_state::internal::{
-    DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord,
+    DecisionsRecord, RecordPosition, RecordedAttempt, StateKey, StateRecord, lane_of_key,
 };
 use logmill_wire::Decision;
 use tokio::runtime::Handle;
 
 use super::Result;
 use super::job::Job;
+use super::shared_scan::{Page, SharedScan};
 use crate::corrected::CorrectedRecord;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_TRIES_MAX};
 use crate::{Error, StateError};
@@ -35,12 +36,10 @@ pub(super) type Change = (Bytes, Option<Bytes>);
 pub(super) struct HistoryReader {
     log: BlockingLog,
     deployment: DeploymentId,
-    /// The next offset of `_decisions`.
-    next: Offset,
-    decisions: Reader,
-    /// The next offset of `_state`, and the batches from there.
-    state_next: Offset,
-    state: VecDeque<StoredBatch>,
+    decisions: CommitReader,
+    /// The batch of `_decisions` in which the reader is.
+    open_decisions: Option<OpenBatch>,
+    state: CommitReader,
     inputs: BTreeMap<PartitionId, Input>,
 }
 
@@ -82,6 +81,24 @@ impl StoredRecord {
 struct BlockingLog {
     db: Arc<Database>,
     runtime: Handle,
+    scan: Arc<SharedScan>,
+}
+
+/// Reads the batches of `_decisions` or `_state` in order. Use it for one lane, or for all.
+struct CommitReader {
+    /// The first offset that it has not passed.
+    next: Offset,
+    page: Option<Page>,
+}
+
+/// What follows in a partition.
+enum Next<'a> {
+    /// A batch that may have records of the lane.
+    Batch(&'a StoredBatch),
+    /// The end of the partition, or a batch that is not wanted yet.
+    End,
+    /// Retention or compaction has removed the next offset.
+    Gap,
 }
 
 /// Reads a partition with two readers, so that retries do not displace the batches of new records.
@@ -111,12 +128,15 @@ impl HistoryReader {
     /// Begins at these offsets of `_decisions` and `_state`.
     pub(super) fn new(job: &Job, from: Offset, state_from: Offset) -> Self {
         Self {
-            log: BlockingLog { db: Arc::clone(&job.db), runtime: job.runtime.clone() },
+            log: BlockingLog {
+                db: Arc::clone(&job.db),
+                runtime: job.runtime.clone(),
+                scan: Arc::clone(&job.scan),
+            },
             deployment: job.record.deployment,
-            next: from,
-            decisions: Reader::default(),
-            state_next: state_from,
-            state: VecDeque::new(),
+            decisions: CommitReader { next: from, page: None },
+            open_decisions: None,
+            state: CommitReader { next: state_from, page: None },
             inputs: BTreeMap::new(),
         }
     }
@@ -132,13 +152,14 @@ impl HistoryReader {
 
     /// The offset in `_decisions` at which it continues.
     pub(super) fn next_offset(&self) -> Offset {
-        self.next
+        self.decisions.next
     }
 
     /// Frees the batches that it has read.
     pub(super) fn shrink(&mut self) {
-        self.decisions = Reader::default();
-        self.state = VecDeque::new();
+        self.decisions.page = None;
+        self.open_decisions = None;
+        self.state.page = None;
         self.inputs.clear();
     }
 
@@ -154,15 +175,24 @@ impl HistoryReader {
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Result<Option<RecordedCommit>> {
         let Some(partition) = PartitionId::decisions_of(self.deployment) else { return Ok(None) };
-        let lane_key = lane.map(DecisionsRecord::key_of);
-        while self.next < self.log.db.log.end_offset(partition) {
-            let offset = self.next;
-            let StoredRecord { envelope, record } = self.read_decisions(partition, offset)?;
-            if !is_wanted(&envelope) {
-                break;
-            }
-            self.next = offset.next();
-            if lane_key.is_some() && record.key() != lane_key.as_deref() {
+        loop {
+            let stored = match self.decisions.peek(&self.log, partition, lane, &is_wanted)? {
+                Next::Batch(stored) => stored,
+                Next::End => return Ok(None),
+                Next::Gap => return Err(self.decisions_gone(partition)),
+            };
+            let envelope = stored.envelope;
+            let open = match self.open_decisions.take() {
+                Some(open) if open.envelope.base_offset == envelope.base_offset => open,
+                _ => open_batch(stored)?,
+            };
+            let offset = self.decisions.next.max(envelope.base_offset);
+            let record = match self.open_decisions.insert(open).take_from(offset) {
+                Some((found, record)) if found == offset => record,
+                _ => return Err(self.decisions_gone(partition)),
+            };
+            self.decisions.next = offset.next();
+            if lane.is_some() && record.key().and_then(lane_of_key) != lane {
                 continue;
             }
 
@@ -174,17 +204,17 @@ impl HistoryReader {
                 return Ok(Some(RecordedCommit { offset, hash, csn, append_ts, decisions }));
             }
         }
-        Ok(None)
     }
 
-    /// The record at an offset of the deployment's partition of `_decisions`.
-    fn read_decisions(&mut self, partition: PartitionId, offset: Offset) -> Result<StoredRecord> {
-        let earliest = match self.decisions.first_from(&self.log, partition, offset)? {
-            Some((found, stored)) if found == offset => return Ok(stored),
-            Some((_, later)) => later.envelope.append_ts,
-            None => self.log.db.clock.now(),
+    /// The error for decisions that are missing at the reader's offset. It names the time of the next ones.
+    fn decisions_gone(&self, partition: PartitionId) -> Error {
+        let earliest = match Reader::default().first_from(&self.log, partition, self.decisions.next)
+        {
+            Ok(Some((_, later))) => later.envelope.append_ts,
+            Ok(None) => self.log.db.clock.now(),
+            Err(error) => return error,
         };
-        Err(Error::history_gone("retention has removed outcomes of its records", earliest))
+        Error::history_gone("retention has removed outcomes of its records", earliest)
     }
 
     /// The table rows that a commit set or deleted before its attempts, as keys and values of the state.
@@ -218,15 +248,13 @@ impl HistoryReader {
         mut visit: impl FnMut(Timestamp, Vec<Change>) -> Result<()>,
     ) -> Result<bool> {
         let Some(partition) = PartitionId::state_of(self.deployment) else { return Ok(true) };
-        while self.state_next < self.log.db.log.end_offset(partition) {
-            if self.state.is_empty() {
-                self.state = self.log.read(partition, self.state_next)?.into();
-            }
-            let is_next = |stored: &&StoredBatch| stored.envelope.base_offset <= self.state_next;
-            let Some(stored) = self.state.front().filter(is_next) else { return Ok(false) };
-            if stored.envelope.csn > *commits.end() {
-                break;
-            }
+        let is_wanted = |envelope: &Envelope| envelope.csn <= *commits.end();
+        loop {
+            let stored = match self.state.peek(&self.log, partition, Some(lane), is_wanted)? {
+                Next::Batch(stored) => stored,
+                Next::End => return Ok(true),
+                Next::Gap => return Ok(false),
+            };
             if stored.envelope.csn >= *commits.start() {
                 // Compaction may have removed records from a batch that it has rewritten.
                 if stored.envelope.rewritten {
@@ -243,10 +271,8 @@ impl HistoryReader {
                 }
                 visit(stored.envelope.append_ts, changes)?;
             }
-            self.state_next = stored.envelope.end_offset();
-            self.state.pop_front();
+            self.state.next = stored.envelope.end_offset();
         }
-        Ok(true)
     }
 
     /// A record or dead letter; `None` if retention or compaction has removed it. A timer's record has no value if its
@@ -275,10 +301,15 @@ impl HistoryReader {
 
 impl BlockingLog {
     /// Reads batches from an offset, or from the start of the partition if that is later.
-    fn read(&self, partition: PartitionId, mut from: Offset) -> Result<Vec<StoredBatch>> {
+    fn read(
+        &self,
+        partition: PartitionId,
+        mut from: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredBatch>> {
         let mut retries = 0;
         while from < self.db.log.end_offset(partition) {
-            match self.runtime.block_on(self.db.read(partition, from, REPLAY_READ_BYTES)) {
+            match self.runtime.block_on(self.db.read(partition, from, bytes_max)) {
                 Err(StateError::OffsetOutOfRange { start, .. }) if start > from => from = start,
                 // Returning this error would make the replay start over.
                 Err(StateError::ReadInterrupted) if retries < REPLAY_TRIES_MAX => retries += 1,
@@ -286,6 +317,51 @@ impl BlockingLog {
             }
         }
         Ok(Vec::new())
+    }
+}
+
+impl CommitReader {
+    /// Looks at the next batch of a lane, or of any lane. The caller passes a batch by moving `next` to its end.
+    fn peek(
+        &mut self,
+        log: &BlockingLog,
+        partition: PartitionId,
+        lane: Option<PartitionId>,
+        is_wanted: impl Fn(&Envelope) -> bool,
+    ) -> Result<Next<'_>> {
+        loop {
+            if let Some(Page { batches, last }) = &mut self.page {
+                while batches
+                    .pop_front_if(|first| first.envelope.end_offset() <= self.next)
+                    .is_some()
+                {}
+                if !batches.is_empty() {
+                    break;
+                }
+                // The rest of the page belongs to other lanes.
+                if self.next < last.end_offset() && !is_wanted(last) {
+                    return Ok(Next::End);
+                }
+                self.next = self.next.max(last.end_offset());
+                self.page = None;
+            }
+            if self.next >= log.db.log.end_offset(partition) {
+                return Ok(Next::End);
+            }
+
+            let read = |bytes_max| log.read(partition, self.next, bytes_max);
+            self.page = match lane {
+                Some(lane) => log.scan.page(partition, self.next, lane, read)?,
+                None => Page::without_gaps(read(REPLAY_READ_BYTES)?, self.next),
+            };
+            if self.page.is_none() {
+                return Ok(Next::Gap);
+            }
+        }
+        Ok(match self.page.as_ref().and_then(|page| page.batches.front()) {
+            Some(stored) if is_wanted(&stored.envelope) => Next::Batch(stored),
+            _ => Next::End,
+        })
     }
 }
 
@@ -314,16 +390,20 @@ impl Reader {
                 self.following.pop_front();
             }
             if self.following.is_empty() {
-                self.following = log.read(partition, from)?.into();
+                self.following = log.read(partition, from, REPLAY_READ_BYTES)?.into();
             }
             let Some(stored) = self.following.pop_front() else { return Ok(None) };
             self.from = from.min(stored.envelope.base_offset);
-            self.open = Some(OpenBatch::new(&stored).map_err(|blocker| match blocker {
-                Blocker::Batch(base, error) => Error::State(StateError::Unreadable { base, error }),
-                blocker => Error::ReplayRejected(blocker.to_string()),
-            })?);
+            self.open = Some(open_batch(&stored)?);
         }
     }
+}
+
+fn open_batch(stored: &StoredBatch) -> Result<OpenBatch> {
+    OpenBatch::new(stored).map_err(|blocker| match blocker {
+        Blocker::Batch(base, error) => Error::State(StateError::Unreadable { base, error }),
+        blocker => Error::ReplayRejected(blocker.to_string()),
+    })
 }
 
 /// Whether the module has accepted a record, which then keeps its claims.

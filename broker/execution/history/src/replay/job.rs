@@ -30,6 +30,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::records::ReplayRecords;
+use super::shared_scan::SharedScan;
 use super::{Replays, Result, rejected};
 use crate::corrected::CorrectionIndexes;
 use crate::limits::REPAIR_STALL_MAX;
@@ -60,6 +61,7 @@ pub(super) struct Job {
     pub(super) examples: ExampleBudget,
     pub(super) commit_limit: CommitLimit,
     pub(super) indexes: Arc<CorrectionIndexes>,
+    pub(super) scan: Arc<SharedScan>,
     /// Set while a repair keeps the deployment's lanes stopped.
     pub(super) are_lanes_stopped: Arc<AtomicBool>,
     /// Set when one thread has failed, so that the others give up.
@@ -144,8 +146,10 @@ impl CommitLimit {
 
 impl Job {
     pub(super) fn new(replays: &Replays, id: ReplayId, record: Arc<ReplayRecord>) -> Self {
+        let lanes = record.order.lanes.iter().map(|lane| lane.source).collect();
         Self {
             id,
+            scan: Arc::new(SharedScan::new(&replays.db, lanes)),
             store: Arc::new(DeploymentStore::new(record.deployment)),
             record,
             db: Arc::clone(&replays.db),

@@ -1,0 +1,252 @@
+//! Reads a deployment's decisions and state changes once for all lanes of a replay.
+//!
+//! A deployment has one partition of `_decisions` and one of `_state`, in which the commits of its lanes alternate. But a replay
+//! runs one lane after the other. If each read those partitions, 64 lanes would read the history 64 times.
+//!
+//! So the first lane that needs a part of a partition reads a *block* of it, sorts its batches by lane, and puts them into a
+//! [`SpillMap`]. Any other lane then reads only its own share of that block. The copies take up to as much temporary space as
+//! these two partitions have for the replayed range. Batches never change, so a copy cannot be outdated.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+
+use bytes::{Buf as _, Bytes};
+use logmill_log::StoredBatch;
+use logmill_model::{ENVELOPE_BYTES, Envelope, Offset, PartitionId};
+use logmill_state::database::Database;
+use logmill_state::internal::lane_of_key;
+use parking_lot::Mutex;
+
+use super::Result;
+use crate::limits::REPLAY_BLOCK_BYTES;
+use crate::spill::SpillMap;
+
+/// A part of a partition in which no offset is missing.
+pub(super) struct Page {
+    /// Its batches, in order. Those of other lanes may be left out.
+    pub(super) batches: VecDeque<StoredBatch>,
+    /// The envelope of its last batch, of whichever lane.
+    pub(super) last: Envelope,
+}
+
+/// The blocks that the lanes of one replay have read.
+pub(super) struct SharedScan {
+    /// The lanes that are replayed. The batches of others are not kept.
+    lanes: HashSet<PartitionId>,
+    /// Each block by its partition and its first offset, with the envelope of its last batch. It is locked while a block is read.
+    blocks: Mutex<BTreeMap<(PartitionId, Offset), Envelope>>,
+    /// The share of each lane in each block, by [`share_key`]: the envelope and the bytes of each batch.
+    shares: SpillMap<Bytes>,
+}
+
+impl Page {
+    /// The part of `batches` that continues at the offset `from` without a gap. `None` if the first batch does not.
+    pub(super) fn without_gaps(batches: Vec<StoredBatch>, from: Offset) -> Option<Self> {
+        let mut end = from;
+        let mut batches = VecDeque::from(batches);
+        let continuing = batches.iter().take_while(|stored| {
+            let previous_end = std::mem::replace(&mut end, stored.envelope.end_offset());
+            stored.envelope.base_offset <= previous_end
+        });
+        batches.truncate(continuing.count());
+        Some(Self { last: batches.back()?.envelope, batches })
+    }
+}
+
+impl SharedScan {
+    pub(super) fn new(db: &Database, lanes: HashSet<PartitionId>) -> Self {
+        Self { lanes, blocks: Mutex::default(), shares: SpillMap::new(db) }
+    }
+
+    /// A page that contains the offset `from`, with at least the batches of `lane`. Returns `None` if that offset is missing.
+    ///
+    /// `read` returns about the given number of bytes of the partition's batches, from that offset on.
+    pub(super) fn page(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        lane: PartitionId,
+        read: impl FnOnce(usize) -> Result<Vec<StoredBatch>>,
+    ) -> Result<Option<Page>> {
+        if self.lanes.len() < 2 || !self.lanes.contains(&lane) {
+            return Ok(Page::without_gaps(read(REPLAY_BLOCK_BYTES)?, from));
+        }
+
+        let mut blocks = self.blocks.lock();
+        let previous = blocks.range((partition, Offset::ZERO)..=(partition, from)).next_back();
+        if let Some((&(_, start), &last)) = previous
+            && from < last.end_offset()
+        {
+            drop(blocks);
+            return Ok(Some(Page { batches: self.read_share(partition, start, lane)?, last }));
+        }
+
+        let Some(mut page) = Page::without_gaps(read(REPLAY_BLOCK_BYTES)?, from) else {
+            return Ok(None);
+        };
+        let next_block = blocks.range((partition, from)..=(partition, Offset(u64::MAX))).next();
+        let end = next_block.map_or(Offset(u64::MAX), |((_, start), _)| *start);
+        if let Some(last) = self.write_shares(&page, from, end)? {
+            blocks.insert((partition, from), last);
+        }
+        // The lane would otherwise hold the batches of all others while it runs.
+        page.batches.retain(|stored| only_lane_of(stored).is_none_or(|owner| owner == lane));
+        Ok(Some(page))
+    }
+
+    /// Stores a block that begins at the offset `start`, and returns the envelope of its last batch. The block ends with the page,
+    /// at the offset `end`, or before a batch that does not belong to one lane. Returns `None` if it would be empty.
+    fn write_shares(&self, page: &Page, start: Offset, end: Offset) -> Result<Option<Envelope>> {
+        let mut shares = HashMap::<_, Vec<u8>>::new();
+        let mut last = None;
+        for stored in page.batches.iter().take_while(|stored| stored.envelope.base_offset < end) {
+            let Some(lane) = only_lane_of(stored) else { break };
+            if self.lanes.contains(&lane) {
+                let share = shares.entry(share_key(stored.partition, start, lane)).or_default();
+                stored.envelope.encode(share);
+                share.extend_from_slice(stored.batch.bytes());
+            }
+            last = Some(stored.envelope);
+        }
+        for (key, share) in shares {
+            self.shares.insert(&key, &share.into())?;
+        }
+        Ok(last)
+    }
+
+    fn read_share(
+        &self,
+        partition: PartitionId,
+        start: Offset,
+        lane: PartitionId,
+    ) -> Result<VecDeque<StoredBatch>> {
+        let mut share = self.shares.get(&share_key(partition, start, lane))?.unwrap_or_default();
+        let mut batches = VecDeque::new();
+        while let Some(envelope) = share.first_chunk() {
+            let envelope = Envelope::decode(envelope)?;
+            share.advance(ENVELOPE_BYTES);
+            let batch = envelope.check_batch(share.split_to(envelope.bytes as usize))?;
+            batches.push_back(StoredBatch { partition, envelope, batch });
+        }
+        Ok(batches)
+    }
+}
+
+/// The key of a lane's share in the block that begins at `start`. The shares of one lane are adjacent.
+fn share_key(partition: PartitionId, start: Offset, lane: PartitionId) -> [u64; 4] {
+    [partition.topic.0, lane.topic.0, lane.index.into(), start.0]
+}
+
+/// The lane that all records of a batch belong to. `None` if there is no such lane, or if compaction has rewritten the batch and
+/// so may have removed the records of any lane.
+fn only_lane_of(stored: &StoredBatch) -> Option<PartitionId> {
+    if stored.envelope.rewritten {
+        return None;
+    }
+    let mut lanes = stored.batch.plain_records()?.map(|record| lane_of_key(record.key?));
+    let first = lanes.next()??;
+    lanes.all(|lane| lane == Some(first)).then_some(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use logmill_model::{Record, RecordBatch, TopicId};
+    use logmill_state::internal::DecisionsRecord;
+
+    use super::*;
+
+    const PARTITION: PartitionId = PartitionId::new(TopicId::DECISIONS, 0);
+    /// The batches that one read returns.
+    const READ_BATCHES: usize = 4;
+
+    fn lane(index: u32) -> PartitionId {
+        PartitionId::new(TopicId(100), index)
+    }
+
+    /// A batch at an offset, with a record of each of these lanes.
+    fn batch(offset: u64, lanes: &[u32]) -> StoredBatch {
+        let record = |index: &u32| Record {
+            key: Some(DecisionsRecord::key_of(lane(*index)).into()),
+            ..Record::default()
+        };
+        let batch = RecordBatch::from_records(&Vec::from_iter(lanes.iter().map(record))).unwrap();
+        let envelope = Envelope { base_offset: Offset(offset), ..Envelope::default() };
+        let envelope = Envelope { rewritten: false, ..envelope.for_batch(&batch) };
+        StoredBatch { partition: PARTITION, envelope, batch }
+    }
+
+    struct Fixture {
+        scan: SharedScan,
+        log: Vec<StoredBatch>,
+        reads: Cell<usize>,
+    }
+
+    impl Fixture {
+        fn new(log: Vec<StoredBatch>) -> Self {
+            let lanes = (0..3).map(lane).collect();
+            let scan = SharedScan { lanes, blocks: Mutex::default(), shares: SpillMap::default() };
+            Self { scan, log, reads: Cell::new(0) }
+        }
+
+        /// The base offsets of the batches that a lane gets from an offset on, and the offset at which they end.
+        fn read(&self, index: u32, from: u64) -> (Vec<u64>, u64) {
+            let (mut next, mut offsets) = (Offset(from), Vec::new());
+            for _ in 0..=self.log.len() {
+                let read = |_| {
+                    self.reads.set(self.reads.get() + 1);
+                    let later = self.log.iter().filter(|it| it.envelope.end_offset() > next);
+                    Ok(later.take(READ_BATCHES).cloned().collect())
+                };
+                let Some(page) = self.scan.page(PARTITION, next, lane(index), read).unwrap() else {
+                    break;
+                };
+                let bases = page.batches.iter().map(|stored| stored.envelope.base_offset.0);
+                offsets.extend(bases.filter(|base| *base >= next.0));
+                next = page.last.end_offset();
+            }
+            (offsets, next.0)
+        }
+    }
+
+    #[test]
+    fn each_lane_gets_its_own_batches_and_the_log_is_read_once() {
+        let fixture =
+            Fixture::new((0..12).map(|offset| batch(offset, &[offset as u32 % 3])).collect());
+
+        assert_eq!(fixture.read(0, 0), (vec![0, 3, 6, 9], 12));
+        let reads = fixture.reads.get();
+        assert_eq!(fixture.read(1, 0), (vec![1, 4, 7, 10], 12));
+        assert_eq!(fixture.read(2, 6), (vec![8, 11], 12));
+        assert_eq!(fixture.reads.get() - reads, 2, "each lane only looks beyond the end");
+    }
+
+    #[test]
+    fn a_lane_may_begin_before_the_blocks_of_another() {
+        let fixture =
+            Fixture::new((0..12).map(|offset| batch(offset, &[offset as u32 % 2])).collect());
+
+        assert_eq!(fixture.read(0, 6), (vec![6, 8, 10], 12));
+        assert_eq!(fixture.read(1, 0), (vec![1, 3, 5, 7, 9, 11], 12));
+        assert_eq!(fixture.read(0, 0), (vec![0, 2, 4, 6, 8, 10], 12));
+    }
+
+    #[test]
+    fn every_lane_stops_at_a_gap() {
+        let fixture = Fixture::new(vec![batch(0, &[0]), batch(1, &[1]), batch(3, &[0])]);
+
+        assert_eq!(fixture.read(0, 0), (vec![0], 2));
+        assert_eq!(fixture.read(2, 0), (vec![], 2));
+    }
+
+    #[test]
+    fn every_lane_gets_a_batch_that_is_rewritten_or_has_several_lanes() {
+        let mut rewritten = batch(1, &[0]);
+        rewritten.envelope.rewritten = true;
+        let fixture =
+            Fixture::new(vec![batch(0, &[0]), rewritten, batch(2, &[0, 1]), batch(4, &[1])]);
+
+        assert_eq!(fixture.read(1, 0), (vec![1, 2, 4], 5));
+        assert_eq!(fixture.read(2, 0), (vec![1, 2], 5));
+    }
+}
