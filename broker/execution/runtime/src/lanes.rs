@@ -50,8 +50,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::lanes::stream::transit::Arrived;
 use crate::limits::DUE_RECORDS_MAX;
-use crate::modules::handler::Handler;
-use crate::modules::instances::InstanceSlot;
+use crate::modules::pool::Urgency;
 use crate::rules::Rules;
 use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
@@ -86,8 +85,8 @@ pub(crate) struct Lane {
     context: Arc<LaneContext>,
     store: LaneStore,
     calls: LaneCalls,
-    /// Holds the instance between runs.
-    instance: Arc<InstanceSlot<Box<dyn Handler>>>,
+    /// How soon the next run should start.
+    urgency: Urgency,
     /// By input.
     read_ahead: HashMap<usize, ReadAhead>,
     /// The result of the last run, until its commit is proposed.
@@ -143,7 +142,7 @@ impl Lane {
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id),
             calls: LaneCalls::new(&context.deployment_store.calls, id.source),
-            instance: Arc::default(),
+            urgency: Urgency::Live,
             read_ahead: HashMap::new(),
             unsent: None,
             records_max: context.run_records,
@@ -527,6 +526,7 @@ impl Lane {
                 self.records_max,
                 self.commits.fan_out(),
                 self.context.workers.pool.clone(),
+                Some(self.home().spec.deployment.clone()),
             ),
             written: Vec::new(),
             result: RunResult::default(),
@@ -538,9 +538,9 @@ impl Lane {
     /// does not wait for a worker.
     async fn execute(&mut self, batches: Batches) -> Flow<RunResult> {
         let queued = QueuedRun::new(self.next_run(), batches);
-        let (job, instance) = (queued.clone(), Arc::clone(&self.instance));
+        let job = queued.clone();
         let payer = Some(self.home().spec.deployment.clone());
-        let started = self.context.workers.pool.begin(payer, move || job.execute(&instance));
+        let started = self.context.workers.pool.begin(payer, self.urgency, move || job.execute());
         let mut earlier = self.send_commit().await;
         let mut running =
             pin!(async { started?.await?.ok_or(Error::State(StateError::ShuttingDown)) });

@@ -106,7 +106,7 @@ pub(crate) const DUE_BATCHES_MAX: usize = 64;
 pub(crate) const REDRIVES_MAX: usize = 4;
 /// How long a lane handles records before it commits.
 pub(crate) const RUN_TIME_MAX: Duration = Duration::from_millis(20);
-/// The same limit while workers are contended. Long enough to amortize the commit.
+/// The same limit while another deployment, or a lane without a backlog, waits for a worker.
 pub(crate) const SHARED_RUN_TIME_MAX: Duration = Duration::from_millis(2);
 /// Bytes of outputs, dead letters, module state and claims that a lane collects before it commits.
 pub const RUN_BYTES_MAX: usize = 2 << 20;
@@ -158,8 +158,8 @@ pub(crate) const ATOMIC_APPENDS_MAX: usize = logmill_model::limits::APPENDS_MAX 
 pub(crate) const COPIES_MAX: usize = 1 << 21;
 /// CPU time after which the routers, or the bindings, begin no further record of a batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Idle instances that a router keeps.
-pub(crate) const ROUTER_INSTANCES_MAX: usize = 8;
+/// Idle instances that a version of a router or a consumer keeps.
+pub(crate) const IDLE_INSTANCES_MAX: usize = RUNS_MAX;
 
 /// Worker threads of a pool, beyond one per core: guests that are paused within a call.
 pub(crate) const WORKERS_MAX: usize = 1024;

@@ -79,7 +79,7 @@ impl Modules {
         let bytes = self.read(digest).await?;
         let modules = Arc::clone(self);
         let compile = move || match digest_of_bytes(&bytes) == digest {
-            true => modules.compile(&bytes),
+            true => modules.compile_with_digest(digest, &bytes),
             false => Err(StateError::DamagedModule(path(digest)).into()),
         };
         tokio::task::spawn_blocking(compile).await.map_err(|_| StateError::ShuttingDown)?
@@ -111,7 +111,11 @@ impl Modules {
     }
 
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, Error> {
-        if let Some(module) = self.compiled(digest_of_bytes(bytes)) {
+        self.compile_with_digest(digest_of_bytes(bytes), bytes)
+    }
+
+    fn compile_with_digest(&self, digest: ModuleDigest, bytes: &[u8]) -> Result<Module, Error> {
+        if let Some(module) = self.compiled(digest) {
             return Ok(module);
         }
         let module = self
@@ -157,9 +161,18 @@ pub async fn precompile(
 
 /// Checks that these modules may be loaded together.
 fn check_room<'a>(modules: impl Iterator<Item = &'a Module>, bytes_max: u64) -> Result<(), Error> {
-    let least =
-        |module: &Module| bytes_max / LOADED_MODULES_MAX * u64::from(module.memories().max(1));
-    if modules.map(|module| module.code_bytes().max(least(module))).sum::<u64>() <= bytes_max {
+    let least_bytes = bytes_max / LOADED_MODULES_MAX;
+    let mut counted_code = HashSet::new();
+    let mut bytes = 0;
+    for module in modules {
+        let mut own_bytes = module.source_bytes();
+        if counted_code.insert(module.code_digest()) {
+            // The initial content of each memory may take a file descriptor.
+            own_bytes += module.code_bytes().max(least_bytes * u64::from(module.memories()));
+        }
+        bytes += own_bytes.max(least_bytes);
+    }
+    if bytes <= bytes_max {
         return Ok(());
     }
     Err(Error::ModuleRejected(format!(

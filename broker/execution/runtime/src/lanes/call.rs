@@ -32,6 +32,7 @@ use crate::calls::history::OpenHistory;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::{Guest, Handler, HandlerFactory};
 use crate::modules::in_flight::InFlightFile;
+use crate::modules::instances::IdleInstances;
 use crate::modules::outputs::{Grants, Writes};
 use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
@@ -73,6 +74,8 @@ pub(crate) struct LaneContext {
     pub(crate) breaker: Arc<CircuitBreaker>,
     /// Limits the workers that the deployment may use at once.
     pub(crate) slots: Arc<Semaphore>,
+    /// Shared by the lanes of the version.
+    pub(crate) instances: Arc<IdleInstances<Box<dyn Handler>>>,
     pub(crate) deployment_store: Arc<DeploymentStore>,
     pub(crate) calls_loader: Arc<CallsLoader>,
     /// Shared by the lanes of a stream module whose partitions can become idle.

@@ -25,6 +25,8 @@ use super::store::WriteSet;
 use super::{Flow, Interrupt, Lane};
 use crate::lanes::claims::HeldKeys;
 use crate::lanes::pipeline::{Completion, LaneCommit};
+use crate::limits::SHARED_RUN_TIME_MAX;
+use crate::modules::pool::Urgency;
 use crate::rules::wait::is_permanent;
 
 pub(crate) struct InFlightCommit {
@@ -53,8 +55,11 @@ impl Lane {
         let changed =
             changed.filter(|(input, driver)| *input == 0 || driver.delivery.has_changes());
         let cursors = changed.map(|(_, driver)| (driver.id, driver.delivery.commit())).collect();
+        let has_more = self.has_available();
+        let was_long = result.times.run >= SHARED_RUN_TIME_MAX;
+        self.urgency = if has_more && was_long { Urgency::Backlog } else { Urgency::Live };
         self.unsent = Some((result, cursors));
-        self.commits.set_backlog(self.has_available());
+        self.commits.set_backlog(has_more);
         if !may_run_ahead {
             self.finish_commits().await?;
         } else if !(self.has_next_run() && self.commits.has_room()) {

@@ -42,7 +42,6 @@ use crate::calls::history::list_calls;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::limits::BROKEN_RECORDS_MAX;
 use crate::modules::handler::Handler;
-use crate::modules::instances::InstanceSlot;
 use crate::modules::outputs::{BatchAccumulator, Writes};
 
 pub(super) use budget::RunBudget;
@@ -146,11 +145,12 @@ impl QueuedRun {
     }
 
     /// Handles the records; None if the lane has taken the run back.
-    pub(super) fn execute(&self, instance: &InstanceSlot<Box<dyn Handler>>) -> Option<Run> {
+    pub(super) fn execute(&self) -> Option<Run> {
         let (mut run, batches) = self.take()?;
-        run.handler = instance.take();
+        let (slot, instance) = run.context.instances.take();
+        run.handler = instance;
         let mut run = run.execute(batches);
-        instance.put(run.handler.take());
+        run.context.instances.put(slot, run.handler.take());
         Some(run)
     }
 

@@ -53,6 +53,7 @@ use super::stream::StreamContext;
 use super::*;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::modules::handler::{Handler, HandlerFactory};
+use crate::modules::instances::{IdleInstances, InstanceCache};
 use crate::modules::log::ModuleLog;
 use crate::modules::outputs::Grants;
 use crate::modules::workers::Workers;
@@ -326,6 +327,7 @@ impl Bench {
             in_flight: Arc::new(crate::modules::in_flight::InFlightFile::none()),
             breaker: Arc::clone(&self.breaker),
             slots: Arc::new(tokio::sync::Semaphore::new(1)),
+            instances: Arc::default(),
             deployment_store: Arc::clone(&self.deployment_store),
             activities: None,
             calls_loader: Arc::new(calls::CallsLoader::new(vec![
@@ -580,7 +582,8 @@ async fn a_lane_keeps_its_instance_only_within_the_memory_limit() {
         let module = module(|_, _| Ok(Verdict::Done(vec![])));
         let mut lane = bench.lane(&module);
         if are_too_many {
-            lane.instance = Arc::new(crate::modules::instances::InstanceCache::new(0).slot());
+            let without_room = IdleInstances::new(InstanceCache::new(0));
+            Arc::get_mut(&mut lane.context).unwrap().instances = Arc::new(without_room);
         }
         lane.records_max = 1;
         bench.run_lane(lane, 3).await;

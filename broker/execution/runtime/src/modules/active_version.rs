@@ -8,11 +8,9 @@ use logmill_matching::limits::BATCHES_MAX;
 use logmill_model::{DeploymentName, Timestamp, TopicName, Unrouted};
 use logmill_state::internal::VersionRecord;
 use logmill_wasm::{Failure, Instance};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::instances::InstanceSlot;
-use crate::limits::ROUTER_INSTANCES_MAX;
+use super::instances::{IdleInstances, InstanceSlot};
 use crate::modules::handler::Guest;
 use crate::modules::outputs::Grants;
 
@@ -29,7 +27,7 @@ pub struct ActiveVersion {
     /// Counts the calls of a router.
     pub calls: AtomicU64,
     /// Idle instances of a router.
-    idle: Mutex<Vec<InstanceSlot<Instance>>>,
+    idle: IdleInstances<Instance>,
 }
 
 /// An instance that a job uses.
@@ -47,24 +45,23 @@ impl ActiveVersion {
             unrouted: version.settings.unrouted().cloned().unwrap_or_default(),
             permits: Semaphore::new(BATCHES_MAX),
             calls: AtomicU64::new(0),
-            idle: Mutex::default(),
+            idle: IdleInstances::default(),
         }
     }
 
     /// Takes an idle instance, or creates one.
     pub fn take_instance(&self, now: Timestamp) -> Result<TakenInstance, Failure> {
-        let slot = self.idle.lock().pop().unwrap_or_default();
-        let instance = slot.take().map_or_else(|| self.guest.logged_instance(now), Ok)?;
+        let (slot, instance) = self.idle.take();
+        let instance = match instance {
+            Some(instance) => instance,
+            None => self.guest.logged_instance(now)?,
+        };
         Ok(TakenInstance { instance, slot })
     }
 
     /// Returns an instance, for the next batch, unless it needs a replacement.
     pub fn put_instance(&self, TakenInstance { instance, slot }: TakenInstance) {
-        slot.put(Some(instance).filter(|instance| !instance.needs_replacement()));
-        let mut idle = self.idle.lock();
-        if idle.len() < ROUTER_INSTANCES_MAX {
-            idle.push(slot);
-        }
+        self.idle.put(slot, Some(instance).filter(|instance| !instance.needs_replacement()));
     }
 }
 

@@ -13,7 +13,7 @@ use logmill_wasm::Instance;
 use parking_lot::Mutex;
 
 use super::handler::Handler;
-use crate::limits::{INSTANCES_MAX, INSTANCES_MEMORY_PART};
+use crate::limits::{IDLE_INSTANCES_MAX, INSTANCES_MAX, INSTANCES_MEMORY_PART};
 
 /// Shared by all shards of the process.
 static CACHE: LazyLock<Arc<InstanceCache>> = LazyLock::new(|| {
@@ -66,6 +66,47 @@ pub(crate) struct InstanceSlot<T> {
     cache: Arc<InstanceCache>,
     id: u64,
     instance: PhantomData<fn() -> T>,
+}
+
+/// The instances of one version that no job uses. All its lanes or batches share them, so a version has only as many instances
+/// as it has had jobs at once.
+pub(crate) struct IdleInstances<T> {
+    cache: Arc<InstanceCache>,
+    /// The most recently used one is last.
+    slots: Mutex<Vec<InstanceSlot<T>>>,
+}
+
+impl<T> IdleInstances<T> {
+    pub(crate) fn new(cache: Arc<InstanceCache>) -> Self {
+        Self { cache, slots: Mutex::default() }
+    }
+}
+
+impl<T> Default for IdleInstances<T> {
+    /// Uses the cache of the process.
+    fn default() -> Self {
+        Self::new(Arc::clone(&CACHE))
+    }
+}
+
+impl<T: Cached> IdleInstances<T> {
+    /// Takes the instance that was used last, whose memory is most likely in the processor's caches. The instance is `None` if
+    /// none is idle, or if it was evicted. Pass the slot to [`put`](Self::put).
+    pub(crate) fn take(&self) -> (InstanceSlot<T>, Option<T>) {
+        let slot = self.slots.lock().pop().unwrap_or_else(|| self.cache.slot());
+        let instance = slot.take();
+        (slot, instance)
+    }
+
+    /// Keeps an instance for the next job. See [`InstanceSlot::put`].
+    pub(crate) fn put(&self, slot: InstanceSlot<T>, instance: Option<T>) {
+        let Some(instance) = instance else { return };
+        slot.put(Some(instance));
+        let mut idle = self.slots.lock();
+        if idle.len() < IDLE_INSTANCES_MAX {
+            idle.push(slot);
+        }
+    }
 }
 
 impl InstanceCache {
@@ -171,6 +212,16 @@ mod tests {
         drop(second);
         first.put(Some(60));
         assert_eq!(first.take(), Some(60));
+    }
+
+    #[test]
+    fn jobs_in_sequence_share_an_instance_and_concurrent_ones_do_not() {
+        let idle = IdleInstances::<u64>::new(InstanceCache::new(100));
+        let (slot, none) = idle.take();
+        assert_eq!(none, None);
+        idle.put(slot, Some(7));
+        let [(_first, instance), (_second, concurrent)] = [idle.take(), idle.take()];
+        assert_eq!((instance, concurrent), (Some(7), None));
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! called about once per millisecond on the guest's thread, and parks it if another job is due. An
 //! idle deployment's job starts without waiting for that. A busy deployment thus takes only its
 //! fair share.
+//!
+//! Taking turns has a cost: a lane commits at the end of each turn, and a preempted guest keeps a thread and an instance. So
+//! the lanes of one deployment take long turns while all that wait have a [backlog](Urgency::Backlog).
 
 mod fair_queue;
 mod growth;
@@ -21,7 +24,7 @@ use logmill_model::DeploymentName;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::limits::{SLOW_JOB, WORKERS_MAX};
+use crate::limits::{RUN_TIME_MAX, SHARED_RUN_TIME_MAX, SLOW_JOB, WORKERS_MAX};
 use crate::{Error, StateError};
 use fair_queue::FairQueue;
 use growth::Growth;
@@ -30,6 +33,8 @@ pub(super) use growth::GrowthBudget;
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
 
+/// How long a worker in excess of the cores waits for a job before its thread exits.
+const SPARE_WORKER_KEPT: Duration = Duration::from_secs(10);
 /// Niceness added for a slow job. Any more would delay others that wait for its locks.
 const SLOW_NICENESS: i32 = 5;
 
@@ -37,6 +42,15 @@ const SLOW_NICENESS: i32 = 5;
 pub(crate) type Payer = Option<DeploymentName>;
 
 type Job = Box<dyn FnOnce() + Send>;
+
+/// How soon a job should start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// Its latency matters, so the running jobs take short turns while it waits.
+    Live,
+    /// It continues a backlog, so only its throughput matters.
+    Backlog,
+}
 
 /// A handle to the workers.
 #[derive(Clone)]
@@ -67,8 +81,14 @@ struct State {
 
 /// Work that is waiting for a core.
 enum Waiting {
-    Job(Job),
+    Job(Job, Urgency),
     Paused(Arc<Paused>),
+}
+
+impl Waiting {
+    fn is_live(&self) -> bool {
+        matches!(self, Self::Job(_, Urgency::Live))
+    }
 }
 
 /// A guest in the middle of a call.
@@ -135,9 +155,12 @@ impl Pool {
         self.0.cores + WORKERS_MAX
     }
 
-    /// Whether any job is waiting for a core.
-    pub(crate) fn has_waiting(&self) -> bool {
-        self.0.waiting.load(Ordering::Relaxed) > 0
+    /// Whether a running job of this payer should end soon, to free its core for another payer or for a live job.
+    pub(crate) fn is_contended(&self, payer: &Payer) -> bool {
+        self.0.waiting.load(Ordering::Relaxed) > 0 && {
+            let state = self.0.lock();
+            state.running > self.0.cores || state.is_awaited(payer)
+        }
     }
 
     /// Runs a job on a worker, and returns its result.
@@ -149,7 +172,7 @@ impl Pool {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        self.begin(payer, job)?.await
+        self.begin(payer, Urgency::Live, job)?.await
     }
 
     /// Queues a job for a worker, and returns a future of its result. Callers limit how many jobs wait.
@@ -160,6 +183,7 @@ impl Pool {
     pub(crate) fn begin<T, F>(
         &self,
         payer: Payer,
+        urgency: Urgency,
         job: F,
     ) -> Result<impl Future<Output = Result<T, Error>> + use<T, F>, Error>
     where
@@ -177,7 +201,7 @@ impl Pool {
         if state.closed {
             return Err(StateError::ShuttingDown.into());
         }
-        state.queue.push(&payer, Waiting::Job(Box::new(job)));
+        state.queue.push(&payer, Waiting::Job(Box::new(job), urgency));
         drop(self.0.grant(state, 0));
         let panicked = |_| Error::State(StateError::Panicked("a module call did not finish"));
         Ok(async move { result.await.map_err(panicked) })
@@ -208,7 +232,7 @@ impl Shared {
             let Some((payer, waiting)) = state.queue.next() else { break };
             state.running += 1;
             match waiting {
-                Waiting::Job(job) => {
+                Waiting::Job(job, _) => {
                     state.queue.begin(&payer);
                     state.granted.push_back((payer, job));
                 }
@@ -243,8 +267,10 @@ impl Shared {
         let _ = logmill_platform::current().lower_thread_priority(self.niceness);
         logmill_matching::yield_with(|| yield_if_preempted(&|| false));
         let mut state = self.lock();
+        let mut is_spare = false;
         loop {
             if let Some((payer, job)) = state.granted.pop_front() {
+                is_spare = false;
                 state.idle -= 1;
                 drop(state);
                 RUNNING_JOB.set(Some(RunningJob::new(self, payer)));
@@ -266,12 +292,15 @@ impl Shared {
                     return drop(self.grant(state, 0));
                 }
                 state = self.grant(state, 1);
-            } else if state.closed && state.queue.waiting() == 0 || state.idle > self.cores {
+            } else if state.closed && state.queue.waiting() == 0 || is_spare {
                 (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
                 if state.closed {
                     self.work.notify_all();
                 }
                 return;
+            } else if state.idle > self.cores {
+                let waited = self.work.wait_for(&mut state, SPARE_WORKER_KEPT);
+                is_spare = waited.timed_out() && state.idle > self.cores;
             } else {
                 self.work.wait(&mut state);
             }
@@ -280,6 +309,17 @@ impl Shared {
 }
 
 impl State {
+    /// Whether a job of another payer, or a live job, waits for a core.
+    fn is_awaited(&self, payer: &Payer) -> bool {
+        self.queue.items().any(|(other, waiting)| other != payer || waiting.is_live())
+    }
+
+    /// How long a job may run while the next one is of the same payer. It is twice the time after which a lane ends its run
+    /// anyway, so that only a slow call is preempted.
+    fn own_turn(&self, payer: &Payer) -> Duration {
+        2 * if self.is_awaited(payer) { SHARED_RUN_TIME_MAX } else { RUN_TIME_MAX }
+    }
+
     /// Whether there is no thread for another job, so that none may give up its core.
     fn is_full(&self) -> bool {
         self.workers >= WORKERS_MAX && self.idle == 0
@@ -319,7 +359,8 @@ impl RunningJob {
         }
         let mut state = self.pool.lock();
         let is_crowded = state.running > self.pool.cores;
-        if state.is_full() || !(is_crowded || state.queue.should_yield(&self.payer, ran)) {
+        let is_turn_over = state.queue.should_yield(&self.payer, ran, state.own_turn(&self.payer));
+        if state.is_full() || !(is_crowded || is_turn_over) {
             return;
         }
         let guest = Arc::new(Paused { thread: thread::current(), may_run: AtomicBool::new(false) });
@@ -406,7 +447,7 @@ mod tests {
                 spin();
                 grown.fetch_sub(1, Ordering::SeqCst);
             };
-            large.push(pool.begin(payer(name), job).unwrap());
+            large.push(pool.begin(payer(name), Urgency::Live, job).unwrap());
             has_started.await.unwrap();
         }
         // Together they exceed the budget, unless each returns its memory.
@@ -428,7 +469,7 @@ mod tests {
         let mut loops = Vec::new();
         for name in ["a", "b", "c"] {
             for _ in 0..8 {
-                loops.push(pool.begin(payer(name), spin(Arc::clone(&end))).unwrap());
+                loops.push(pool.begin(payer(name), Urgency::Live, spin(Arc::clone(&end))).unwrap());
             }
         }
         for _ in 0..20 {
@@ -457,12 +498,12 @@ mod tests {
                 yield_if_preempted(&|| seen.load(Ordering::Relaxed));
             }
         };
-        let first = pool.begin(payer("a"), first).unwrap();
+        let first = pool.begin(payer("a"), Urgency::Live, first).unwrap();
         has_begun.recv().unwrap();
         // This one never yields.
         let other = Arc::clone(&end);
         let (begun, has_begun) = mpsc::sync_channel(1);
-        let other = pool.begin(payer("b"), move || {
+        let other = pool.begin(payer("b"), Urgency::Live, move || {
             let _ = begun.send(());
             while !other.load(Ordering::Relaxed) {
                 thread::yield_now();
@@ -473,6 +514,31 @@ mod tests {
         first.await.unwrap();
         end.store(true, Ordering::Relaxed);
         other.unwrap().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn only_its_own_backlog_lets_a_job_take_a_long_turn() {
+        let cases = [
+            ("a", Urgency::Backlog, false),
+            ("a", Urgency::Live, true),
+            ("b", Urgency::Backlog, true),
+        ];
+        for (other, urgency, is_contended) in cases {
+            let pool = Pool::start(1, 0, GrowthBudget::new(0)).unwrap();
+            let (release, released) = mpsc::channel::<()>();
+            let released = Arc::new(Mutex::new(released));
+            let blocked = || {
+                let released = Arc::clone(&released);
+                move || released.lock().recv().unwrap_err()
+            };
+            let running = pool.begin(payer("a"), Urgency::Backlog, blocked()).unwrap();
+            let waiting = pool.begin(payer(other), urgency, blocked()).unwrap();
+            assert_eq!(pool.is_contended(&payer("a")), is_contended, "{other} {urgency:?}");
+            drop(release);
+            running.await.unwrap();
+            waiting.await.unwrap();
+            pool.close();
+        }
     }
 
     #[tokio::test]

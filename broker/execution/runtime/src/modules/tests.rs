@@ -51,7 +51,8 @@ fn compiled_code_is_limited_and_dropped_when_unused_for_a_while() {
     let deployed = modules.compile(COMPONENT).unwrap();
     let digest = deployed.description().digest;
     let fits = |count, bytes_max| check_room((0..count).map(|_| &deployed), bytes_max).is_ok();
-    assert!(fits(2, 2 * deployed.code_bytes()) && !fits(3, 2 * deployed.code_bytes()));
+    assert!(fits(1, deployed.code_bytes()) && !fits(1, deployed.code_bytes() - 1));
+    assert!(fits(100, 2 * deployed.code_bytes()), "code that modules share counts once");
     assert!(fits(LOADED_MODULES_MAX, 1 << 40) && !fits(LOADED_MODULES_MAX + 1, 1 << 40));
     modules.forget_unused(Instant::now() + COMPILED_KEPT);
     assert!(modules.compiled(digest).is_some(), "a deployment uses it");

@@ -100,6 +100,7 @@ impl<'a> Launcher<'a> {
             lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
         let calls_loader = Arc::new(CallsLoader::new(partitions.collect()));
         self.start_sweep(consumer, &lanes, &calls_loader);
+        let instances = Arc::default();
         for inputs in lanes {
             // Created for all inputs, so that each reports why it is halted.
             let drivers: Vec<_> = inputs.iter().map(|input| self.driver(input)).collect();
@@ -116,6 +117,7 @@ impl<'a> Launcher<'a> {
                 in_flight: Arc::clone(&lane_services.in_flight),
                 breaker: Arc::clone(&breaker),
                 slots: Arc::clone(&self.deployment.slots),
+                instances: Arc::clone(&instances),
                 deployment_store: self.deployment.deployment_store(self.record.id),
                 calls_loader: Arc::clone(&calls_loader),
                 activities: activities.clone(),

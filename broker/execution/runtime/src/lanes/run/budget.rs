@@ -9,7 +9,7 @@ use super::RunResult;
 use super::records::OpenBatch;
 use crate::lanes::blocker::Blocker;
 use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIME_MAX};
-use crate::modules::pool::Pool;
+use crate::modules::pool::{Payer, Pool};
 use crate::rules::FanOut;
 
 /// The steps between two readings of the clock, unless the module's epoch ticks. A reading would be a
@@ -19,6 +19,7 @@ const UNTIMED_STEPS: u32 = 32;
 /// A run's limits and its usage so far.
 pub(crate) struct RunBudget {
     pool: Pool,
+    payer: Payer,
     pub(super) started: Instant,
     /// The time that due records took before they gave way to new ones, which get the full time again.
     due_time: Duration,
@@ -34,9 +35,10 @@ pub(crate) struct RunBudget {
 }
 
 impl RunBudget {
-    pub(crate) fn new(records_max: usize, fan_out: FanOut, pool: Pool) -> Self {
+    pub(crate) fn new(records_max: usize, fan_out: FanOut, pool: Pool, payer: Payer) -> Self {
         Self {
             pool,
+            payer,
             started: Instant::now(),
             due_time: Duration::ZERO,
             records_max,
@@ -67,7 +69,8 @@ impl RunBudget {
             return false;
         }
         let time = self.started.elapsed().saturating_sub(self.due_time);
-        let is_out = time >= RUN_TIME_MAX || time >= SHARED_RUN_TIME_MAX && self.pool.has_waiting();
+        let is_out = time >= RUN_TIME_MAX
+            || time >= SHARED_RUN_TIME_MAX && self.pool.is_contended(&self.payer);
         self.untimed_steps = if is_out { 0 } else { UNTIMED_STEPS };
         is_out
     }

@@ -58,7 +58,7 @@ async fn a_stopped_lane_does_not_wait_for_a_worker() {
             let _ = ended.recv();
         };
         let payer = format!("other-{slot}").parse().unwrap();
-        others.push((pool.begin(Some(payer), job).unwrap(), end));
+        others.push((pool.begin(Some(payer), Urgency::Live, job).unwrap(), end));
     }
     until(|| busy.load(Ordering::Relaxed) == slots).await;
     let module = module(|_, _| Ok(Verdict::Done(vec![])));

@@ -39,6 +39,12 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         self.waiting
     }
 
+    /// The waiting jobs with their payers, in no particular order.
+    pub(super) fn items(&self) -> impl Iterator<Item = (&P, &T)> {
+        let accounts = self.accounts.iter();
+        accounts.flat_map(|(payer, account)| account.waiting.iter().map(move |item| (payer, item)))
+    }
+
     /// The virtual start time of a payer that has been idle.
     fn start(&self) -> Duration {
         self.time.saturating_sub(SLICE)
@@ -96,12 +102,12 @@ impl<P: Hash + Eq + Clone, T> FairQueue<P, T> {
         Some((payer, item))
     }
 
-    /// Whether a payer must yield after running for `ran`, which has not been charged yet.
-    pub(super) fn should_yield(&self, payer: &P, ran: Duration) -> bool {
+    /// Whether a payer must yield after running for `ran`, which has not been charged yet. If the next job is its own, it
+    /// yields after `own_turn`.
+    pub(super) fn should_yield(&self, payer: &P, ran: Duration, own_turn: Duration) -> bool {
         let Some((first, account)) = self.first() else { return false };
         let used = self.accounts.get(payer).map_or_else(|| self.start(), |account| account.used);
-        // A payer's own jobs are time-sliced too.
-        if first == payer { ran >= SLICE } else { used + ran >= account.used + SLICE }
+        if first == payer { ran >= own_turn } else { used + ran >= account.used + SLICE }
     }
 
     /// Removes a waiting job. Returns `false` if it was already dequeued.
@@ -129,7 +135,7 @@ mod tests {
         while now < 1000 {
             let (payer, (mut left, length)) = queue.next().unwrap();
             let mut ran = 0;
-            while left > 0 && !queue.should_yield(&payer, MS * ran) {
+            while left > 0 && !queue.should_yield(&payer, MS * ran, SLICE) {
                 (left, ran) = (left - 1, ran + 1);
             }
             queue.charge(&payer, MS * ran);
@@ -157,12 +163,12 @@ mod tests {
         queue.charge(&"busy", MS * 1000);
         queue.push(&"busy", 1);
         assert_eq!(queue.next(), Some(("busy", 1)));
-        assert!(!queue.should_yield(&"busy", MS * 1000), "no job is waiting");
+        assert!(!queue.should_yield(&"busy", MS * 1000, SLICE), "no job is waiting");
         queue.push(&"new", 2);
-        assert!(queue.should_yield(&"busy", MS));
+        assert!(queue.should_yield(&"busy", MS, SLICE));
         assert_eq!(queue.next(), Some(("new", 2)));
         queue.push(&"busy", 3);
-        assert!(queue.should_yield(&"new", MS * 5), "it gets at most one slice");
+        assert!(queue.should_yield(&"new", MS * 5, SLICE), "it gets at most one slice");
     }
 
     #[test]
