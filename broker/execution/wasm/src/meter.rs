@@ -19,7 +19,7 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(10);
 /// disk is deducted, since it depends on the cache and not on the guest.
 ///
 /// The clock is first read at the first tick, since the system call would cost short calls more than
-/// the rest of their overhead. A call may therefore use up to a tick for free, or one long
+/// the rest of their overhead. A call may therefore use up to 5 ms for free, or one long
 /// instruction, such as filling its whole memory.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use wasmtime::EngineWeak;
 
-/// Interval of the epoch.
+/// The interval of the epoch while guests keep running.
 const TICK: Duration = Duration::from_millis(1);
-/// How many idle ticks the thread stays awake, so that a busy worker needn't wake it after each
-/// pause between calls.
-const IDLE_TICKS: u32 = 20;
+/// The interval after a tick at which no guest ran. Under live traffic, calls are short and far apart, and waking up a thread
+/// for each would cost as much as the call. A long call thus gets its first tick up to this late.
+const IDLE_TICK: Duration = Duration::from_millis(5);
+/// After this many ticks in a row without any call, the thread sleeps until the next call wakes it.
+const IDLE_TICKS: u32 = 2;
 
 /// Ticks once a millisecond while a guest runs, and sleeps otherwise.
 #[derive(Debug)]
@@ -23,6 +25,8 @@ pub(crate) struct Ticker {
 #[derive(Debug)]
 struct Shared {
     running: AtomicUsize,
+    /// Whether a call has begun since the last tick.
+    has_run: AtomicBool,
     /// Set by the thread before its final check of `running`, and read by callers after
     /// incrementing `running`, so that at least one side sees the other.
     asleep: AtomicBool,
@@ -33,6 +37,7 @@ impl Ticker {
     pub(crate) fn start(engine: EngineWeak) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             running: AtomicUsize::new(0),
+            has_run: AtomicBool::new(false),
             asleep: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
         });
@@ -46,6 +51,7 @@ impl Ticker {
     /// Advances the epoch until the guard is dropped.
     pub(crate) fn run(&self) -> Running<'_> {
         self.shared.running.fetch_add(1, Ordering::SeqCst);
+        self.shared.has_run.store(true, Ordering::Relaxed);
         if self.shared.asleep.load(Ordering::SeqCst) {
             self.wake();
         }
@@ -84,7 +90,8 @@ impl Shared {
     fn tick_while_running(&self, engine: &EngineWeak) {
         let mut idle_ticks = 0;
         while !self.stopped.load(Ordering::SeqCst) {
-            if self.running.load(Ordering::SeqCst) > 0 {
+            let is_running = self.running.load(Ordering::SeqCst) > 0;
+            if self.has_run.swap(false, Ordering::Relaxed) || is_running {
                 idle_ticks = 0;
             } else {
                 idle_ticks += 1;
@@ -94,7 +101,7 @@ impl Shared {
                 idle_ticks = 0;
                 continue;
             }
-            thread::park_timeout(TICK);
+            thread::park_timeout(if is_running { TICK } else { IDLE_TICK });
             let Some(engine) = engine.upgrade() else { return };
             engine.increment_epoch();
         }
