@@ -1,7 +1,12 @@
 //! Compiles components.
+//!
+//! A module in Python or JavaScript consists of an interpreter, whose code has tens of megabytes, and a last section with its
+//! source. Modules that differ only in that section share the interpreter's compiled code, on disk and in memory. Each instance
+//! still has a memory of its own.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use logmill_model::{ModuleDescription, ModuleDigest, Timestamp};
@@ -40,11 +45,16 @@ pub(crate) struct Compiler {
     cache: Option<Cache>,
     use_subprocess: bool,
     busy: Mutex<()>,
+    /// The code that modules use, by the digest of their bytes before the source section.
+    loaded: Mutex<HashMap<ModuleDigest, LoadedCode>>,
 }
+
+/// It is locked while the code is loaded, so that modules which start together load it once.
+type LoadedCode = Arc<Mutex<Weak<InstancePre<Host>>>>;
 
 impl Compiler {
     pub(crate) fn new(cache: Option<Cache>, use_subprocess: bool) -> Self {
-        Self { cache, use_subprocess, busy: Mutex::new(()) }
+        Self { cache, use_subprocess, busy: Mutex::new(()), loaded: Mutex::default() }
     }
 
     pub(crate) fn compile(&self, shared: &Shared, bytes: &[u8]) -> Result<Code, Error> {
@@ -56,18 +66,45 @@ impl Compiler {
             hasher.update(part);
             ModuleDigest(hasher.clone().finish().as_ref().try_into().expect("it has 32 bytes"))
         });
-        let (component, compile_ms) = self.load_or_compile(&shared.engine, code_digest, code)?;
+        let (pre, compile_ms) = self.share_or_load(shared, code_digest, code, &exports)?;
         if let Some(cache) = self.cache.as_ref().filter(|_| digest != code_digest) {
             cache.link(digest, code_digest);
         }
-        let pre = link(shared, &component, &exports)?;
         let Exports { worlds, extensions, imports, source } = exports;
         let source = source.map(|source| bytes[source.content..].into());
         let bytes = bytes.len() as u64;
         let is_stream = extensions.timers;
         let description =
             ModuleDescription { digest, bytes, worlds, is_stream, imports, compile_ms };
-        Ok(Code { description, extensions, pre, source })
+        Ok(Code { description, extensions, pre, code_digest, source })
+    }
+
+    /// Returns the linked code of a component without its source section, and the milliseconds that compiling it has taken.
+    fn share_or_load(
+        &self,
+        shared: &Shared,
+        digest: ModuleDigest,
+        bytes: &[u8],
+        exports: &Exports,
+    ) -> Result<(Arc<InstancePre<Host>>, u64), Error> {
+        let entry = {
+            let mut all = self.loaded.lock();
+            all.retain(|_, entry| Arc::strong_count(entry) > 1 || entry.lock().strong_count() > 0);
+            Arc::clone(all.entry(digest).or_default())
+        };
+        let mut loaded = entry.lock();
+        // Without a file, the next start would have to compile it. So it is stored again if it was evicted.
+        let has_file = || self.cache.as_ref().is_none_or(|cache| cache.contains(digest));
+        if let Some(pre) = loaded.upgrade()
+            && has_file()
+        {
+            return Ok((pre, 0));
+        }
+
+        let (component, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
+        let pre = Arc::new(link(shared, &component, exports)?);
+        *loaded = Arc::downgrade(&pre);
+        Ok((pre, compile_ms))
     }
 
     /// Also returns the time that compiling has taken in milliseconds, which is 0 for cached code.

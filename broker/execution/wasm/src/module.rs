@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logmill_model::{FailureReason, ModuleDescription};
+use logmill_model::{FailureReason, ModuleDescription, ModuleDigest};
 use wasmtime::component::InstancePre;
 
 use crate::check::Extensions;
@@ -23,7 +23,10 @@ pub struct Module {
 pub(crate) struct Code {
     pub description: ModuleDescription,
     pub extensions: Extensions,
-    pub pre: InstancePre<Host>,
+    /// Shared by all modules with the same `code_digest`.
+    pub pre: Arc<InstancePre<Host>>,
+    /// The digest of the module without its source section.
+    pub code_digest: ModuleDigest,
     /// The custom section that `host.source` returns.
     pub source: Option<Arc<[u8]>>,
 }
@@ -35,11 +38,20 @@ impl Module {
         Self { code: Arc::new(code), shared, memories }
     }
 
+    /// Identifies its compiled code. Modules that differ only in their source section share that.
+    pub fn code_digest(&self) -> ModuleDigest {
+        self.code.code_digest
+    }
+
     /// The memory that its compiled code and data use, in bytes.
     pub fn code_bytes(&self) -> u64 {
         let image = self.code.pre.component().image_range();
-        let source = self.code.source.as_ref().map_or(0, |source| source.len());
-        (image.end.addr() - image.start.addr() + source) as u64
+        (image.end.addr() - image.start.addr()) as u64
+    }
+
+    /// The size of its source section, in bytes; 0 if it has none.
+    pub fn source_bytes(&self) -> u64 {
+        self.code.source.as_ref().map_or(0, |source| source.len() as u64)
     }
 
     /// The number of its linear memories. The initial content of each may take a file descriptor.

@@ -48,6 +48,23 @@ fn versions_that_differ_in_their_source_are_compiled_once() {
 }
 
 #[test]
+fn versions_share_their_loaded_code_until_the_last_is_dropped() {
+    // Without a directory, only code in memory saves a compilation.
+    let runtime = Runtime::new(Settings::default()).unwrap();
+    let compile = |source| runtime.compile(&with_section(&interpreter(), SECTION, source)).unwrap();
+    let modules = ["first", "second"].map(compile);
+    assert_eq!(modules[1].description().compile_ms, 0);
+    for (module, source) in modules.iter().zip(["first", "second"]) {
+        let mut guest = start(module, World::Consumer, limits()).unwrap();
+        guest.handle().unwrap();
+        assert_eq!(guest.log[0].1, source);
+    }
+
+    drop(modules);
+    assert_ne!(compile("third").description().compile_ms, 0);
+}
+
+#[test]
 fn the_source_must_be_the_last_section() {
     let bytes = with_section(&with_section(&interpreter(), SECTION, "first"), "other", "");
     let error = Runtime::new(Settings::default()).unwrap().compile(&bytes).unwrap_err();
