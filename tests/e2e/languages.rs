@@ -1,8 +1,7 @@
 //! Modules in Python, TypeScript and JavaScript: new projects and the examples.
 //!
 //! The new projects use `logmill` from its wheel or npm package, without Rust. A component takes about a minute to
-//! build and compile, so each language builds one, unless `LOGMILL_SOAK` is set: TypeScript in full, and the others
-//! incrementally. The unit tests of the examples run in `.ci/sdks`.
+//! build and compile, so each language builds one, unless `LOGMILL_SOAK` is set. The unit tests of the examples run in `.ci/sdks`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -271,11 +270,6 @@ impl Project {
         CommandResult::run(&mut self.command(line), b"").await.ok();
     }
 
-    /// The flag of `dev` and `module test`.
-    fn build_flag(&self) -> &str {
-        if self.lang == "ts" { "--full-build" } else { "" }
-    }
-
     fn edit(&self, file: &str, from: &str, to: &str) {
         let text = fs::read_to_string(self.dir.join(file)).unwrap();
         assert!(text.contains(from), "{file} has no {from:?}");
@@ -308,7 +302,7 @@ impl Project {
     async fn deploy(&self) -> (Connector, Child) {
         let file = self.dir.join(".logmill/connection.json");
         drop(fs::remove_file(&file));
-        let mut dev = self.command(&format!("exec logmill dev {}", self.build_flag()));
+        let mut dev = self.command("exec logmill dev");
         let dev = dev.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
         until("the broker is ready", async || file.exists().then_some(())).await;
         self.logmill("module deploy .").await.ok();
@@ -319,13 +313,10 @@ impl Project {
 
     /// Tests, edits and deploys the consumer as the base class of a probe.
     async fn check_probe(&self, template: &str, file: &str, source: &str) {
-        let is_incremental = self.build_flag().is_empty();
-        let first =
-            if is_incremental { source.replace("handled", "unedited") } else { source.into() };
-        fs::write(self.dir.join(file), first).unwrap();
+        fs::write(self.dir.join(file), source.replace("handled", "unedited")).unwrap();
         self.edit("logmill.toml", template, &format!("{file}:Probe"));
-        let test = format!("module test . {}", self.build_flag());
-        let tested = self.logmill(&test).await.ok();
+        let test = "module test .";
+        let tested = self.logmill(test).await.ok();
         assert!(tested.stdout.contains("3 results as expected"), "{tested}");
 
         // A build or a compilation replaces its file in the cache.
@@ -333,14 +324,15 @@ impl Project {
         let cached = || ["guests/packages", "compiled"].map(|dir| inodes(&cache.join(dir)));
         let before = cached();
         assert!(before.iter().all(|files| !files.is_empty()), "{before:?}");
-        assert_eq!(self.logmill(&test).await.ok().stderr, "");
+        assert_eq!(self.logmill(test).await.ok().stderr, "");
         assert_eq!(cached(), before);
 
         // An edit builds no interpreter, and compiles nothing.
         fs::write(self.dir.join(file), source).unwrap();
         let (broker, _dev) = self.deploy().await;
         let interpreters = |[mut built, compiled]: [BTreeMap<PathBuf, u64>; 2]| {
-            built.retain(|path, _| !path.to_str().unwrap().contains("-incremental."));
+            built.retain(|path, _| path.to_str().unwrap().contains("/base-"));
+            assert!(!built.is_empty());
             [built, compiled]
         };
         assert_eq!(interpreters(cached()), interpreters(before));

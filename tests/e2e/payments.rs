@@ -162,12 +162,7 @@ impl Project {
             Self { dir: example("payments/typescript"), scratch: tempfile::tempdir().unwrap() };
         BUILT
             .get_or_init(|| async {
-                CommandResult::run(
-                    &mut project.logmill(&["module", "test", ".", "--full-build"]),
-                    b"",
-                )
-                .await
-                .ok();
+                CommandResult::run(&mut project.logmill(&["module", "test", "."]), b"").await.ok();
             })
             .await;
         project

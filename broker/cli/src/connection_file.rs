@@ -67,7 +67,6 @@ mod tests {
             server_name: None,
             token: Some("t".into()),
             data: "/d".into(),
-            incremental_builds: false,
         }
     }
 

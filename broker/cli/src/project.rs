@@ -9,11 +9,10 @@ use std::str::FromStr;
 use anyhow::{Context as _, anyhow, bail};
 use logmill_build::project::{DEFAULT_ENVIRONMENT, Input, Module, Source};
 use logmill_build::{Built, Options, Progress, Project};
-use logmill_client::ConnectionFile;
 use logmill_model::{DeploymentPatch, EnvironmentName, Header, TopicName};
 
 use crate::mapping::{LineFormat, Mapping};
-use crate::{Result, Session, terminal, usage};
+use crate::{Result, terminal, usage};
 
 /// The flag of every command that deploys from a project file.
 #[derive(Debug, Clone, clap::Args)]
@@ -33,20 +32,6 @@ impl EnvironmentFlag {
             }
             (None, None) => Ok(DEFAULT_ENVIRONMENT.parse()?),
         }
-    }
-}
-
-/// The flag of the commands that build incrementally.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct BuildFlag {
-    /// Build Python and TypeScript modules as for production, which takes much longer after an edit
-    #[arg(long)]
-    full_build: bool,
-}
-
-impl BuildFlag {
-    pub(crate) fn is_incremental(self) -> bool {
-        !self.full_build
     }
 }
 
@@ -152,20 +137,9 @@ pub(crate) struct Builds {
     components: Vec<((PathBuf, Source), Built)>,
     /// Includes those of failed builds.
     pub(crate) inputs: Inputs,
-    is_incremental: bool,
 }
 
 impl Builds {
-    pub(crate) fn new(is_incremental: bool) -> Self {
-        Self { is_incremental, ..Self::default() }
-    }
-
-    /// Builds as the broker of a session does if that is `logmill dev`, and otherwise for production.
-    pub(crate) fn for_broker(session: &Session) -> Result<Self> {
-        let file = session.discover()?.file().map(ConnectionFile::load).transpose()?;
-        Ok(Self::new(file.is_some_and(|file| file.incremental_builds)))
-    }
-
     /// Like [`component`], unless the same source was built before.
     pub(crate) async fn component(&mut self, module: &Module) -> Result<Built> {
         // If the directory is missing, the build reports that.
@@ -175,8 +149,8 @@ impl Builds {
             component.check_world(module)?;
             return Ok(component.clone());
         }
-        let (module, is_incremental) = (module.clone(), self.is_incremental);
-        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module, is_incremental))
+        let module = module.clone();
+        let (built, inputs) = tokio::task::spawn_blocking(move || build(&module))
             .await
             .context("the build was canceled")?;
         self.inputs.merge(inputs);
@@ -191,11 +165,9 @@ pub(crate) async fn component(module: &Module) -> Result<Built> {
     Builds::default().component(module).await
 }
 
-fn build(module: &Module, incremental: bool) -> (Result<Built>, Inputs) {
+fn build(module: &Module) -> (Result<Built>, Inputs) {
     let title = format!("building {}", module.name);
-    with_progress(title, |options| {
-        logmill_build::build_module(module, &Options { incremental, ..options })
-    })
+    with_progress(title, |options| logmill_build::build_module(module, &options))
 }
 
 /// Installs what a module in Python, TypeScript or JavaScript needs, and shows the progress.

@@ -34,9 +34,6 @@ pub struct ConnectionFile {
     pub token: Option<String>,
     /// The data directory, for programs on the same machine.
     pub data: PathBuf,
-    /// Whether commands that find the broker through this file build modules incrementally. Only `logmill dev` sets it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub incremental_builds: bool,
 }
 
 fn serialize_by_protocol<S: Serializer>(
@@ -101,7 +98,6 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("connection.json");
         let mut file = ConnectionFile {
-            incremental_builds: false,
             address: reachable("0.0.0.0:7".parse().unwrap()),
             http: reachable("[::]:8".parse().unwrap()),
             listeners: Vec::new(),

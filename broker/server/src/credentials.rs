@@ -59,7 +59,6 @@ impl Credentials {
             self.identity.host_name().unwrap_or_else(|| reachable(settings.listen).ip().to_string())
         });
         ConnectionFile {
-            incremental_builds: false,
             address,
             http,
             listeners,

@@ -31,9 +31,6 @@ pub struct Options<'a> {
     pub target_dir: Option<PathBuf>,
     /// The `PATH` in which Python, Node.js and npm are found. None: that of this process.
     pub search_path: Option<OsString>,
-    /// Whether a module with an `entry` loads its source in `init`, on top of an interpreter with its dependencies
-    /// that is built once. An edit then builds in a moment, but each instance starts more slowly. Default: no.
-    pub incremental: bool,
     /// Flags for each run of `rustc`, such as `--remap-path-prefix`. If there are any, they replace the
     /// `rustflags` of Cargo's configuration. Default: none.
     pub rustflags: Vec<String>,
@@ -53,7 +50,6 @@ impl Default for Options<'_> {
         Self {
             target_dir: None,
             search_path: None,
-            incremental: false,
             rustflags: Vec::new(),
             install: std::env::var_os(NO_INSTALL_VARIABLE).is_none_or(|value| value != "1"),
             may_install: &|_| false,

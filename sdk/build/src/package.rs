@@ -21,7 +21,8 @@ use crate::{Built, EntryPoint, Error, Options, process};
 use cache::{CachedBuild, FileTime};
 use install::Reason;
 
-/// The directory in which a builder keeps its interpreters. If it is set, the build is [incremental](Options).
+/// Names the directory in which a builder keeps its *bases*: interpreters with a package's dependencies, which take long to build. A
+/// component is a base followed by a section with the package's own source.
 const BASE_DIR_VARIABLE: &str = "LOGMILL_BASE_DIR";
 
 /// The installed dependencies of a package. Paths are relative to the package root.
@@ -67,7 +68,7 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     dependencies.extend(digests(root, environment.lock_files()));
     dependencies.extend(digests(root, environment.records()));
     let cache_dir = target_dir::choose(root, options)?.join(target_dir::PACKAGES);
-    let cached = CachedBuild::new(&cache_dir, root, entry, options.incremental, dependencies)?;
+    let cached = CachedBuild::new(&cache_dir, root, entry, dependencies)?;
     // Only a package manager is expected to change the installation.
     let installation = root.join(environment.dir());
     let report = |inputs: &Digests| {
@@ -88,10 +89,7 @@ pub(crate) fn build(dir: &Path, entry: &EntryPoint, options: &Options<'_>) -> Re
     let outputs = cached.outputs();
     builder.arg(entry.to_string());
     builder.arg("--out").arg(&outputs.component).arg("--inputs").arg(&outputs.inputs);
-    match options.incremental {
-        true => builder.env(BASE_DIR_VARIABLE, &cache_dir),
-        false => builder.env_remove(BASE_DIR_VARIABLE),
-    };
+    builder.env(BASE_DIR_VARIABLE, &cache_dir);
     let finished = process::run(&mut builder, options, |_| ())
         .map_err(|error| Error::io("failed to run", builder.get_program(), error))?;
     let inputs = cached.read_inputs(&outputs, started);

@@ -57,9 +57,6 @@ pub struct ConnectionFile {
     /// The broker's data directory, on its machine.
     #[serde(default)]
     pub data: Option<PathBuf>,
-    /// Whether the `logmill dev` that wrote it builds modules incrementally.
-    #[serde(default)]
-    pub incremental_builds: bool,
     /// The path of the file.
     #[serde(skip)]
     pub path: String,

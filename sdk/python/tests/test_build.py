@@ -23,6 +23,7 @@ from logmill.build._stage import prepare
 stage = prepare(Path.cwd(), sys.argv[1], Path(sys.argv[2]))
 print(*stage.inputs, sep="\\n")
 sys.stderr.write(stage.note)
+(stage.directory / "source").write_bytes(stage.source)
 """
 NATIVE = {
     "pydantic": ("pydantic-core", {"pydantic/__init__.py": "import pydantic_core"}),
@@ -127,8 +128,8 @@ def test_secrets_are_left_out_and_data_files_are_listed(tmp_path: Path) -> None:
     for name, target in (links | {"shared.txt": f"{home}/shared.txt"}).items():
         (package / name).symlink_to(target)
     included, _, left_out = prepare(home, "import pkg").partition("these files may hold secrets")
-    staged = home / "stage/project/pkg"
-    files = {path.relative_to(staged).as_posix() for path in staged.rglob("*") if path.is_file()}
+    staged = marshal.loads((home / "stage/source").read_bytes())["files"]
+    files = {name.removeprefix("pkg/") for name in staged if name.startswith("pkg/")}
     assert files == {*kept, "shared.txt"}
     listed = [f"  pkg/shared.txt -> {home}/shared.txt", "  pkg/rates.json"]
     assert included.splitlines()[1:] == listed

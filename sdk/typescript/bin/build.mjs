@@ -3,8 +3,8 @@
  * Builds a module as a WebAssembly component. The working directory is the package root.
  *
  * It bundles the entry, loads the bundle in Node to find the kind of module, and puts it into a
- * component together with a JavaScript engine. It does not check types. With `LOGMILL_BASE_DIR`, the
- * build is incremental.
+ * component together with a JavaScript engine. It does not check types. The engine takes long to
+ * prepare, and is kept in `LOGMILL_BASE_DIR` if that is set.
  */
 
 import { mkdir, writeFile } from "node:fs/promises";
@@ -12,8 +12,7 @@ import { dirname } from "node:path";
 import { parseArgs } from "node:util";
 
 import { bundle } from "./bundle.mjs";
-import { componentize, toScript } from "./componentize.mjs";
-import { buildIncrementally } from "./incremental.mjs";
+import { buildComponent } from "./component.mjs";
 import { Inputs } from "./inputs.mjs";
 import { inspect } from "./inspect.mjs";
 import { BuildError } from "./project.mjs";
@@ -55,11 +54,7 @@ try {
     bundled,
     name === "default" ? `the default export of ${file}` : `${file}:${name}`,
   );
-  const bases = process.env.LOGMILL_BASE_DIR;
-  const component = bases
-    ? buildIncrementally(bundled, kind, bases)
-    : componentize(toScript(bundled), bundled.map, kind);
-  await write(out, await component);
+  await write(out, await buildComponent(bundled, kind, process.env.LOGMILL_BASE_DIR));
   if (bundled.note) console.error(bundled.note);
 } catch (error) {
   console.error(error instanceof BuildError ? `error: ${error.message}` : error);

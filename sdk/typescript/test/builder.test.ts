@@ -23,7 +23,7 @@ const COMPONENTIZE = {
   [`${TOOL}/package.json`]: '{ "main": "index.mjs" }',
   [`${TOOL}/index.mjs`]: `import { readFileSync } from "node:fs";
     export const componentize = ({ witPath, sourcePath }) => ({
-      component: readFileSync(witPath + "/module.wit", "utf8").match(/{ (include .*;) }\\n$/)[1] + "\\n" + readFileSync(sourcePath),
+      component: Buffer.from(readFileSync(witPath + "/module.wit", "utf8").match(/{ (include .*;) }\\n$/)[1] + "\\n" + readFileSync(sourcePath)),
     });`,
 };
 

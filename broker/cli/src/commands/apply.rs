@@ -85,7 +85,7 @@ impl Flags {
         }
         // Connect first, since a first build takes long.
         let admin = session.admin().await?;
-        let mut builds = Builds::for_broker(session)?;
+        let mut builds = Builds::default();
         let desired =
             Box::pin(Desired::load(&self.dir, &declarations, environment, &mut builds)).await?;
         Ok((admin, desired))

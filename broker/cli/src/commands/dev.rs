@@ -14,7 +14,7 @@ use logmill_server::{Config, ListenAddress, Server, Settings};
 
 use crate::broker::{self, Mode, Stop};
 use crate::connection_file::ConnectionFileGuard;
-use crate::project::{BuildFlag, EnvironmentFlag};
+use crate::project::EnvironmentFlag;
 use crate::{Hooks, Result, Session, code_cache, usage};
 use development::Development;
 
@@ -27,8 +27,6 @@ const JOURNAL_FILE_BYTES: ByteSize = ByteSize::mib(32);
 /// directory and below find it automatically. With DIR, it also applies that directory's logmill.toml
 /// like `logmill apply`, feeds the input once, and shows the logs and verdicts of the modules. It applies
 /// the project again when a file changes. Type r and Enter to feed the input again; press Ctrl-C to stop.
-///
-/// Python and TypeScript modules are built incrementally, also by commands that find this broker automatically.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  logmill dev\n  logmill dev examples/github-triage")]
 pub(crate) struct Args {
@@ -36,8 +34,6 @@ pub(crate) struct Args {
     dir: Option<PathBuf>,
     #[command(flatten)]
     environment: EnvironmentFlag,
-    #[command(flatten)]
-    build: BuildFlag,
     /// Data directory [default: temporary]
     #[arg(long, value_name = "D")]
     data: Option<PathBuf>,
@@ -71,12 +67,8 @@ impl Args {
         let project = match self.dir {
             Some(dir) => {
                 let may_destroy = self.yes || self.data.is_none();
-                let project = Development {
-                    dir,
-                    environment: self.environment.name()?,
-                    may_destroy,
-                    build: self.build,
-                };
+                let project =
+                    Development { dir, environment: self.environment.name()?, may_destroy };
                 project.load()?;
                 Some(project)
             }
@@ -113,8 +105,7 @@ impl Args {
         let settings = Settings::check(config)?;
         let hooks = Hooks { shared_code_cache: code_cache::dir(), ..session.hooks.clone() };
         let server = broker::start(settings, Mode::Development, &hooks).await?;
-        let mut connection = server.connection().clone();
-        connection.incremental_builds = self.build.is_incremental();
+        let connection = server.connection().clone();
         let connection_file = ConnectionFileGuard::in_project(&here, &connection)?;
         let result = tokio::select! {
             result = work(session, &server, &data, project) => result,

@@ -64,14 +64,12 @@ impl CachedBuild {
         dir: &Path,
         root: &Path,
         entry: &EntryPoint,
-        is_incremental: bool,
         dependencies: Digests,
     ) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| Error::io("failed to create", dir, error))?;
         let hash = Sha256::digest(root.join(entry.to_string()).as_os_str().as_encoded_bytes());
         let name = root.file_name().unwrap_or_default().display();
-        let kind = if is_incremental { "-incremental" } else { "" };
-        let component = dir.join(format!("{name}-{hash:.16x}{kind}.wasm"));
+        let component = dir.join(format!("{name}-{hash:.16x}.wasm"));
         let record = component.with_extension("json");
         let entry_file = root.join(entry.file());
         Ok(Self { root: root.to_owned(), entry_file, dependencies, component, record })

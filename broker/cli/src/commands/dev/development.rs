@@ -25,7 +25,7 @@ use crate::commands::deployment::logs::ModuleLog;
 use crate::commands::produce::{Sent, send_all};
 use crate::error::message;
 use crate::input::Records;
-use crate::project::{BuildFlag, Builds, ProjectInput};
+use crate::project::{Builds, ProjectInput};
 use crate::quantity::counted;
 use crate::{Output, Result, Session, terminal};
 
@@ -60,7 +60,6 @@ pub(super) struct Development {
     pub(super) environment: EnvironmentName,
     /// Whether destructive steps are applied.
     pub(super) may_destroy: bool,
-    pub(super) build: BuildFlag,
 }
 
 impl Development {
@@ -72,7 +71,7 @@ impl Development {
     /// Applies the project, and updates the watched files from its builds.
     async fn apply(&self, session: &mut Session, scope: &mut Scope) -> Result<Applied> {
         let started = Scope::now();
-        let mut builds = Builds::new(self.build.is_incremental());
+        let mut builds = Builds::default();
         let result = self.apply_with(session, &mut builds).await;
         scope.update(builds.inputs, started, result.is_ok());
         result

@@ -94,7 +94,7 @@ async fn deploy_all(session: &mut Session, modules: Vec<Module>, flags: &Flags) 
     let admin = session.admin().await?;
     // Build all before deploying the first, so that an error leaves nothing half deployed.
     let mut ready = Vec::with_capacity(modules.len());
-    let mut builds = project::Builds::for_broker(session)?;
+    let mut builds = project::Builds::default();
     for module in modules {
         let component = builds.component(&module).await?;
         check_fit(flags, &module, &component)?;

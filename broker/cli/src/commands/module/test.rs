@@ -27,7 +27,7 @@ use steps::Steps;
 const SHOWN_MAX: usize = 10;
 /// The first input lines are also processed by fresh instances, to check determinism: at least and at most these many.
 const FRESH_LINES: (u64, u64) = (5, 100);
-/// The time for that in an incremental build, whose instances each load the source.
+/// The time for the lines beyond the minimum. Each fresh instance of an interpreter has to load its program.
 const FRESH_TIME: Duration = Duration::from_secs(1);
 
 /// Run a directory's modules on its input, and compare the results with the expected ones
@@ -46,8 +46,6 @@ pub(crate) struct Args {
     /// Overwrite the expected results with the actual ones
     #[arg(long)]
     update: bool,
-    #[command(flatten)]
-    build: project::BuildFlag,
 }
 
 impl Args {
@@ -60,8 +58,7 @@ impl Args {
             )));
         };
         let mut modules = Vec::new();
-        let is_incremental = self.build.is_incremental();
-        let mut builds = project::Builds::new(is_incremental);
+        let mut builds = project::Builds::default();
         for module in project.modules {
             let component = builds.component(&module).await?;
             modules.push((module, component.content));
@@ -77,7 +74,7 @@ impl Args {
             let mut fresh = modules.iter().map(prepare).collect::<Result<Vec<_>>>()?;
             let outcome = run::run(&mut used, &steps, false, |_| true).and_then(|_| {
                 let (started, (min, max)) = (Instant::now(), FRESH_LINES);
-                let has_time = || !is_incremental || started.elapsed() < FRESH_TIME;
+                let has_time = || started.elapsed() < FRESH_TIME;
                 run::run(&mut fresh, &steps, true, |line| line <= min || line <= max && has_time())
             });
             Ok((used, fresh, outcome))

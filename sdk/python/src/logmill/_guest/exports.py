@@ -29,14 +29,13 @@ class Exports:
     """Implements all exported interfaces. componentize-py creates one object for each function."""
 
     load: Any = None
-    """Sets `module_class`, unless the build has."""
+    """Imports the project, and sets `module_class`."""
     module_class: Any = None
     module: Any = None
 
     def init(self, config: list[tuple[str, str]]) -> None:
         _host.current = _broker
-        if Exports.load:
-            _attempt(None, Exports.load)
+        _attempt(None, Exports.load)
         stdlib.start()
         create = Exports.module_class
         Exports.module = _attempt(create.__init__, lambda: create(Config(config)))

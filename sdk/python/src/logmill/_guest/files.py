@@ -1,7 +1,4 @@
-"""Serves the archive as a file system while `init` imports the project.
-
-In a full build, the project is imported when the component is made, and can read the real files.
-"""
+"""Serves the archive as a file system while `init` imports the project."""
 
 import builtins
 import errno

@@ -1,5 +1,5 @@
-"""Loads the module from the directory that `logmill.build` has prepared. In an incremental build,
-that has no project, and `init` loads it from the component's source section.
+"""Prepares the interpreter while its base is built: loads the libraries from the directory that
+`logmill.build` has staged. Each instance then imports the project from its source section.
 """
 
 import gc
@@ -51,11 +51,6 @@ def _load() -> None:
     sys.path[:] = [os.path.dirname(warnings.__file__), _SITE_PACKAGES]
     sys.meta_path.append(_UnavailableModules(plan["unavailable"]))
     stdlib.install()
-    if os.path.exists(f"{_STAGE}/source"):
-        os.chdir(_PROJECT)
-        with open(f"{_STAGE}/source", "rb") as source:
-            _load_project(archive, source.read())
-        return
     for name in plan["libraries"]:
         # This only saves time. Importing the project reports a failure.
         with suppress(Exception):

@@ -1,5 +1,5 @@
-"""The command line of the builder. The working directory is the package root. With
-`LOGMILL_BASE_DIR`, the build is incremental.
+"""The command line of the builder. The working directory is the package root. The interpreter with
+the dependencies takes long to build, and is kept in `LOGMILL_BASE_DIR` if that is set.
 """
 
 import argparse
@@ -39,7 +39,7 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
             'the build tools are missing; add "logmill-module[build]" to the dependency group '
             "`dev` in pyproject.toml"
         )
-    from ._component import build_incrementally, componentize
+    from ._component import build_component
     from ._patch import COMPONENTIZE_PY
     from ._stage import prepare
 
@@ -49,9 +49,9 @@ def _build(entry: str, out: Path, inputs_file: Path | None) -> None:
             f"run: pip install componentize-py=={COMPONENTIZE_PY}"
         )
     with tempfile.TemporaryDirectory(prefix="logmill-build-") as directory:
-        bases = os.environ.get("LOGMILL_BASE_DIR")
-        stage = prepare(root, entry, Path(directory).resolve(), is_incremental=bool(bases))
-        out.write_bytes(build_incrementally(stage, root / bases) if bases else componentize(stage))
+        stage = prepare(root, entry, Path(directory).resolve())
+        bases = root / (os.environ.get("LOGMILL_BASE_DIR") or directory)
+        out.write_bytes(build_component(stage, bases))
     sys.stderr.write(stage.note)
     if inputs_file:
         lines = "".join(f"{path}\n" for path in sorted(stage.inputs))

@@ -19,7 +19,7 @@ from logmill._guest.main import BatchHandler, Consumer, Filter, Router, Timers
 """
 
 
-def build_incrementally(stage: Stage, bases: Path) -> bytes:
+def build_component(stage: Stage, bases: Path) -> bytes:
     """Appends the section that the WIT function `host.source` returns to a *base*: a cached
     component that has everything but the project.
     """
@@ -29,7 +29,7 @@ def build_incrementally(stage: Stage, bases: Path) -> bytes:
         os.utime(path)
         base = path.read_bytes()
     except FileNotFoundError:
-        base = componentize(stage)
+        base = _build_base(stage)
         bases.mkdir(parents=True, exist_ok=True)
         unfinished = path.with_suffix(f".{os.getpid()}")
         unfinished.write_bytes(base)
@@ -37,7 +37,7 @@ def build_incrementally(stage: Stage, bases: Path) -> bytes:
     return base + b"\0" + sized(sized(b"logmill:source") + stage.source)
 
 
-def componentize(stage: Stage) -> bytes:
+def _build_base(stage: Stage) -> bytes:
     directory = stage.directory
     (directory / "_logmill_entry.py").write_text(_ENTRY, encoding="utf-8")
     (directory / "configure.cpython-314-wasm32-wasi.so").write_bytes(library())
@@ -55,8 +55,8 @@ def componentize(stage: Stage) -> bytes:
     if (report := directory / "error.txt").exists():
         raise BuildError(
             f"{report.read_text(encoding='utf-8')}\n"
-            "The module fails to import in WebAssembly, which has Python 3.14 without threads, "
-            "processes, ssl and ctypes."
+            "The SDK or a dependency fails to load in WebAssembly, which has Python 3.14 without "
+            "threads, processes, ssl and ctypes."
         )
     if result.returncode != 0:
         raise BuildError(f"componentize-py failed:\n{result.stderr.strip()[-2000:]}")

@@ -1,10 +1,8 @@
-"""Prepares the directory from which componentize-py builds the component.
+"""Prepares the directory from which componentize-py builds a base, and the project's source section.
 
 | path | contents |
 |---|---|
-| `project/` | the project's files, unless the build is incremental |
-| `source` | likewise, those files and what to import from them, as `marshal` data |
-| `site-packages/` | its dependencies, and the SDK |
+| `site-packages/` | the project's dependencies, and the SDK |
 | `wit/` | the WIT package with its `deps/`, and the world `python-module` |
 | `plan.json` | the libraries to import, and the errors for those that are unavailable |
 """
@@ -36,11 +34,12 @@ class Stage:
     note: str
     """Lines for the author, about the project's data files."""
     source: bytes
+    """The project's files and what to import from them, as `marshal` data."""
     key: str
-    """In an incremental build, stages with the same key can share their component."""
+    """Stages with the same key can share their base."""
 
 
-def prepare(root: Path, entry: str, directory: Path, *, is_incremental: bool = False) -> Stage:
+def prepare(root: Path, entry: str, directory: Path) -> Stage:
     manifest = root / "pyproject.toml"
     site_packages = directory / "site-packages"
     dependencies = _dependencies.collect(manifest)
@@ -62,12 +61,9 @@ def prepare(root: Path, entry: str, directory: Path, *, is_incremental: bool = F
     (directory / "wit/python.wit").write_text(f"world python-module {{ {includes}}}\n")
     source = _encode_source(root, project, files)
     unavailable = dependencies.host_only | dependencies.native
-    key = _key(directory, project, unavailable) if is_incremental else ""
+    key = _key(directory, project, unavailable)
     plan = {"libraries": project.libraries, "unavailable": unavailable}
     (directory / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
-    if not is_incremental:
-        copy(files, directory / "project")
-        (directory / "source").write_bytes(source)
     inputs = {manifest, *project.files, *dependencies.inputs, *sdk.values(), *wit.values()}
     note = describe_data(project.files, root)
     return Stage(directory, inputs | project.watched, note, source, key)
@@ -86,12 +82,16 @@ def _encode_source(root: Path, project: _project.Project, files: dict[str, Path]
 
 
 def _key(directory: Path, project: _project.Project, unavailable: dict[str, str]) -> str:
-    """It omits the libraries to import, since any others are imported in `init`."""
+    """A base has imported the libraries of the first project that needed it, and each instance
+    imports any others. That is quick for the standard library, but can take seconds for a
+    dependency. So the key covers which dependencies the project imports.
+    """
     own = {each.stem for path in project.paths for each in path.iterdir()}
     installed = {each.stem for each in (directory / "site-packages").iterdir()}
     # A library that is already imported would take precedence over the project's module.
     shadowed = sorted(own & (installed | sys.stdlib_module_names))
-    digest = hashlib.sha256(repr((shadowed, unavailable)).encode())
+    imported = sorted({name.partition(".")[0] for name in project.libraries} & installed)
+    digest = hashlib.sha256(repr((shadowed, imported, unavailable)).encode())
     for root in (directory, _SDK / "build"):
         for file in sorted(path for path in root.rglob("*") if path.is_file()):
             if file.suffix != ".pyc":

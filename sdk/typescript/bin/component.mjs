@@ -5,7 +5,7 @@
 
 import { createHash } from "node:crypto";
 import { mkdir, readFile, rename, utimes, writeFile } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 
 import { BUNDLE, toFunction } from "./bundle.mjs";
 import { componentize } from "./componentize.mjs";
@@ -60,19 +60,15 @@ function connect(core) {
 /**
  * @param {Bundle} bundle
  * @param {Kind} kind
- * @param {string} directory has the bases
+ * @param {string | undefined} directory keeps the bases
  */
-export async function buildIncrementally({ polyfills, code, map }, kind, directory) {
+export async function buildComponent({ polyfills, code }, kind, directory) {
+  const build = () => componentize(`${polyfills}\nexport ${connect}`, kind);
   const hash = createHash("sha256").update(kind).update(polyfills);
   for (const file of ownFiles()) hash.update(await readFile(file));
-  const path = join(directory, `base-${hash.digest("hex").slice(0, 32)}.wasm`);
-  const base = await readBase(path).catch(async () => {
-    const built = await componentize(`${polyfills}\nexport ${connect}`, map, kind);
-    await mkdir(directory, { recursive: true });
-    await writeFile(`${path}.${process.pid}`, built);
-    await rename(`${path}.${process.pid}`, path);
-    return built;
-  });
+  const name = `base-${hash.digest("hex").slice(0, 32)}.wasm`;
+  const base = directory ? await readOrBuild(join(directory, name), build) : await build();
+
   const source = Buffer.from(`${toFunction(code)}\n//# sourceURL=${BUNDLE}`);
   return Buffer.concat([
     base,
@@ -82,13 +78,21 @@ export async function buildIncrementally({ polyfills, code, map }, kind, directo
 }
 
 /**
- * The least recently modified files of the directory are evicted.
- *
  * @param {string} path
+ * @param {() => Promise<Uint8Array>} build makes the base if the file cannot be read
  */
-async function readBase(path) {
-  await utimes(path, new Date(), new Date());
-  return readFile(path);
+async function readOrBuild(path, build) {
+  try {
+    // The least recently modified files of the directory are evicted.
+    await utimes(path, new Date(), new Date());
+    return await readFile(path);
+  } catch {
+    const base = await build();
+    await mkdir(dirname(path), { recursive: true });
+    await writeFile(`${path}.${process.pid}`, base);
+    await rename(`${path}.${process.pid}`, path);
+    return base;
+  }
 }
 
 /**
