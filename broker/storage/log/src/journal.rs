@@ -1,6 +1,7 @@
 //! [`LogWriter`] on journal files.
 
 mod active_file;
+mod pacing;
 pub(crate) mod preallocate;
 mod queue;
 mod tail;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use logmill_model::{Csn, Timestamp};
 use parking_lot::{Condvar, Mutex};
 
+use super::pacing::ExpectedGroup;
 use crate::format::{EntryBody, EntryStamp};
 use crate::{Completion, Durability, StoredBatch};
 
@@ -73,13 +74,33 @@ enum Phase {
     Stopped,
 }
 
+/// What the writer is sleeping for.
+enum Awaited {
+    /// It is awake.
+    Nothing,
+    AnyEntry,
+    Group(ExpectedGroup),
+}
+
 struct State {
     entries: Vec<Pending>,
+    /// The size of `entries` in the journal.
+    bytes: usize,
     /// A request for a new file.
     roll: Option<SyncSender<()>>,
     phase: Phase,
-    /// Whether the writer sleeps and must be woken.
-    waiting: bool,
+    awaited: Awaited,
+}
+
+impl State {
+    /// Whether the writer sleeps although what it awaits is queued.
+    fn must_wake(&self) -> bool {
+        match self.awaited {
+            Awaited::Nothing => false,
+            Awaited::AnyEntry => !self.entries.is_empty(),
+            Awaited::Group(group) => group.is_complete(self.entries.len(), self.bytes),
+        }
+    }
 }
 
 #[derive(derive_more::Debug)]
@@ -91,7 +112,13 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn new() -> Self {
-        let state = State { entries: Vec::new(), roll: None, phase: Phase::Open, waiting: false };
+        let state = State {
+            entries: Vec::new(),
+            bytes: 0,
+            roll: None,
+            phase: Phase::Open,
+            awaited: Awaited::Nothing,
+        };
         Self { state: Mutex::new(state), wake: Condvar::new() }
     }
 
@@ -101,8 +128,9 @@ impl Queue {
         if state.phase != Phase::Open {
             return Err(entry);
         }
+        state.bytes += entry.body.entry_bytes();
         state.entries.push(entry);
-        let wake = state.waiting;
+        let wake = state.must_wake();
         drop(state);
         if wake {
             self.wake.notify_one();
@@ -122,6 +150,21 @@ impl Queue {
         let _ = dropped.recv_timeout(ROLL_WAIT);
     }
 
+    /// The number of entries that the writer has not taken yet.
+    pub(crate) fn entry_count(&self) -> usize {
+        self.state.lock().entries.len()
+    }
+
+    /// Waits until the group is complete, its deadline has passed, or there is other work.
+    pub(crate) fn wait_for_group(&self, group: ExpectedGroup) {
+        let mut state = self.state.lock();
+        state.awaited = Awaited::Group(group);
+        if !state.must_wake() && state.phase == Phase::Open && state.roll.is_none() {
+            self.wake.wait_until(&mut state, group.deadline);
+        }
+        state.awaited = Awaited::Nothing;
+    }
+
     /// Waits for work and adds all of it to `taken`. Reports being idle after `idle_after`.
     pub(crate) fn take(
         &self,
@@ -138,12 +181,13 @@ impl Queue {
             }
             if !state.entries.is_empty() {
                 taken.extend(state.entries.drain(..));
+                state.bytes = 0;
                 return Work::Entries;
             }
             if state.phase != Phase::Open {
                 return Work::Close;
             }
-            state.waiting = true;
+            state.awaited = Awaited::AnyEntry;
             let timed_out = match idle_after {
                 None => {
                     self.wake.wait(&mut state);
@@ -151,7 +195,7 @@ impl Queue {
                 }
                 Some(duration) => self.wake.wait_for(&mut state, duration).timed_out(),
             };
-            state.waiting = false;
+            state.awaited = Awaited::Nothing;
             if timed_out && state.entries.is_empty() && state.phase == Phase::Open {
                 return Work::Idle;
             }

@@ -1,18 +1,20 @@
 //! The writer: one thread that makes entries durable, then visible, then acknowledged.
 //!
 //! It uses group commit: after each sync it writes everything that is queued and syncs once. The
-//! longer a sync takes, the more entries share the next one, and no entry waits for a group to
-//! fill. After a failure, nothing is acknowledged or synced again.
+//! longer a sync takes, the more entries share the next one. On a fast disk, concurrent callers also
+//! wait briefly for each other (`pacing.rs`). After a failure, nothing is acknowledged or synced again.
 
 mod current;
 mod group;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use logmill_model::{Csn, DiskLevel};
 
 use super::active_file::{ActiveFile, Beginning};
+use super::pacing::Pacer;
 use super::preallocate::{FilePool, Preallocator};
 use super::queue::{Pending, Queue, Work};
 use super::tail::TailRing;
@@ -52,6 +54,7 @@ pub(crate) struct Writer {
     /// Taken from the queue, and not acknowledged yet.
     in_flight: VecDeque<Pending>,
     group: Group,
+    pacer: Pacer,
     tail: TailRing,
     /// Dropped before the lock, since it creates files in the directory.
     preallocator: Preallocator,
@@ -73,6 +76,7 @@ impl Writer {
             proven: start.proven,
             in_flight: VecDeque::new(),
             group: Group::default(),
+            pacer: Pacer::default(),
             preallocator: start.preallocator,
             _lock: start.lock,
         }
@@ -100,6 +104,9 @@ impl Writer {
 
     fn work(&mut self) -> Result<(), Error> {
         loop {
+            if let Some(group) = self.pacer.take_expected() {
+                self.queue.wait_for_group(group);
+            }
             let idle_after =
                 (self.proven < self.newest.csn).then_some(self.settings.checkpoint_after);
             match self.queue.take(&mut self.in_flight, idle_after) {
@@ -129,7 +136,9 @@ impl Writer {
                 return Ok(Room::Closed);
             }
             let positions = self.build_group();
+            let began = Instant::now();
             self.write_group()?;
+            self.pacer.note_sync(began, self.in_flight.len() + self.queue.entry_count());
             self.publish(&positions);
             self.acknowledge(positions.len());
         }
