@@ -72,10 +72,23 @@ pub fn run(args: impl IntoIterator<Item = OsString>, hooks: Hooks) -> ExitCode {
 /// Not generic, so that the commands are compiled once instead of once per binary.
 fn run_command(args: &[OsString], hooks: Hooks) -> Result<()> {
     let cli = cli::Cli::read(args)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.context("failed to start the async runtime")?;
+    // Threads inherit this, so it precedes the runtime. If it is denied, they merely wait longer for a busy core.
+    let _ = logmill_platform::current().prefer_low_latency();
+    let runtime = async_runtime().context("failed to start the async runtime")?;
     let result = runtime.block_on(cli.run(hooks));
     // A thread may still be reading stdin; don't wait for it.
     runtime.shutdown_background();
     result
+}
+
+/// Starts a runtime that leaves one core to the journal's writer and to modules, which have threads of their own. A worker on
+/// that core would mostly be woken up to find nothing to do: on two cores, that is a fifth of the CPU time under live traffic.
+/// tokio's variable `TOKIO_WORKER_THREADS` overrides the number.
+fn async_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        builder.worker_threads((cores - 1).max(1));
+    }
+    builder.enable_all().build()
 }

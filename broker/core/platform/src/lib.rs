@@ -5,7 +5,7 @@
 //!
 //! Calls that work on both systems do not belong here. For example, [`File::sync_data`] is
 //! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![warn(missing_docs)]
 
 mod counters;
@@ -107,8 +107,15 @@ pub trait Platform: Sync {
     /// If the system rejects the option.
     fn limit_unsent_bytes(&self, socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()>;
 
-    /// Adds `niceness` (0 to 19) to that of the calling thread, and of no other. The fallback does
-    /// nothing.
+    /// Asks that the calling thread, and those that it starts, run as soon as they wake up, even if background threads occupy
+    /// all cores. Their share of the CPU stays the same. The fallback does nothing.
+    ///
+    /// # Errors
+    /// If the system denies the change.
+    fn prefer_low_latency(&self) -> io::Result<()>;
+
+    /// Adds `niceness` (0 to 19) to that of the calling thread, and of no other. With a total of 10 or more, it is a background
+    /// thread, to which [`prefer_low_latency`](Self::prefer_low_latency) no longer applies. The fallback does nothing.
     ///
     /// # Errors
     /// If the system denies the change.

@@ -1,5 +1,7 @@
 //! Linux: its own system calls, `/proc` and cgroups.
 
+mod time_slice;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -17,6 +19,8 @@ use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 
 /// The kernel's default for `fs.nr_open`.
 const OPEN_FILES_MAX: u64 = 1 << 20;
+/// The niceness from which a thread does background work.
+const BACKGROUND_NICENESS: i32 = 10;
 
 pub(crate) struct Linux;
 
@@ -66,15 +70,24 @@ impl Platform for Linux {
         socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes)
     }
 
+    fn prefer_low_latency(&self) -> io::Result<()> {
+        time_slice::set(time_slice::SHORTEST)
+    }
+
     fn lower_thread_priority(&self, niceness: i32) -> io::Result<()> {
         // On Linux, each thread has its own niceness.
-        nice(niceness)?;
+        if nice(niceness)? >= BACKGROUND_NICENESS {
+            // If the system denies this, it has also denied a shorter slice.
+            let _ = time_slice::set(time_slice::DEFAULT);
+        }
         Ok(())
     }
 
     fn limit_this_process(&self, limits: ProcessLimits) -> io::Result<()> {
         resources::lower(Resource::As, limits.memory_bytes)?;
         Portable.limit_this_process(limits)?;
+        // Gives up the short slice that it has inherited, if its niceness makes it a background process.
+        self.lower_thread_priority(0)?;
         set_parent_process_death_signal(Some(Signal::KILL))?;
         fs::write("/proc/self/oom_score_adj", "1000")
     }

@@ -53,6 +53,10 @@ impl Platform for Portable {
         Ok(())
     }
 
+    fn prefer_low_latency(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     fn lower_thread_priority(&self, _niceness: i32) -> io::Result<()> {
         // In POSIX, `nice` applies to the whole process.
         Ok(())
