@@ -24,6 +24,9 @@ const RANGE_BYTES_MAX: usize = 53;
 const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::SHARED_BATCH_BYTES_MAX * 9 / 10);
 /// Upper bound of the size of missing files whose size is unknown, in bytes.
 pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
+/// The most offsets that one corruption is assumed to hide in a partition: two years of a million records per second. Offsets
+/// must stay far below 2^52 even after many losses, since producer IDs derive from them, and JavaScript's numbers end at 2^53.
+const HIDDEN_OFFSETS_MAX: u64 = 1 << 46;
 /// The size of the smallest entry with a record.
 const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
 /// The size of the smallest batch: its packed header, which has two tags and the version.
@@ -96,7 +99,8 @@ impl Corruption {
         let by_entries = self.entries_max().saturating_mul(limits::APPENDS_MAX as u64);
         let bytes = if self.is_cut { MISSING_BYTES_MAX } else { self.bytes };
         let by_bytes = bytes / (ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
-        by_entries.min(by_bytes).saturating_mul(limits::BATCH_RECORDS_MAX as u64)
+        let batches = by_entries.min(by_bytes);
+        batches.saturating_mul(limits::BATCH_RECORDS_MAX as u64).min(HIDDEN_OFFSETS_MAX)
     }
 }
 
