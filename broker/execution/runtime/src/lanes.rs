@@ -451,6 +451,8 @@ impl Lane {
         self.read_ahead.clear();
         self.finish_commits().await?;
         self.store.shrink();
+        let pool = &self.context.workers.pool;
+        let _announced = (self.urgency == Urgency::Live).then(|| pool.announce_live_job());
         let slot = Arc::clone(&self.context.slots).acquire_owned();
         match self.home().stop.run_until_cancelled(slot).await {
             Some(Ok(slot)) => Continue(slot),

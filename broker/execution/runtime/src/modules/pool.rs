@@ -33,7 +33,7 @@ pub(super) use growth::GrowthBudget;
 /// How often a paused guest checks for cancellation.
 const CANCEL_CHECK: Duration = Duration::from_millis(20);
 
-/// How long a worker in excess of the cores waits for a job before its thread exits.
+/// How long idle workers in excess of the cores are kept after one was last needed.
 const SPARE_WORKER_KEPT: Duration = Duration::from_secs(10);
 /// Niceness added for a slow job. Any more would delay others that wait for its locks.
 const SLOW_NICENESS: i32 = 5;
@@ -56,12 +56,23 @@ pub(crate) enum Urgency {
 #[derive(Clone)]
 pub struct Pool(Arc<Shared>);
 
+/// See [`Pool::announce_live_job`].
+pub(crate) struct AnnouncedJob(Arc<Shared>);
+
+impl Drop for AnnouncedJob {
+    fn drop(&mut self) {
+        self.0.announced.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 struct Shared {
     state: Mutex<State>,
     /// Signaled when a job may run, or the pool is closed.
     work: Condvar,
     /// Number of jobs that wait for a core, plus those running in excess of the cores.
     waiting: AtomicUsize,
+    /// Number of live jobs that cannot be queued until a running job ends. See [`Pool::announce_live_job`].
+    announced: AtomicUsize,
     cores: usize,
     niceness: i32,
     memory: Arc<GrowthBudget>,
@@ -76,6 +87,8 @@ struct State {
     workers: usize,
     /// Workers without a job, including those that are starting.
     idle: usize,
+    /// When fewer workers than cores were last idle. Spare workers exit [`SPARE_WORKER_KEPT`] after that.
+    spares_needed_at: Instant,
     closed: bool,
 }
 
@@ -139,11 +152,26 @@ impl Pool {
         let cores = cores.max(1);
         let queue = FairQueue::new();
         let granted = VecDeque::new();
-        let state = State { queue, granted, running: 0, workers: 0, idle: 0, closed: false };
+        let state = State {
+            queue,
+            granted,
+            running: 0,
+            workers: 0,
+            idle: 0,
+            spares_needed_at: Instant::now(),
+            closed: false,
+        };
         let work = Condvar::new();
-        let waiting = AtomicUsize::new(0);
-        let shared =
-            Arc::new(Shared { state: state.into(), work, waiting, cores, niceness, memory });
+        let (waiting, announced) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let shared = Arc::new(Shared {
+            state: state.into(),
+            work,
+            waiting,
+            announced,
+            cores,
+            niceness,
+            memory,
+        });
         for _ in 0..cores {
             Shared::start_worker(&shared, &mut shared.lock())?;
         }
@@ -157,10 +185,20 @@ impl Pool {
 
     /// Whether a running job of this payer should end soon, to free its core for another payer or for a live job.
     pub(crate) fn is_contended(&self, payer: &Payer) -> bool {
+        if self.0.announced.load(Ordering::Relaxed) > 0 {
+            return true;
+        }
         self.0.waiting.load(Ordering::Relaxed) > 0 && {
             let state = self.0.lock();
             state.running > self.0.cores || state.is_awaited(payer)
         }
+    }
+
+    /// Makes running jobs take short turns until the result is dropped, as if a live job were queued. This is for a lane that
+    /// waits outside the pool, because its deployment already has as many jobs as it may.
+    pub(crate) fn announce_live_job(&self) -> AnnouncedJob {
+        self.0.announced.fetch_add(1, Ordering::Relaxed);
+        AnnouncedJob(Arc::clone(&self.0))
     }
 
     /// Runs a job on a worker, and returns its result.
@@ -267,11 +305,12 @@ impl Shared {
         let _ = logmill_platform::current().lower_thread_priority(self.niceness);
         logmill_matching::yield_with(|| yield_if_preempted(&|| false));
         let mut state = self.lock();
-        let mut is_spare = false;
         loop {
             if let Some((payer, job)) = state.granted.pop_front() {
-                is_spare = false;
                 state.idle -= 1;
+                if state.idle < self.cores {
+                    state.spares_needed_at = Instant::now();
+                }
                 drop(state);
                 RUNNING_JOB.set(Some(RunningJob::new(self, payer)));
                 // A panic aborts only the job, and its caller gets an error.
@@ -292,15 +331,17 @@ impl Shared {
                     return drop(self.grant(state, 0));
                 }
                 state = self.grant(state, 1);
-            } else if state.closed && state.queue.waiting() == 0 || is_spare {
+            } else if state.closed && state.queue.waiting() == 0
+                || state.has_unneeded_worker(self.cores)
+            {
                 (state.workers, state.idle) = (state.workers - 1, state.idle - 1);
                 if state.closed {
                     self.work.notify_all();
                 }
                 return;
             } else if state.idle > self.cores {
-                let waited = self.work.wait_for(&mut state, SPARE_WORKER_KEPT);
-                is_spare = waited.timed_out() && state.idle > self.cores;
+                let unneeded_at = state.spares_needed_at + SPARE_WORKER_KEPT;
+                self.work.wait_until(&mut state, unneeded_at);
             } else {
                 self.work.wait(&mut state);
             }
@@ -314,8 +355,13 @@ impl State {
         self.queue.items().any(|(other, waiting)| other != payer || waiting.is_live())
     }
 
-    /// How long a job may run while the next one is of the same payer. It is twice the time after which a lane ends its run
-    /// anyway, so that only a slow call is preempted.
+    /// Whether an idle worker should exit.
+    fn has_unneeded_worker(&self, cores: usize) -> bool {
+        self.idle > cores && self.spares_needed_at.elapsed() >= SPARE_WORKER_KEPT
+    }
+
+    /// How long a job may run while the next one is of the same payer. A lane ends its run by itself after
+    /// [`SHARED_RUN_TIME_MAX`] or [`RUN_TIME_MAX`]. Allowing twice that preempts only a slow call.
     fn own_turn(&self, payer: &Payer) -> Duration {
         2 * if self.is_awaited(payer) { SHARED_RUN_TIME_MAX } else { RUN_TIME_MAX }
     }
@@ -525,7 +571,7 @@ mod tests {
         ];
         for (other, urgency, is_contended) in cases {
             let pool = Pool::start(1, 0, GrowthBudget::new(0)).unwrap();
-            let (release, released) = mpsc::channel::<()>();
+            let (release, released) = mpsc::sync_channel::<()>(0);
             let released = Arc::new(Mutex::new(released));
             let blocked = || {
                 let released = Arc::clone(&released);
@@ -539,6 +585,16 @@ mod tests {
             waiting.await.unwrap();
             pool.close();
         }
+    }
+
+    #[test]
+    fn an_announced_job_shortens_turns_like_a_queued_one() {
+        let pool = Pool::start(1, 0, GrowthBudget::new(0)).unwrap();
+        let announced = pool.announce_live_job();
+        assert!(pool.is_contended(&payer("a")));
+        drop(announced);
+        assert!(!pool.is_contended(&payer("a")));
+        pool.close();
     }
 
     #[tokio::test]
