@@ -49,7 +49,8 @@ pub(crate) struct Compiler {
     loaded: Mutex<HashMap<ModuleDigest, LoadedCode>>,
 }
 
-/// It is locked while the code is loaded, so that modules which start together load it once.
+/// The code of one digest, if a module uses it. The mutex is held while the code is loaded, so that modules which start together
+/// load it once.
 type LoadedCode = Arc<Mutex<Weak<InstancePre<Host>>>>;
 
 impl Compiler {
@@ -93,12 +94,13 @@ impl Compiler {
             Arc::clone(all.entry(digest).or_default())
         };
         let mut loaded = entry.lock();
-        // Without a file, the next start would have to compile it. So it is stored again if it was evicted.
-        let has_file = || self.cache.as_ref().is_none_or(|cache| cache.contains(digest));
-        if let Some(pre) = loaded.upgrade()
-            && has_file()
-        {
-            return Ok((pre, 0));
+        if let Some(pre) = loaded.upgrade() {
+            if self.cache.as_ref().is_none_or(|cache| cache.contains(digest)) {
+                return Ok((pre, 0));
+            }
+            // The file was evicted. Compiling stores it again, so that the next start need not. The second copy is dropped.
+            let (_, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
+            return Ok((pre, compile_ms));
         }
 
         let (component, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;

@@ -15,7 +15,7 @@ const IDLE_TICK: Duration = Duration::from_millis(5);
 /// After this many ticks in a row without any call, the thread sleeps until the next call wakes it.
 const IDLE_TICKS: u32 = 2;
 
-/// Ticks once a millisecond while a guest runs, and sleeps otherwise.
+/// Ticks once a millisecond while a guest runs, and sleeps otherwise. A call's first tick may take up to [`IDLE_TICK`].
 #[derive(Debug)]
 pub(crate) struct Ticker {
     shared: Arc<Shared>,
