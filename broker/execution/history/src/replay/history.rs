@@ -84,11 +84,13 @@ struct BlockingLog {
     scan: Arc<SharedScan>,
 }
 
-/// Reads the batches of `_decisions` or `_state` in order. Use it for one lane, or for all.
+/// Reads the batches of `_decisions` or `_state` in order. The offsets that it has passed for one lane are passed for all.
 struct CommitReader {
     /// The first offset that it has not passed.
     next: Offset,
     page: Option<Page>,
+    /// The lane for which `page` was read, which may lack the batches of others.
+    page_lane: Option<PartitionId>,
 }
 
 /// What follows in a partition.
@@ -134,9 +136,9 @@ impl HistoryReader {
                 scan: Arc::clone(&job.scan),
             },
             deployment: job.record.deployment,
-            decisions: CommitReader { next: from, page: None },
+            decisions: CommitReader { next: from, page: None, page_lane: None },
             open_decisions: None,
-            state: CommitReader { next: state_from, page: None },
+            state: CommitReader { next: state_from, page: None, page_lane: None },
             inputs: BTreeMap::new(),
         }
     }
@@ -329,6 +331,9 @@ impl CommitReader {
         lane: Option<PartitionId>,
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Result<Next<'_>> {
+        if self.page_lane != lane {
+            (self.page, self.page_lane) = (None, lane);
+        }
         loop {
             if let Some(Page { batches, last }) = &mut self.page {
                 while batches

@@ -1,11 +1,11 @@
 //! Reads a deployment's decisions and state changes once for all lanes of a replay.
 //!
 //! A deployment has one partition of `_decisions` and one of `_state`, in which the commits of its lanes alternate. But a replay
-//! runs one lane after the other. If each read those partitions, 64 lanes would read the history 64 times.
+//! runs each lane separately. If each read those partitions, 64 lanes would read the history 64 times.
 //!
 //! So the first lane that needs a part of a partition reads a *block* of it, sorts its batches by lane, and puts them into a
-//! [`SpillMap`]. Any other lane then reads only its own share of that block. The copies take up to as much temporary space as
-//! these two partitions have for the replayed range. Batches never change, so a copy cannot be outdated.
+//! [`SpillMap`]. Any other lane then reads only its own share of that block. The copies take up to twice as much temporary space as
+//! these two partitions have in the log for the replayed range. Batches never change, so a copy cannot be outdated.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 

@@ -123,9 +123,12 @@ pub(super) fn start_for_late(job: &Job, analysis: &Analysis) -> Result<Option<Ti
         let Some((_, event_ts)) = lane.late.before_start else { continue };
         let mut history = HistoryReader::new(job, job.db.log.start_offset(decisions), Offset::ZERO);
         let mut last_in_time = None;
-        while let Some(commit) = history.next_commit(Some(*source), |_| true)? {
+        // Asking for one lane would make the shared scan copy all of this history, of which the replay needs only the end.
+        while let Some(commit) = history.next_commit(None, |_| true)? {
             job.check()?;
-            if commit.decisions.history_ts != lane.late.history_ts {
+            if commit.decisions.source != *source
+                || commit.decisions.history_ts != lane.late.history_ts
+            {
                 continue;
             }
             if commit.decisions.stream.is_none_or(|stream| stream.start.watermark > event_ts) {
