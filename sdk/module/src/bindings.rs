@@ -3699,7 +3699,7 @@ pub mod exports {
                 }
                 pub trait Guest {
                     /// Called once for each instance, before any record. An error rejects the deployment. The broker may replace an instance
-                    /// at any time, so its memory is only a cache.
+                    /// at any time, and any instance may get the next record of a key. So its memory must not hold a copy of state.
                     #[allow(async_fn_in_trait)]
                     fn init(config: Config) -> Result<(), _rt::String>;
                     /// Handles a record. An error or a trap fails the attempt.

@@ -27,9 +27,8 @@ use crate::{Config, Message, Result, Verdict};
 /// logmill_module::consumer!(Copy);
 /// ```
 pub trait Consumer: Sized {
-    /// Creates an instance, before any record. Its fields last until the instance is replaced: by a
-    /// new version, a restart, or a trap. Use them only as a cache, and [`state`](crate::state) for
-    /// data.
+    /// Creates an instance, before any record. A deployment may have several instances, and any of them may get the next record of a
+    /// key. So use fields only for what never changes, such as settings, and [`state`](crate::state) for data.
     ///
     /// # Errors
     /// The deployment then fails with the error's text.

@@ -99,7 +99,8 @@ pub use window::{Hopping, Sessions, Tumbling, Window};
 /// Returns a [`Verdict`] for each record of its topics, and for each timer. Export it with
 /// [`stream!`](crate::stream!). It may use everything that a [`Consumer`](crate::Consumer) may.
 pub trait StreamModule: Sized {
-    /// Creates an instance, before any record or timer. Use its fields only as a cache.
+    /// Creates an instance, before any record or timer. Any instance may get the next record of a key, so use fields only
+    /// for what never changes.
     ///
     /// # Errors
     /// The deployment then fails with the error's text.

@@ -219,7 +219,7 @@ export async function bundle(file, name, observer) {
   const polyfills = imports && (await link(esbuild, imports, observer, POLYFILLS)).script;
   const map = { bundle: BUNDLE, ...createLineMap(JSON.parse(sourceMap), sourceName) };
   const shared = JSON.stringify({ map, properties: listProperties(polyfills + script) });
-  return { polyfills, code: `const $logmill = ${shared};\n${script}`, map, note };
+  return { polyfills, code: `const $logmill = ${shared};\n${script}`, note };
 }
 
 /**

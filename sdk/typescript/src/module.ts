@@ -8,8 +8,8 @@ import type { Timer } from "./stream/keyed.js";
 import type { Verdict } from "./verdict.js";
 
 /**
- * The broker creates an instance before any record. If that throws, the deployment fails. Fields
- * last until a new version or a restart, so use them only as a cache.
+ * The broker creates an instance before any record. If that throws, the deployment fails. Any of
+ * several instances may get the next record of a key, so use fields only for what never changes.
  */
 export abstract class Module {
   /** The deployment's configuration. Initializers of fields can use it. */

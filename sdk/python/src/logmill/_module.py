@@ -15,8 +15,8 @@ class Module:
     def __init__(self, config: Config) -> None:
         """Creates an instance, before any record. An exception fails the deployment.
 
-        Attributes last until the instance is replaced, by a new version or a restart. Use them for
-        settings and caches, and the state for data.
+        Any of several instances may get the next record of a key. So use attributes only for what
+        never changes, such as settings, and the state for data.
         """
 
 
