@@ -317,17 +317,26 @@ async fn damage_newest(data: &DataDir, topic: &str, hit: Hit) {
     let is_of_topic = |batch: &Value| batch["topic"] == topic;
     let newest = entries.iter().rfind(|entry| batches(entry).iter().any(is_of_topic)).unwrap();
     let number = |value: &Value| usize::try_from(value.as_u64().unwrap()).unwrap();
-    let before = batches(newest).into_iter().take_while(|batch| !is_of_topic(batch));
-    let before: usize = before.map(|batch| number(&batch["bytes"])).sum();
-    let in_entry = match hit {
-        Hit::Head => 30,
-        // After the header, the table and the batches before it.
-        Hit::Batch => 64 + 80 * batches(newest).len() + before + 30,
-    };
     let path = data.path().join(newest["file"].as_str().unwrap());
-    let mut file = std::fs::read(&path).unwrap();
-    file[number(&newest["position"]) + in_entry] ^= 1;
-    std::fs::write(&path, file).unwrap();
+    let intact = std::fs::read(&path).unwrap();
+    let flip = |in_entry: usize| {
+        let mut file = intact.clone();
+        file[number(&newest["position"]) + in_entry] ^= 1;
+        std::fs::write(&path, file).unwrap();
+    };
+    if let Hit::Head = hit {
+        return flip(30);
+    }
+    // Rows and packed batches vary in size, so the dump must tell which byte belongs to the batch.
+    for in_entry in (0..number(&newest["bytes"])).step_by(8).rev() {
+        flip(in_entry);
+        let entries: Vec<Value> = PROGRAM.run(&dump).await.json();
+        let is_hit = |batch: Value| is_of_topic(&batch) && batch["records"].is_null();
+        if entries.iter().flat_map(batches).any(is_hit) {
+            return;
+        }
+    }
+    panic!("no byte of the entry belongs to {topic}");
 }
 
 #[tokio::test]

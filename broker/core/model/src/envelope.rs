@@ -67,8 +67,8 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
-    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. It is not
-    /// stored for a batch of a client's producer.
+    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. [`encode`](Self::encode)
+    /// omits it for a batch of a client's producer.
     pub watermark: Option<Timestamp>,
     /// How its records are compressed.
     pub compression: Compression,

@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn the_least_recently_used_points_are_dropped_and_the_size_stays_limited() {
         let partition = PartitionId::new(TopicId(32), 0);
-        let ten = OVERHEAD_BYTES + 240;
+        let ten = OVERHEAD_BYTES + 10 * size_of::<IndexEntry>();
         let cache = IndexCache::new(3 * ten);
         for file in 0..3 {
             cache.put(file, partition, points(10));
@@ -97,7 +97,7 @@ mod tests {
             assert!(cache.get(file, partition).is_some(), "{file}");
         }
         cache.put(3, partition, points(9));
-        assert_eq!(cache.state.lock().bytes, 3 * ten - 24);
+        assert_eq!(cache.state.lock().bytes, 3 * ten - size_of::<IndexEntry>());
         assert_eq!(cache.put(4, partition, points(1000)).len(), 1000);
         assert!(cache.get(4, partition).is_none(), "larger than all the cache");
         let state = cache.state.lock();

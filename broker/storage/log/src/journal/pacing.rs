@@ -7,7 +7,7 @@
 //! waits only for what remains of [`SYNC_INTERVAL`] since the previous sync began, so a slow disk never waits. PostgreSQL's
 //! `commit_delay` and `commit_siblings` work similarly.
 //!
-//! **Invariant.** The writer does not wait after a sync whose only entry had no company, so a lone caller is never delayed.
+//! **Invariant.** The writer does not wait after a sync of one entry with none queued behind it, so a lone caller is never delayed.
 //! The estimate settles at or below the number of callers, so those that each await their ack do not wait for an entry that
 //! cannot come.
 

@@ -79,7 +79,7 @@ fn state_is_recovered_from_more_records_than_one_read_returns() {
     let lane = |n| LaneId { deployment: DeploymentId(n), source: partition };
     let cursors = |revision| (0..500).map(move |n| cursor(lane(n), revision)).collect::<Vec<_>>();
     let batches: Vec<Commit> =
-        (1..=60).map(|revision| to(PartitionId::CURSORS, &cursors(revision))).collect();
+        (1..=120).map(|revision| to(PartitionId::CURSORS, &cursors(revision))).collect();
     let bytes: usize = batches.iter().map(Commit::batch_bytes).sum();
     assert!(bytes > 3 * RECOVERY_READ_BYTES, "{bytes}");
     let data = to(partition, &[Record::default(), Record::default()]);
@@ -94,9 +94,9 @@ fn state_is_recovered_from_more_records_than_one_read_returns() {
             .read()
             .by_lane
             .values()
-            .all(|cursor| cursor.record.revision == 60)
+            .all(|cursor| cursor.record.revision == 120)
     );
-    assert_eq!(recovered_state.validator.last_csn(), Csn(62));
+    assert_eq!(recovered_state.validator.last_csn(), Csn(122));
     assert_eq!(recovered_state.views.catalog.read().end(), Offset(1));
     let mut validator = recovered_state.validator;
     let next = validator.propose(to(partition, &[Record::default()]), Timestamp(0)).unwrap().entry;

@@ -145,7 +145,9 @@ async fn a_lane_that_may_have_lost_state_is_halted_until_the_loss_is_accepted() 
     bench.run_lane(counting(&bench, 0), INPUTS).await;
     bench.close().await;
     let lane = StateRecord { source: SOURCE, key: "key".into(), value: None }.encode();
-    damage(&storage, &lane.key.unwrap());
+    // A small batch is stored without its zero bytes.
+    let stored = Vec::from_iter(lane.key.unwrap().into_iter().filter(|byte| *byte != 0));
+    damage(&storage, &stored);
     let bench = Bench::open(&storage);
     bench.append(SOURCE, &[Record::default()]).await;
     let lane = tokio::spawn(counting(&bench, 0).run());

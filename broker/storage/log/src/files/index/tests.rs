@@ -49,8 +49,11 @@ fn the_layout_is_the_documented_one() {
     let (summary, bytes) = builder.finish(SALT, Csn(0x33), seal());
     let mut points = Vec::new();
     points.extend([9, 0, 0, 0, 0, 0, 0, 0, 0x51, 0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0, 1, 0, 0]);
+    points.extend([0x60, 0, 0, 0]);
     points.extend([12, 0, 0, 0, 0, 0, 0, 0, 0x55, 0, 0, 0, 0, 0, 0, 0, 0, 0xf0, 0, 0, 0, 1, 0, 0]);
+    points.extend([0x60, 0, 0, 0]);
     let second = [0_u8, 0, 0, 0, 0, 0, 0, 0, 0x50, 0, 0, 0, 0, 0, 0, 0, 0, 0x11, 0, 0, 0, 1, 0, 0];
+    let second = [&second[..], &[0x80, 0, 0, 0]].concat();
     let mut golden = Vec::new();
     golden.extend(b"LOGMILLI");
     golden.extend([1, 4, 0, 0]);
@@ -70,7 +73,7 @@ fn the_layout_is_the_documented_one() {
         golden.extend([0; 4]);
     };
     row([9, 13, 4, 0xc0, 0x51, 0x55], crc32c::crc32c(&points), (240, 2), 1);
-    row([0, 2, 2, 0x80, 0x50, 0x50], crc32c::crc32c(&second), (288, 1), 2);
+    row([0, 2, 2, 0x80, 0x50, 0x50], crc32c::crc32c(&second), (296, 1), 2);
     let crc = crc32c::crc32c_append(crc32c::crc32c(&golden[..12]), &golden[rest..]);
     golden[12..16].copy_from_slice(&crc.to_le_bytes());
     assert_eq!(decode_summary(&golden), Some(summary));

@@ -83,8 +83,9 @@ fn the_layout_is_the_documented_one() {
         // The row: flags, topic, partition, offset, records, bytes and CRC; packed bytes, producer, and commit.
         0x25, 0x77, 0x66, 0x88, 1, 1, 0x2f, 0x88, 0x2a, 0x23, 0x9c,
         0x0f, 1, 2, 3, 0, 0x4c,
-        // The packed batch. This entry needs no padding.
-        0x11, 1, 1, 0x10, 0x1f, 1, 0x1b, 0, 1, 2, 0x71, 3, 0x61, 0x62, 0x63,
+        // The packed batch: its tags, and its bytes that are not zero. This entry needs no padding.
+        0x11, 0x10, 1, 0, 1, 0x71,
+        1, 1, 0x1f, 0x1b, 2, 3, 0x61, 0x62, 0x63,
     ];
     assert_eq!(bytes, golden);
     assert_eq!(crc, 0x3197_287c);
