@@ -59,6 +59,7 @@ def exports_for(handler: Callable[[Any], object]) -> Any:
     methods = {"handle": staticmethod(handler), "on_timer": staticmethod(handler)}
     exports = importlib.import_module("logmill._guest.exports").Exports
     exports.module_class = type("Module", (StreamModule,), methods)
+    exports.load = lambda: None
     exports().init([])
     return exports()
 

@@ -1,4 +1,4 @@
-"""Prepares the directory from which componentize-py builds a base, and the project's source section.
+"""Prepares the directory from which componentize-py builds a base, and the source section.
 
 | path | contents |
 |---|---|
