@@ -7,7 +7,7 @@
 //! fair share.
 //!
 //! Taking turns has a cost: a lane commits at the end of each turn, and a preempted guest keeps a thread and an instance. So
-//! the lanes of one deployment take long turns while all that wait have a [backlog](Urgency::Backlog).
+//! the lanes of one deployment take long turns while all that wait have a backlog (`Urgency::Backlog`).
 
 mod fair_queue;
 mod growth;
