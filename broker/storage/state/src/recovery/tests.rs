@@ -100,7 +100,7 @@ fn state_is_recovered_from_more_records_than_one_read_returns() {
     assert_eq!(recovered_state.views.catalog.read().end(), Offset(1));
     let mut validator = recovered_state.validator;
     let next = validator.propose(to(partition, &[Record::default()]), Timestamp(0)).unwrap().entry;
-    assert_eq!((next.csn, next.time), (Csn(63), Timestamp(1_000)));
+    assert_eq!((next.csn, next.time), (Csn(123), Timestamp(1_000)));
     assert_eq!(next.appends[0].envelope.base_offset, Offset(2));
     drop(opened);
 }
