@@ -10,7 +10,6 @@
 //!
 //! The load is an *open loop*: each payment is sent at its planned time, whether or not earlier ones have completed. Latencies
 //! count from that time, so a stall shows in all payments that it delays.
-#![expect(clippy::print_stdout, reason = "the report is its output")]
 #![expect(
     clippy::disallowed_methods,
     reason = "it sleeps until planned times, and the plan bounds its queues"
@@ -20,6 +19,7 @@ mod native;
 mod plan;
 mod redis;
 
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -58,7 +58,7 @@ async fn main() -> Result<()> {
         "logmill" => native::connect(&event_sender).await?,
         address => redis::connect(address, &event_sender).await?,
     };
-    println!("ready");
+    writeln!(std::io::stdout(), "ready")?;
     tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await??;
 
     let payments = std::mem::take(&mut plan.payments);
@@ -81,7 +81,8 @@ async fn main() -> Result<()> {
             }
         }
     }
-    println!("{}", json!({"ack": percentiles(acks), "balance": percentiles(balances)}));
+    let report = json!({"ack": percentiles(acks), "balance": percentiles(balances)});
+    writeln!(std::io::stdout(), "{report}")?;
     Ok(())
 }
 
