@@ -5,9 +5,7 @@
 //! only markers and aborted records.
 
 use logmill_log::StoredBatch;
-use logmill_model::{
-    Compression, Csn, Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp,
-};
+use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Database;
@@ -180,22 +178,7 @@ fn without_records(partition: PartitionId, envelope: &Envelope, last_delta: u32)
 
 /// A batch without records that takes a reader past a removed offset. It is older than any stored batch.
 fn removed_batch(partition: PartitionId, base_offset: Offset) -> StoredBatch {
-    let envelope = Envelope {
-        base_offset,
-        append_ts: Timestamp::ZERO,
-        csn: Csn(0),
-        producer: None,
-        last_delta: 0,
-        records: 0,
-        bytes: 0,
-        crc: 0,
-        rewritten: true,
-        awaits_routing: false,
-        watermark: None,
-        compression: Compression::None,
-        hops: 0,
-        transaction: None,
-    };
+    let envelope = Envelope::without_batch(base_offset, Timestamp::ZERO);
     without_records(partition, &envelope, 0)
 }
 
