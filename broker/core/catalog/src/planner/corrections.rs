@@ -12,7 +12,7 @@ use super::Planner;
 use crate::{Catalog, Error, Principal, Role};
 
 /// Authorizes writing the corrections of a deployment, and returns those of their topics that are yet to be created.
-/// A compacted output needs one too, for its delayed records and those without a key.
+/// A compacted output topic also needs a topic of corrections, for its delayed records and those without a key.
 ///
 /// # Errors
 /// [`Error::Forbidden`]; [`Error::InvalidChange`] if such a topic cannot have its name.

@@ -107,7 +107,7 @@ impl NewClaim {
 #[derive(Default)]
 struct Owners {
     valid: Vec<RecordPosition>,
-    /// Those whose claim a correction has made void.
+    /// The records whose claim of the key a correction has made void.
     void: Vec<RecordPosition>,
 }
 

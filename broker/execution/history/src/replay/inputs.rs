@@ -26,8 +26,9 @@ use crate::limits::{CORRECTION_SKEW_MS, REPAIR_BACKLOG_WAIT};
 /// Which corrections a replay reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Corrections {
-    /// Those that earlier repairs have applied.
+    /// Only the corrections that earlier repairs have applied.
     Applied,
+    /// Also the corrections that no repair has applied yet.
     All,
 }
 

@@ -48,7 +48,7 @@ pub(super) struct LogPlace {
 
 serialize_as_array!(LogPlace [after, before, within]);
 
-/// Both descriptions of one place.
+/// Where an effect belongs, described both as a [`LanePlace`] and as a [`LogPlace`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct EffectPlace {
     pub(super) lane: LanePlace,

@@ -30,7 +30,7 @@ pub(super) struct OpenRecords {
 
 struct Unread {
     from: Offset,
-    /// The first record from there on and its key, once it was read.
+    /// The offset and key of the first record at or after `from`; `None` until that record has been read.
     first: Option<(Offset, Option<OrderingKey>)>,
 }
 
