@@ -129,16 +129,19 @@ pub(crate) fn build(
 ) -> Result<Vec<PathBuf>, Error> {
     let dir = &crates[0].dir;
     let mut command = process::command("cargo");
+    if crates.len() == 1 {
+        // Builds only the `cdylib`: Cargo silently skips link-time optimization if the library is also an `rlib`, which its
+        // integration tests need. The crate is selected by its directory, since a dependency may have the same name.
+        command.args(["rustc", "--crate-type", "cdylib"]);
+    } else {
+        command.arg("build").args(crates.iter().flat_map(|crate_| ["--package", &crate_.name]));
+    }
     command
         .current_dir(dir)
-        .args(["build", "--release", "--lib", "--target", TARGET])
+        .args(["--release", "--lib", "--target", TARGET])
         .arg("--message-format=json-render-diagnostics")
         .env("CARGO_TARGET_DIR", target_dir)
         .envs(PROFILE);
-    // A single crate is selected by its directory, since a dependency may have the same name.
-    if crates.len() > 1 {
-        command.args(crates.iter().flat_map(|crate_| ["--package", &crate_.name]));
-    }
     if !options.rustflags.is_empty() {
         command.env("CARGO_ENCODED_RUSTFLAGS", options.rustflags.join("\x1f"));
     }

@@ -114,7 +114,7 @@ pub fn build(dir: &Path, options: &Options<'_>) -> Result<Built, Error> {
 /// Builds several Rust crates of one Cargo workspace, and returns their components in the same order.
 ///
 /// One run of Cargo compiles them in parallel. Cargo unifies the features of their dependencies, so a
-/// component may differ from the one that [`build`] returns.
+/// component may differ from the one that [`build`] returns. Unlike there, each crate must declare `cdylib` as its only type.
 ///
 /// # Errors
 /// As [`build`]; [`Error::Compile`] if a crate is not in the workspace of the first one.

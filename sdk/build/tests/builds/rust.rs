@@ -138,8 +138,19 @@ fn a_failed_build_shows_cargos_errors() {
 }
 
 #[test]
+fn the_crate_types_of_a_library_do_not_affect_its_optimization() {
+    let manifests = [CDYLIB, "[lib]\ncrate-type = [\"cdylib\", \"rlib\"]", ""];
+    let sizes = manifests.map(|manifest| {
+        let dir = project("test-crate-types", CONSUMER, manifest);
+        build(&dir, &options()).unwrap().bytes
+    });
+    assert_eq!(sizes, [sizes[0]; 3]);
+}
+
+#[test]
 fn a_library_without_exports_is_an_error() {
-    let dir = project("test-rlib", CONSUMER, "");
+    let dir = project("test-program", "fn main() {}", "");
+    fs::rename(dir.join("src/lib.rs"), dir.join("src/main.rs")).unwrap();
     let error = build(&dir, &options()).unwrap_err();
     assert!(error.to_string().contains("builds no cdylib"), "{error}");
 
