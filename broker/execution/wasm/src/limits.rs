@@ -30,7 +30,7 @@ impl Limits {
     pub const OUTPUT_BYTES: u64 = CALL_OUTPUT_BYTES_MAX as u64;
     /// Default log of a call.
     pub const LOG_BYTES: u64 = 64 << 10;
-    /// Default CPU time of `init`, in milliseconds.
+    /// CPU time of `init`, in milliseconds, unless the deployment's deadline is longer.
     pub const INIT_DEADLINE_MS: u64 = 10_000;
 
     /// The memory that the arguments of one host call, or the result of one guest call, may take in
@@ -46,7 +46,7 @@ impl From<ModuleLimits> for Limits {
         Self {
             memory_bytes: limits.memory_bytes,
             deadline_ms: limits.deadline_ms,
-            init_deadline_ms: Self::INIT_DEADLINE_MS,
+            init_deadline_ms: limits.deadline_ms.max(Self::INIT_DEADLINE_MS),
             output_bytes: Self::OUTPUT_BYTES,
             log_bytes: Self::LOG_BYTES,
         }
@@ -104,6 +104,14 @@ impl InputSize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_deadline_also_applies_to_init() {
+        for (deadline_ms, init_deadline_ms) in [(1000, 10_000), (30_000, 30_000)] {
+            let limits = Limits::from(ModuleLimits { deadline_ms, ..ModuleLimits::default() });
+            assert_eq!(limits.init_deadline_ms, init_deadline_ms);
+        }
+    }
 
     #[test]
     fn the_limits_grow_with_the_input_up_to_the_largest_record() {
