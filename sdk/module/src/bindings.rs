@@ -640,8 +640,9 @@ pub mod logmill {
             /// The claim is committed if the verdict is `done` or `drop`. It is also held from the first unsafe `http.fetch` on, for as
             /// long as that call may have had an effect. All partitions of the deployment share the keys.
             ///
-            /// If another record is claiming the key at the same moment, this function does not return. The broker discards the
-            /// instance, and repeats the attempt once the other record has its outcome.
+            /// If another record is claiming the key at the same moment, the result is not known yet, and this function returns a
+            /// position with an empty topic. Return from the handler at once, with any verdict or error, or trap. The broker discards
+            /// that result, and repeats the attempt once the other record has its outcome.
             #[allow(async_fn_in_trait)]
             pub fn claim(key: &[u8]) -> Option<Position> {
                 unsafe {

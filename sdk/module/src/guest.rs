@@ -177,6 +177,8 @@ pub(crate) fn write_log(level: Level, text: &str) {
 pub(crate) fn claim_key(key: &str) -> Claim {
     match idempotency::claim(key.as_bytes()) {
         None => Claim::First,
+        // The key is busy, so the handler must not continue. The broker repeats the attempt on a new instance.
+        Some(position) if position.topic.is_empty() => std::process::abort(),
         Some(types::Position { topic, partition, offset }) => {
             Claim::Seen(Position { topic, partition, offset })
         }

@@ -10,7 +10,18 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from logmill import Done, Message, StreamModule, TimeDomain, Timer, Verdict, _host, http, keyed
+from logmill import (
+    Done,
+    Message,
+    StreamModule,
+    TimeDomain,
+    Timer,
+    Verdict,
+    _host,
+    http,
+    idempotency,
+    keyed,
+)
 from logmill._guest import batch, stdlib
 from logmill.log import Level
 from logmill.testing import TestHost
@@ -41,7 +52,7 @@ def bindings(monkeypatch: pytest.MonkeyPatch) -> Iterator[MagicMock]:
     mock.Err = type("Err", (Exception,), {})
     mock.Progress_Pending = type("Pending", (), {})
     mock.Due_EventTime = type("EventTime", (SimpleNamespace,), {})
-    for name in ("host", "lane_state", "keyed_state", "http", "batch_source"):
+    for name in ("host", "lane_state", "keyed_state", "idempotency", "http", "batch_source"):
         monkeypatch.setitem(sys.modules, f"wit_world.imports.{name}", mock)
     for name in ("wit_world", "wit_world.imports", "componentize_py_types"):
         monkeypatch.setitem(sys.modules, name, mock)
@@ -84,6 +95,18 @@ def test_a_pending_call_is_an_empty_error_that_is_not_logged(bindings: MagicMock
     bindings.settle.assert_called_once_with(batch.encode_error(""))
     with pytest.raises(bindings.Err, match=r"^$"):
         exports.handle(MagicMock(), MagicMock())
+    bindings.log.assert_not_called()
+
+
+def test_a_busy_claim_leaves_the_handler_quietly(bindings: MagicMock) -> None:
+    bindings.claim.return_value = SimpleNamespace(topic="", partition=0, offset=0)
+    bindings.settle.return_value = b""
+    claims = []
+    exports = exports_for(lambda _: claims.append(idempotency.claim_key("k")))
+
+    exports.handle_batch(bytes(80))
+    assert claims == []
+    bindings.settle.assert_called_once_with(batch.encode_error(""))
     bindings.log.assert_not_called()
 
 

@@ -35,7 +35,7 @@ function handleBatchWith(engine: Engine, attempts: string[]) {
   };
   const exports = engine.load(
     "StreamModule",
-    `handle(message) { const { Verdict, http, keyed, log, random, state } = sdk; return eval(message.text()); }
+    `handle(message) { const { Verdict, http, idempotency, keyed, log, random, state } = sdk; return eval(message.text()); }
     onTimer(timer) { return sdk.Verdict.drop(timer.name); }`,
   );
   const result = engine.allocate(12);
@@ -204,6 +204,15 @@ test.each([
 ])("a pending call ends its run quietly, and does not affect the next: %s", (code) => {
   const { verdicts, logs } = handleBatch(
     record(`const call = () => http.fetch("a", "GET", "url"); ${code}`),
+    record('throw new Error("next")'),
+  );
+  expect(verdicts).toEqual(["\x04", "\x04Error: next"]);
+  expect(logs).toEqual([[], ["Error: next"]]);
+});
+
+test("a busy claim leaves the handler quietly, and does not affect the next", () => {
+  const { verdicts, logs } = handleBatch(
+    record('idempotency.claimKey("busy"); log.info("continued")'),
     record('throw new Error("next")'),
   );
   expect(verdicts).toEqual(["\x04", "\x04Error: next"]);

@@ -59,7 +59,11 @@ export class Engine {
         void this.state.set(this.read(key, keyBytes), this.read(...value)),
       delete() {},
     },
-    idempotency: { claim: () => this.words(0) },
+    idempotency: {
+      // A busy key has a claimant with an empty topic.
+      claim: (...key) =>
+        this.read(...key) === "busy" ? this.words(1, 0, 0, 0, 0, 0, 0, 0) : this.words(0),
+    },
     http: { send() {}, fetch: () => this.words(0) },
     keyedState: {
       get: () => this.words(0),

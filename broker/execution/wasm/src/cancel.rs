@@ -24,8 +24,6 @@ impl CancelFlag {
 /// Why a call was stopped without a fault of the guest.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 pub(crate) enum Interrupt {
-    #[error("its key is claimed by another record in flight")]
-    Busy,
     #[error("canceled by the broker")]
     Canceled,
     #[error("its state is unavailable")]

@@ -47,8 +47,10 @@ pub(crate) struct Host {
     pub state: Option<SharedStateBackend>,
     /// The HTTP requests of the call.
     pub requests: Requests,
-    /// Whether `http.fetch` has returned `pending` in this call.
+    /// Whether the handler will run again for this attempt, since it waits for an HTTP response or a busy key.
     pub is_waiting: bool,
+    /// Whether a claim has found its key [busy](Claim::Busy). The guest must then return, and its result is discarded.
+    pub has_busy_claim: bool,
     /// Set during a batch call.
     pub batch: Option<Batch>,
     /// Created when the guest first uses WASI, so that other guests don't pay for it.
@@ -71,6 +73,7 @@ impl Host {
             state: None,
             requests: Requests { bytes_max: limits.output_bytes, ..Requests::default() },
             is_waiting: false,
+            has_busy_claim: false,
             batch: None,
             wasi: None,
             source: None,
@@ -168,8 +171,8 @@ impl Host {
     }
 }
 
-/// Passes the log lines of a call to `log`. Those of a call that waits for an HTTP response are discarded, because the handler
-/// writes them again when it runs with the response.
+/// Passes the log lines of a call to `log`. Those of a call that [waits](Host::is_waiting) are discarded, because the handler
+/// writes them again in its next run.
 #[inline]
 pub(crate) fn forward_lines(
     lines: &SharedLines,
@@ -366,6 +369,9 @@ impl http::Host for Host {
         request: http::Request,
         is_safe: bool,
     ) -> wasmtime::Result<http::Progress> {
+        if self.has_busy_claim {
+            return Ok(http::Progress::Pending);
+        }
         let call = HttpCall { name, request: from_guest::request(request), is_safe };
         let progress = self.in_handler("http.fetch", |state| state.fetch(call))?;
         let CallProgress::Answered { result, now } = progress else {
@@ -393,6 +399,10 @@ impl idempotency::Host for Host {
             let detail = "claims an empty key; claim one that identifies the record".to_owned();
             return Err(failure::lost(FailureReason::MissingKey, detail).into());
         }
+        // A guest that ignores a busy key, and searches for a free one, would otherwise continue until its deadline.
+        if self.has_busy_claim {
+            return Err(failure::misuse("claims another key after a busy one").into());
+        }
         let claim = self.with_state(|state| {
             state.check_claims()?;
             state.claim(&key).map_err(StateError::from)
@@ -400,8 +410,13 @@ impl idempotency::Host for Host {
         match claim.unwrap_or(Claim::First) {
             Claim::First => Ok(None),
             Claim::Seen(source) => Ok(Some(to_guest::position(source))),
-            // A guest never waits for another: it would block its worker and could deadlock.
-            Claim::Busy => Err(Interrupt::Busy.into()),
+            // A guest never waits for another: it would block its worker and could deadlock. It is asked to return instead of
+            // being interrupted, because an interrupted instance cannot be reused, and starting another can take seconds.
+            Claim::Busy => {
+                self.has_busy_claim = true;
+                self.is_waiting = true;
+                Ok(Some(types::Position { topic: String::new(), partition: 0, offset: 0 }))
+            }
         }
     }
 }

@@ -55,8 +55,8 @@ pub struct CallContext<'a> {
 pub enum Called {
     /// The guest returned a verdict.
     Verdict(Verdict),
-    /// The call was stopped at a key that another record in flight has claimed. The instance is
-    /// lost, and the call must be repeated from its start, later.
+    /// The guest claimed a key that another record in flight holds. Its result was discarded, and the call must be
+    /// repeated from its start, later. The instance is kept, unless the guest has also failed.
     Busy,
     /// The call was canceled. The instance is lost.
     Canceled,
@@ -65,9 +65,11 @@ pub enum Called {
     StateUnavailable,
 }
 
-/// Why guest code did not return.
+/// Why guest code has no result.
 #[derive(Debug)]
 pub(crate) enum Stopped {
+    /// See [`Called::Busy`].
+    Busy,
     Failed(Failure),
     Interrupted(Interrupt),
 }
@@ -77,7 +79,7 @@ impl Stopped {
     fn into_result(self) -> Result<Called, Failure> {
         match self {
             Self::Failed(failure) => Err(failure),
-            Self::Interrupted(Interrupt::Busy) => Ok(Called::Busy),
+            Self::Busy => Ok(Called::Busy),
             Self::Interrupted(Interrupt::Canceled) => Ok(Called::Canceled),
             Self::Interrupted(Interrupt::StateUnavailable) => Ok(Called::StateUnavailable),
         }
@@ -89,6 +91,7 @@ impl From<Stopped> for Failure {
     fn from(stopped: Stopped) -> Self {
         match stopped {
             Stopped::Failed(failure) => failure,
+            Stopped::Busy => failure::misuse("claims a key that is busy"),
             Stopped::Interrupted(why) => failure::lost(FailureReason::Trap, why.to_string()),
         }
     }
@@ -216,7 +219,7 @@ impl Instance {
 
     /// Calls a consumer for the current attempt of `driver`, and for each that follows.
     ///
-    /// Returns the driver, and the result of its current attempt if the guest stopped without settling it; that
+    /// Returns the driver, and the result of its current attempt if the driver has not settled it; that
     /// is never a verdict. A guest that misbehaves after the driver has ended the batch affects no record.
     /// [`is_lost`](Self::is_lost) reports whether the instance survived.
     pub fn handle_batch(
@@ -241,7 +244,8 @@ impl Instance {
             returned.map(|()| Some(Ok(())))
         });
         let Batch { mut driver, has_ended, .. } = batch.expect("the batch was swapped back");
-        if has_ended {
+        // A busy claim ends the batch without settling its attempt, so the caller must get that result.
+        if has_ended && !matches!(returned, Err(Stopped::Busy)) {
             if let Err(stopped) = returned {
                 tracing::debug!("a module failed after its batch: {}", Failure::from(stopped));
             }
@@ -310,13 +314,14 @@ impl Instance {
             Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });
         store.data_mut().budget.end();
+        let has_busy_claim = mem::take(&mut store.data_mut().has_busy_claim);
         match &result {
             // The guest was stopped within its code and can't be entered again.
             Err(Stopped::Interrupted(_)) => self.running = None,
             Err(Stopped::Failed(failure)) if failure.instance_lost => self.running = None,
             _ => {}
         }
-        result
+        if has_busy_claim { Err(Stopped::Busy) } else { result }
     }
 }
 

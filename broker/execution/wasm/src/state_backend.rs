@@ -122,8 +122,8 @@ pub enum Claim {
     First,
     /// The record at this position has claimed the key.
     Seen(RecordSource),
-    /// A record in flight has claimed the key, its owner is not yet known, or there is no memory for it. The call is aborted
-    /// and must be retried later.
+    /// A record in flight has claimed the key, its owner is not yet known, or there is no memory for it. The call then
+    /// returns [`Called::Busy`](crate::Called::Busy), and must be repeated later.
     Busy,
 }
 

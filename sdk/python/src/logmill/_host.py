@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 
 
 class Pending(BaseException):
-    """Leaves the handler while a call awaits its result. The broker then discards the run, also if
-    the module catches this. It is no `Exception`, so that `except Exception` lets it pass.
+    """Leaves the handler while a call or a claim awaits its result. The broker then discards the
+    run, also if the module catches this. It is no `Exception`, so that `except Exception` lets it
+    pass.
     """
 
 

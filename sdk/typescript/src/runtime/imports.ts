@@ -24,7 +24,7 @@ import {
   takeTextAt,
   view,
 } from "./memory.js";
-import { suspendRun } from "./promises.js";
+import { SUSPENDED, suspendRun } from "./promises.js";
 import { completeTrace } from "./trace.js";
 
 const NAME_BYTES_MAX = 1 << 10;
@@ -98,7 +98,11 @@ function toConsumerHost(
     },
     claimKey(key) {
       const keyBytes = put(key);
-      return takeResult(idempotency.claim(buffer, keyBytes), takeClaim);
+      const claim = takeResult(idempotency.claim(buffer, keyBytes), takeClaim);
+      if (claim.isFirst || claim.seen.topic !== "") return claim;
+      // Another record in flight has claimed the key, so the handler must not continue.
+      suspendRun();
+      throw SUSPENDED;
     },
     send(request) {
       // This empties the buffer.

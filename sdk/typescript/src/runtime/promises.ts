@@ -8,15 +8,15 @@ import { type Host, replaceHost } from "../host.js";
 import { type Handler, neverSettled } from "./handlers.js";
 import { completeTrace } from "./trace.js";
 
-/** Thrown by the runner after a run with a pending HTTP call. An `Error` would cost a stack trace. */
+/** Ends a run with a pending HTTP call or claim. An `Error` would cost a stack trace. */
 export const SUSPENDED = Symbol("suspended");
 
 let unhandled: Set<Promise<unknown>> | undefined;
 let isSuspended = false;
 
 /**
- * Notes that an HTTP call of the current run is pending. The broker ignores the result of such a run,
- * so the runner reports neither a promise that never settles nor any exception.
+ * Notes that an HTTP call or a claim of the current run is pending. The broker ignores the result of
+ * such a run, so the runner reports neither a promise that never settles nor any exception.
  */
 export function suspendRun(): void {
   isSuspended = true;

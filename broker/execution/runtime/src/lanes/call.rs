@@ -536,7 +536,8 @@ impl Consumer {
         }
     }
 
-    /// Separates a module's result from an aborted call, and drops the instance if it is lost.
+    /// Separates a module's result from a call that must be repeated, and drops the instance if the call was interrupted or
+    /// has trapped. The caller has already removed an instance that [needs a replacement](Handler::needs_replacement).
     pub fn returned(
         handler: &mut Option<Box<dyn Handler>>,
         store: &mut Buffered<impl CallClaims>,
@@ -546,7 +547,7 @@ impl Consumer {
             Ok(Called::Verdict(verdict)) => return Ok(Ok(verdict)),
             Err(failure) if !failure.instance_lost => return Ok(Err(failure)),
             Err(failure) => Ok(Err(failure)),
-            Ok(Called::Busy) => Err(Blocker::Claim(store.claims.take_wait())),
+            Ok(Called::Busy) => return Err(Blocker::Claim(store.claims.take_wait())),
             Ok(Called::Canceled) => Err(Blocker::Canceled),
             Ok(Called::StateUnavailable) => Err(store.take_read_error().into()),
         };

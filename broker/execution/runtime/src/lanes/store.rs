@@ -53,7 +53,7 @@ pub trait CallClaims: Send + 'static {
     /// Claims a key for the module.
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded>;
 
-    /// Returns the wait condition after a call was aborted at a claim.
+    /// Returns the wait condition after a call has found a key busy.
     fn take_wait(&mut self) -> ClaimWait;
 }
 

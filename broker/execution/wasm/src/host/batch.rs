@@ -109,7 +109,7 @@ pub trait BatchDriver: Any + Send {
 /// A running batch call.
 pub(crate) struct Batch {
     pub driver: Box<dyn BatchDriver>,
-    /// Whether the last attempt is settled.
+    /// Whether the guest gets no further attempt: the last one is settled, or has found a key busy.
     pub has_ended: bool,
     limits: Limits,
 }
@@ -179,7 +179,8 @@ impl Host {
         };
         forward_lines(&self.lines, self.is_waiting, &mut |level, text| driver.log(level, text));
         self.budget.end();
-        *has_ended = !driver.settle(result, self.budget.is_running_low());
+        // An attempt with a busy claim stays unsettled, and ends the batch.
+        *has_ended = self.has_busy_claim || !driver.settle(result, self.budget.is_running_low());
         let deadline_ms = limits.deadline_ms;
         if *has_ended {
             // The last attempt may have left no time in which to return.

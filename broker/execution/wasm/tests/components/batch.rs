@@ -439,8 +439,8 @@ fn an_interrupted_record_is_not_a_failure() {
     ] {
         let mut guest = guest(&format!("{DONE} {code} {DONE}"), limits());
         let recorder = run_with(&mut guest, 2, state);
+        assert_eq!(guest.instance.is_lost(), expected != Called::Busy);
         assert_eq!((recorder.results.len(), recorder.stopped), (1, Some(Ok(expected))));
-        assert!(guest.instance.is_lost());
     }
     let cancel = CancelFlag::default();
     let mut guest = start_with(&module(&text(LOOP)), World::Consumer, limits(), &cancel).unwrap();

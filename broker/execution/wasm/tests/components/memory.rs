@@ -89,12 +89,33 @@ fn a_claim_returns_the_owner_of_the_key() {
 }
 
 #[test]
-fn a_claim_of_a_busy_key_stops_the_call_without_a_failure() {
-    let mut guest =
-        guest("(call $claim (i32.const 600) (i32.const 3) (i32.const 96)) (i32.const 0)");
+fn a_claim_of_a_busy_key_discards_the_call_and_keeps_the_instance() {
+    let claim = "(call $claim (i32.const 600) (i32.const 3) (i32.const 96))";
+    let mut guest = guest(&format!("{claim} {FETCH} (i32.const 0)"));
+    let fake = Arc::new(Mutex::new(Fake { claim: Claim::Busy, ..Fake::new() }));
+    assert_eq!(guest.call(Some(fake.clone())), Ok(Called::Busy));
+    assert_eq!(fake.lock().requests, ["claim key"], "a discarded run makes no call");
+
+    fake.lock().claim = Claim::First;
+    assert!(matches!(guest.call(Some(fake)), Ok(Called::Verdict(_))));
+}
+
+#[test]
+fn a_guest_that_claims_again_after_a_busy_key_is_stopped() {
+    let claim = "(call $claim (i32.const 600) (i32.const 3) (i32.const 96))";
+    let mut guest = guest(&format!("{claim} {claim} (i32.const 0)"));
+    let fake = Arc::new(Mutex::new(Fake { claim: Claim::Busy, ..Fake::new() }));
+    assert_eq!(guest.call(Some(fake.clone())), Ok(Called::Busy));
+    assert_eq!(fake.lock().requests, ["claim key"]);
+    assert!(guest.instance.is_lost());
+}
+
+#[test]
+fn a_failure_after_a_busy_claim_is_not_a_failed_attempt() {
+    let mut guest = guest("(call $claim (i32.const 600) (i32.const 3) (i32.const 96)) unreachable");
     let fake = Arc::new(Mutex::new(Fake { claim: Claim::Busy, ..Fake::new() }));
     assert_eq!(guest.call(Some(fake)), Ok(Called::Busy));
-    assert!(guest.instance.is_lost(), "it was left in the middle of its code");
+    assert!(guest.instance.is_lost());
 }
 
 #[test]

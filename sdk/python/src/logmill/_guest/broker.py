@@ -97,7 +97,12 @@ class Broker:
 
     def claim_key(self, key: str) -> Position | None:
         seen = _idempotency.claim(key.encode())
-        return None if seen is None else Position(seen.topic, seen.partition, seen.offset)
+        if seen is None:
+            return None
+        if not seen.topic:
+            # Another record in flight has claimed the key.
+            raise Pending
+        return Position(seen.topic, seen.partition, seen.offset)
 
     def http_send(self, request: Request) -> None:
         _http.send(_to_request(request))
