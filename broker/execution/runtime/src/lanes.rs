@@ -87,6 +87,8 @@ pub(crate) struct Lane {
     calls: LaneCalls,
     /// How soon the next run should start.
     urgency: Urgency,
+    /// See [`Run::must_replace_instance`].
+    must_replace_instance: bool,
     /// By input.
     read_ahead: HashMap<usize, ReadAhead>,
     /// The result of the last run, until its commit is proposed.
@@ -143,6 +145,7 @@ impl Lane {
             store: LaneStore::new(db, &context.deployment_store, *id),
             calls: LaneCalls::new(&context.deployment_store.calls, id.source),
             urgency: Urgency::Live,
+            must_replace_instance: false,
             read_ahead: HashMap::new(),
             unsent: None,
             records_max: context.run_records,
@@ -420,6 +423,7 @@ impl Lane {
         self.ask_for_arrivals().await;
         // Acquired before the read: a lane that waits for a worker holds no records in memory.
         let _slot = self.slot().await?;
+        self.wait_for_instance().await?;
         self.collect_candidates();
         if let Some(record) = self.next_candidate(&due) {
             return self.handle_isolated(record).await;
@@ -461,6 +465,20 @@ impl Lane {
         }
     }
 
+    /// Waits while the version has no idle instance, and another lane is starting one.
+    async fn wait_for_instance(&mut self) -> Flow {
+        if self.context.instances.is_available() {
+            return Continue(());
+        }
+        self.read_ahead.clear();
+        self.finish_commits().await?;
+        let available = self.context.instances.wait_until_available();
+        match self.home().stop.run_until_cancelled(available).await {
+            Some(()) => Continue(()),
+            None => Break(Interrupt::Restart),
+        }
+    }
+
     async fn handle_batches(&mut self, batches: Batches) -> Flow {
         for (input, driver) in self.drivers.iter().enumerate() {
             driver.status.set_in_flight(batches.records(input, self.records_max as u64));
@@ -472,6 +490,8 @@ impl Lane {
         match result.blocker {
             // A call may have been canceled.
             _ if self.home().stop.is_cancelled() => Continue(()),
+            // Not an error: before the next run, `wait_for_instance` waits for the other lane's start.
+            Some(Blocker::InstanceStarting) => Continue(()),
             Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
             // The lane frees call histories as their records finish or their dead letters are closed.
@@ -507,6 +527,7 @@ impl Lane {
             expiry: self.drivers.iter().map(|driver| expiry(driver).unwrap_or_default()).collect(),
             catalog,
             handler: None,
+            must_replace_instance: self.must_replace_instance,
             deliveries: self
                 .drivers
                 .iter_mut()
@@ -560,6 +581,7 @@ impl Lane {
         };
         match run {
             Ok(mut run) => {
+                self.must_replace_instance = run.must_replace_instance;
                 // The run is void if it depended on a commit that was rejected.
                 earlier?;
                 if let Some(why) = run.result.aborted_by.take() {

@@ -15,6 +15,8 @@ use crate::modules::outputs::WriteRef;
 pub enum Blocker {
     #[error("the module's init failed: {0}")]
     Init(Failure),
+    #[error("waiting for an instance of the module to start")]
+    InstanceStarting,
     #[error("the batch at offset {0} cannot be read: {1}")]
     Batch(Offset, logmill_model::Error),
     #[error("waiting for a claim")]

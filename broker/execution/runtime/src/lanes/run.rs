@@ -57,6 +57,9 @@ pub(super) struct Run {
     pub(super) topics: Vec<Option<Arc<TopicRecord>>>,
     /// None when there is no instance yet, or when the last one was lost.
     pub(super) handler: Option<Box<dyn Handler>>,
+    /// Whether the lane's last call has lost its instance. The lane then starts a new one instead of taking an idle one.
+    /// Otherwise each retry of a record that traps would destroy the instance that the other lanes are using.
+    pub(super) must_replace_instance: bool,
     /// By input, as is `expiry`.
     pub(super) deliveries: Vec<Delivery>,
     pub(super) expiry: Vec<ExpiryPolicy>,
@@ -147,7 +150,9 @@ impl QueuedRun {
     /// Handles the records; None if the lane has taken the run back.
     pub(super) fn execute(&self) -> Option<Run> {
         let (mut run, batches) = self.take()?;
-        let (slot, instance) = run.context.instances.take();
+        let instances = &run.context.instances;
+        let (slot, instance) =
+            if run.must_replace_instance { (instances.new_slot(), None) } else { instances.take() };
         run.handler = instance;
         let mut run = run.execute(batches);
         run.context.instances.put(slot, run.handler.take());

@@ -7,6 +7,7 @@ mod claims;
 mod compressed;
 mod copies;
 mod expiry;
+mod instances;
 mod model;
 mod order;
 mod poison;

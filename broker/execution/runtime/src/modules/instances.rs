@@ -6,11 +6,12 @@
 use std::any::Any;
 use std::collections::HashMap;
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use logmill_wasm::Instance;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::handler::Handler;
 use crate::limits::{IDLE_INSTANCES_MAX, INSTANCES_MAX, INSTANCES_MEMORY_PART};
@@ -70,15 +71,61 @@ pub(crate) struct InstanceSlot<T> {
 
 /// The instances of one version that no job uses. All its lanes or batches share them, so a version has only as many instances
 /// as it has had jobs at once.
+///
+/// Starting an instance runs `init`, including the top-level code of a Python or TypeScript module, which can take seconds. If
+/// each waiting lane started its own, they would compete for the cores, and all finish late. So lanes start one instance at a
+/// time, and the others use whichever is free first.
 pub(crate) struct IdleInstances<T> {
     cache: Arc<InstanceCache>,
     /// The most recently used one is last.
     slots: Mutex<Vec<InstanceSlot<T>>>,
+    /// Whether a [`StartPermit`] exists.
+    is_starting: AtomicBool,
+    /// Notified when an instance becomes idle, and when a start ends.
+    changed: Notify,
+}
+
+/// The exclusive right to start an instance of a version. Drop it when the start has succeeded or failed.
+pub(crate) struct StartPermit<'a, T>(&'a IdleInstances<T>);
+
+impl<T> Drop for StartPermit<'_, T> {
+    fn drop(&mut self) {
+        self.0.is_starting.store(false, Ordering::Release);
+        self.0.changed.notify_waiters();
+    }
 }
 
 impl<T> IdleInstances<T> {
     pub(crate) fn new(cache: Arc<InstanceCache>) -> Self {
-        Self { cache, slots: Mutex::default() }
+        Self {
+            cache,
+            slots: Mutex::default(),
+            is_starting: AtomicBool::new(false),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Returns the right to start an instance, or `None` while another job has it.
+    pub(crate) fn try_start(&self) -> Option<StartPermit<'_, T>> {
+        let was_starting = self.is_starting.swap(true, Ordering::AcqRel);
+        if was_starting { None } else { Some(StartPermit(self)) }
+    }
+
+    /// Whether a job could take an idle instance or start one, unless another job does so first.
+    pub(crate) fn is_available(&self) -> bool {
+        !self.is_starting.load(Ordering::Acquire) || !self.slots.lock().is_empty()
+    }
+
+    /// Waits until an instance [is available](Self::is_available).
+    pub(crate) async fn wait_until_available(&self) {
+        loop {
+            // Created before the check, so that no notification is missed.
+            let changed = self.changed.notified();
+            if self.is_available() {
+                return;
+            }
+            changed.await;
+        }
     }
 }
 
@@ -93,9 +140,14 @@ impl<T: Cached> IdleInstances<T> {
     /// Takes the instance that was used last, whose memory is most likely in the processor's caches. The instance is `None` if
     /// none is idle, or if it was evicted. Pass the slot to [`put`](Self::put).
     pub(crate) fn take(&self) -> (InstanceSlot<T>, Option<T>) {
-        let slot = self.slots.lock().pop().unwrap_or_else(|| self.cache.slot());
+        let slot = self.slots.lock().pop().unwrap_or_else(|| self.new_slot());
         let instance = slot.take();
         (slot, instance)
+    }
+
+    /// Returns an empty slot, for a job that starts an instance although others may be idle.
+    pub(crate) fn new_slot(&self) -> InstanceSlot<T> {
+        self.cache.slot()
     }
 
     /// Keeps an instance for the next job. See [`InstanceSlot::put`].
@@ -106,6 +158,8 @@ impl<T: Cached> IdleInstances<T> {
         if idle.len() < IDLE_INSTANCES_MAX {
             idle.push(slot);
         }
+        drop(idle);
+        self.changed.notify_waiters();
     }
 }
 
@@ -191,6 +245,8 @@ impl<T> Drop for InstanceSlot<T> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     impl Cached for u64 {
@@ -222,6 +278,24 @@ mod tests {
         idle.put(slot, Some(7));
         let [(_first, instance), (_second, concurrent)] = [idle.take(), idle.take()];
         assert_eq!((instance, concurrent), (Some(7), None));
+    }
+
+    #[test]
+    fn a_job_waits_for_a_start_to_end_or_for_an_idle_instance() {
+        let idle = IdleInstances::<u64>::new(InstanceCache::new(100));
+        let permit = idle.try_start().unwrap();
+        assert!(idle.try_start().is_none());
+        let mut waiting = Box::pin(idle.wait_until_available());
+        assert_eq!((&mut waiting).now_or_never(), None);
+        idle.put(idle.take().0, Some(7));
+        assert_eq!(waiting.now_or_never(), Some(()));
+
+        let _taken = idle.take();
+        let mut waiting = Box::pin(idle.wait_until_available());
+        assert_eq!((&mut waiting).now_or_never(), None);
+        drop(permit);
+        assert_eq!(waiting.now_or_never(), Some(()));
+        assert!(idle.try_start().is_some());
     }
 
     #[test]

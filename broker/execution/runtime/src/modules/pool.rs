@@ -190,7 +190,7 @@ impl Pool {
         }
         self.0.waiting.load(Ordering::Relaxed) > 0 && {
             let state = self.0.lock();
-            state.running > self.0.cores || state.is_awaited(payer)
+            state.running > self.0.cores || state.has_urgent_waiter(payer)
         }
     }
 
@@ -351,7 +351,7 @@ impl Shared {
 
 impl State {
     /// Whether a job of another payer, or a live job, waits for a core.
-    fn is_awaited(&self, payer: &Payer) -> bool {
+    fn has_urgent_waiter(&self, payer: &Payer) -> bool {
         self.queue.items().any(|(other, waiting)| other != payer || waiting.is_live())
     }
 
@@ -363,7 +363,7 @@ impl State {
     /// How long a job may run while the next one is of the same payer. A lane ends its run by itself after
     /// [`SHARED_RUN_TIME_MAX`] or [`RUN_TIME_MAX`]. Allowing twice that preempts only a slow call.
     fn own_turn(&self, payer: &Payer) -> Duration {
-        2 * if self.is_awaited(payer) { SHARED_RUN_TIME_MAX } else { RUN_TIME_MAX }
+        2 * if self.has_urgent_waiter(payer) { SHARED_RUN_TIME_MAX } else { RUN_TIME_MAX }
     }
 
     /// Whether there is no thread for another job, so that none may give up its core.

@@ -7,6 +7,7 @@ use logmill_model::{LogLevel, VerdictRef};
 use logmill_wasm::{BatchDriver, Failure, Seed, StateBackend};
 
 use super::{Attempt, Run};
+use crate::lanes::blocker::Blocker;
 use crate::lanes::call::{Consumer, LaneContext, borrow};
 
 /// A run during a batch call.
@@ -21,7 +22,17 @@ impl Run {
     pub(super) fn call_batch(mut self, current: Attempt) -> Self {
         let context = Arc::clone(&self.context);
         let mut handler = self.handler.take();
-        let instance = match context.instance(&mut handler, current.call()) {
+        let mut start_permit = None;
+        if handler.is_none() && !self.must_replace_instance {
+            start_permit = context.instances.try_start();
+            if start_permit.is_none() {
+                self.end_before(Blocker::InstanceStarting);
+                return self;
+            }
+        }
+        let started = context.instance(&mut handler, current.call());
+        drop(start_permit);
+        let instance = match started {
             Ok(instance) => instance,
             Err(blocker) => {
                 self.end_before(blocker);
@@ -39,6 +50,7 @@ impl Run {
             Some(Err(blocker)) => run.end_before(blocker),
             None => {}
         }
+        run.must_replace_instance = run.handler.is_none();
         run
     }
 }

@@ -246,9 +246,12 @@ async fn a_record_whose_key_is_claimed_in_flight_waits_for_the_outcome() {
         };
         let (lane, claimed) = soon(next(claimed)).await.unwrap();
         assert_eq!(lane, LANE);
+        let other_context = Arc::clone(&other.context);
         let other = tokio::spawn(other.run());
         let (lane, claimed) = soon(next(claimed)).await.unwrap();
         assert_eq!(lane, OTHER, "it has reached the claim");
+        // Another start would now wait forever, so the lane must keep its instance after the busy claim.
+        let _permit = other_context.instances.try_start().unwrap();
         // It is not called again before the other one is settled.
         for _ in 0..1000 {
             tokio::task::yield_now().await;
