@@ -268,3 +268,39 @@ def test_a_redrive_after_the_window_has_closed_keeps_changes_only_if_done(
     driver.retry()
     assert driver.entries("k") == {"spent": spent}
     assert [output.text for output in driver.take_outputs()] == outputs
+
+
+def test_changing_a_default_in_place_does_not_reach_other_keys() -> None:
+    empty: list[int] = []
+    value = ValueState("value", list[int])
+    by_name = MapState("map", str, list[int])
+    window = Tumbling("window", list[int], size=SECOND, reduce=operator.add)
+
+    def append(items: list[int]) -> list[int]:
+        items.append(1)
+        return items
+
+    def handle(message: Message) -> Verdict:
+        value.set(append(value.get(empty)))
+        by_name.update("a", append, empty)
+        return window.aggregate(append, empty)
+
+    driver = driver_for(handle)
+    for key in ("first", "second"):
+        driver.send("in", Message(key=key))
+        assert list(driver.entries(key).values()) == [b"[1]"] * 3
+
+
+def test_a_sentinel_as_a_default_keeps_its_identity() -> None:
+    class Missing:
+        pass
+
+    missing: Any = Missing()
+    value = ValueState("value", int)
+
+    def handle(message: Message) -> Verdict:
+        return Done(Output(json=value.get(missing) is missing))
+
+    driver = driver_for(handle)
+    driver.send("in", Message(key="k"))
+    assert [output.text for output in driver.take_outputs()] == ["true"]

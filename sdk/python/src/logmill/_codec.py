@@ -1,7 +1,8 @@
 """Converts typed values to the bytes of entries, and back. These encodings are stored formats."""
 
+import copy
 import re
-from types import NoneType
+from types import MappingProxyType, NoneType
 from typing import Any, Protocol, TypeVar
 
 from . import json
@@ -176,3 +177,19 @@ def _take(name: str, data: bytes, start: int, end: bytes) -> tuple[bytes, int]:
         raise DecodeError(f"invalid value in entry {name}: expected `{end.decode()}`")
     part = match[1]
     return _ESCAPED.sub(rb"\1", part) if b"\\" in part else part, match.end()
+
+
+def copy_default(default: T) -> T:
+    """Copies the value that stands in for a missing entry, if it is mutable.
+
+    A default is often a constant. If a handler changed it in place, as it may change a stored
+    value, the change would show in the state of other keys.
+    """
+    try:
+        # As in `dataclasses`, a hashable value counts as immutable. That includes sentinels.
+        hash(default)
+    except TypeError:
+        # A read-only view cannot be copied.
+        if not isinstance(default, MappingProxyType):
+            return copy.deepcopy(default)
+    return default

@@ -6,7 +6,7 @@ from itertools import chain
 from typing import Any, Generic, TypeVar, overload
 
 from . import _host, keyed
-from ._codec import Codec, codec_for, decode
+from ._codec import Codec, codec_for, copy_default, decode
 from ._convert import U64_MAX, duration_ms, wrong_type
 from ._owner import Owner, clock_ms, key_format
 from .keyed import Due, Entry, TimeDomain, Timer
@@ -34,7 +34,7 @@ class _State(Owner, Generic[T]):
 
     def _load(self, name: str, default: D) -> T | D:
         data = _host.current.keyed_get(name)
-        return default if data is None else decode(self._codec, data, name)
+        return copy_default(default) if data is None else decode(self._codec, data, name)
 
     def _store(self, name: str, value: T, due: Due | None) -> T:
         if due is not None:
@@ -62,7 +62,7 @@ class ValueState(_State[T]):
     @overload
     def get(self, default: T) -> T: ...
     def get(self, default: Any = None) -> Any:
-        """Returns a copy of the value, or `default`. To change the value, call `set`."""
+        """Returns a copy of the value, or of `default`. To change the value, call `set`."""
         return self._load(self.name, default)
 
     def set(self, value: T, due: Due | None = None) -> None:
@@ -109,7 +109,7 @@ class MapState(_State[T], Generic[K, T]):
     @overload
     def get(self, key: K, default: T) -> T: ...
     def get(self, key: K, default: Any = None) -> Any:
-        """Returns a copy of the value of a key, or `default`."""
+        """Returns a copy of the value of a key, or of `default`."""
         return self._load(self._name(key), default)
 
     def set(self, key: K, value: T, due: Due | None = None) -> None:

@@ -22,7 +22,7 @@ from enum import Enum
 from typing import Generic, TypeVar
 
 from . import _host, keyed
-from ._codec import Codec, codec_for, decode, join_items, split_fields, split_items
+from ._codec import Codec, codec_for, copy_default, decode, join_items, split_fields, split_items
 from ._convert import U64_MAX, duration_ms, to_datetime, wrong_type
 from ._owner import INTEGER_KEYS, Owner, clock_ms, current_ms, padded
 from ._verdict import DONE, DeadLetter, Drop, Verdict
@@ -147,7 +147,7 @@ class DisjointWindows(_Windows[T]):
                 return self._rejection
             name, data = self._load(self._late_prefix, end_ms)
         if change is not None:
-            value = change(value if data is None else decode(self._codec, data, name))
+            value = change(copy_default(value) if data is None else decode(self._codec, data, name))
         elif data is not None:
             value = self._reduce(decode(self._codec, data, name), value)
         return self._store(name, self._codec.encode(value), end_ms)
