@@ -19,6 +19,7 @@ PROBE = Path(__file__).parent / "probe"
 VALUES = {
     "echo": "echo",
     "RULES": "read at import",
+    "ACCESS": "[True, False, False]",
     "use('datetime').datetime.strptime('31 Jan 2030', '%d %b %Y')": "2030-01-31 00:00:00",
     "'é'.encode('cp1252'), 'あ'.encode('shift_jis'), 'é.de'.encode('idna')": (
         r"(b'\xe9', b'\x82\xa0', b'xn--9ca.de')"

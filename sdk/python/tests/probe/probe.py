@@ -2,6 +2,7 @@
 
 import importlib
 import logging
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,10 @@ import logmill
 from logmill import Done, Message, Output, StreamModule, Verdict
 
 RULES = (Path(__file__).parent / "rules.txt").read_text()
+ACCESS = [
+    os.access(Path(__file__).parent / name, mode)
+    for name, mode in [("rules.txt", os.R_OK), ("rules.txt", os.W_OK), ("missing.txt", os.F_OK)]
+]
 logging.basicConfig(level=logging.DEBUG)
 print("printed at import")
 

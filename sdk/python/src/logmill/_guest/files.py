@@ -32,6 +32,14 @@ class _Files:
         data.name = os.fspath(file)
         return data if "b" in mode else io.TextIOWrapper(data, *args, **options)
 
+    def access(self, path: Any, mode: int, **options: object) -> bool:
+        try:
+            permissions = self.stat(path).st_mode
+        except FileNotFoundError:
+            return False
+        # `os.R_OK` and its siblings have the values of the lowest three bits.
+        return permissions & mode == mode
+
     def listdir(self, path: Any = ".") -> list[str]:
         names = self._archive.directories.get(self._find(path))
         if names is None:
@@ -104,6 +112,7 @@ def mounted(archive: Archive, directory: str) -> Iterator[None]:
         (io, "open"): files.open,
         (os, "stat"): files.stat,
         (os, "lstat"): files.stat,
+        (os, "access"): files.access,
         (os, "listdir"): files.listdir,
         (os, "scandir"): files.scandir,
         (os, "getcwd"): lambda: directory,
