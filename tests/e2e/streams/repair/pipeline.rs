@@ -366,6 +366,11 @@ async fn a_stage_without_state_gets_the_corrections_of_the_backlog_that_it_began
         deploy(&fixture, "first", "--config fixed=1").await;
         fixture.run(REPAIR).await.ok();
         if is_reset {
+            for (position, is_warned) in [("1", true), ("latest", false)] {
+                let prompt = fixture.run(&format!("module reset second --to {position}")).await;
+                let has_warning = prompt.to_string().contains("without its corrections");
+                assert_eq!(has_warning, is_warned, "{prompt}");
+            }
             fixture.run("module reset second --to 1 --yes").await.ok();
             fixture.outputs(2).await;
             fixture.run(REPAIR).await.ok();

@@ -167,6 +167,8 @@ pub enum ImpactKind {
     ReplacesToken,
     /// The clients of a token are disconnected.
     DisconnectsClients,
+    /// Records are processed again as they were written, although a repair has corrected their topic.
+    IgnoresCorrections,
 }
 
 impl Impact {

@@ -8,7 +8,8 @@ use logmill_catalog::planner::declarations::require_queue;
 use logmill_catalog::planner::processed_losses;
 use logmill_catalog::settings::MANUAL_PAUSE_REASON;
 use logmill_model::{
-    CommitClass, DeploymentName, DesiredState, LaneId, OnExpired, PartitionId, StartPosition, World,
+    CommitClass, DeploymentName, DesiredState, LaneId, Offset, OnExpired, PartitionId,
+    StartPosition, World,
 };
 use logmill_runtime::rules::wait::WaitReason;
 use logmill_state::database::{CatalogChange, Database};
@@ -143,6 +144,7 @@ impl Cursors {
         }
         impacts.extend(self.resending(request, moves));
         impacts.extend(self.abandoned_calls(request, moves));
+        impacts.extend(self.ignored_corrections(moves));
         if *to != StartPosition::Earliest {
             let topics = BTreeSet::from_iter(
                 moves.iter().filter(|planned| !planned.is_home).map(|planned| &planned.moved.topic),
@@ -167,6 +169,28 @@ impl Cursors {
             request.name
         );
         (records > 0).then(|| Impact::new(ImpactKind::AbandonsCalls, &request.name, text))
+    }
+
+    /// One impact for each topic with corrections in which a cursor moves back. Lanes read the original records, so the
+    /// reprocessed records lack their corrections.
+    fn ignored_corrections(&self, moves: &[Move]) -> Vec<Impact> {
+        let catalog = self.db.views.catalog();
+        let mut topics = BTreeSet::new();
+        for planned in moves {
+            let moves_back = planned.moved.to < planned.cursor.record.next;
+            let has_corrections = catalog
+                .corrections_partition(planned.lane.source)
+                .is_some_and(|corrections| self.db.log.end_offset(corrections) > Offset::ZERO);
+            if moves_back && has_corrections {
+                topics.insert(&planned.moved.topic);
+            }
+        }
+
+        let impact = |topic| {
+            let text = format!("read topic {topic} as it was written, without its corrections");
+            Impact::new(ImpactKind::IgnoresCorrections, topic, text)
+        };
+        topics.into_iter().map(impact).collect()
     }
 
     async fn describe_seek(&self, request: &ResetRequest, moves: &[Move]) -> Result<String, Error> {
@@ -338,11 +362,14 @@ impl Cursors {
             return Err(rejected(name, "only consumers claim keys; omit --forget-claims"));
         }
         let timers = catalog.active_version(name).and_then(|version| version.settings.timers());
-        if timers.is_some() && (!request.forget_state || topic.is_some() || partition.is_some()) {
-            return Err(rejected(
-                name,
-                "the clocks of a stream module never go back, so it is reset as a whole, with its state and timers; add --forget-state, and omit the topic and the partition",
-            ));
+        if timers.is_some() {
+            let why = "the clocks of a stream module never go back, so it is reset as a whole, with its state and timers";
+            if topic.is_some() || partition.is_some() {
+                return Err(rejected(name, &format!("{why}; omit the topic and the partition")));
+            }
+            if !request.forget_state {
+                return Err(rejected(name, &format!("{why}; add --forget-state")));
+            }
         }
         let mut moves = Vec::new();
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
