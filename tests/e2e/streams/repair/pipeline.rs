@@ -380,6 +380,20 @@ async fn a_stage_without_state_gets_the_corrections_of_the_backlog_that_it_began
 }
 
 #[tokio::test]
+async fn the_lanes_of_a_repair_share_instances() {
+    const LANES: u32 = 32;
+    let fixture = Fixture::start(&[("in", LANES)]).await;
+    deploy(&fixture, "first", "--on in --out out").await;
+    let keys = (0..LANES).map(|lane| find_key(|key| partition_of_key(key, LANES) == lane));
+    fixture.send_all("in", keys.map(|key| record(&key, "new uses"))).await;
+    fixture.settled("first").await;
+    deploy(&fixture, "first", "--config fixed=1").await;
+    fixture.run(REPAIR).await.ok();
+    let outputs = fixture.corrected("out").await;
+    assert!(outputs.iter().any(|output| output.ends_with(" 2")), "{outputs:?}");
+}
+
+#[tokio::test]
 async fn a_repair_is_incomplete_if_its_source_is_corrected_during_its_preview() {
     let fixture = start("").await;
     send_and_fix(&fixture, &["new forward k say a", "forward k old say b; new say c"]).await;

@@ -21,6 +21,7 @@
 //! | `times` | outputs `EVENT_TIME/WATERMARK` |
 //! | `clock` | outputs the processing time |
 //! | `random` | outputs a random number |
+//! | `uses` | outputs how often the instance has run this step |
 //! | `imports` | stores the time in the state of the lane |
 //! | `forward KEY SCRIPT` | outputs a record with another key, and the rest of the script |
 //! | `lookup TABLE KEY` | outputs `KEY=VALUE`, or `KEY=-` |
@@ -37,6 +38,7 @@
 //! processing or event time. The config `tag` is appended to the outputs of timers.
 
 use std::str::SplitWhitespace;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use logmill_module::prelude::*;
 use logmill_module::stream::{
@@ -48,6 +50,8 @@ const AS_OF: AsOfJoin<String, String> = AsOfJoin::new("as-of", |pair| {
     let value = format!("{} {}={}", String::from_utf8_lossy(pair.key), pair.left, pair.right);
     Ok(Some(Output::new().key(pair.key).value(value)))
 });
+
+static USES: AtomicU64 = AtomicU64::new(0);
 
 struct Scripted {
     tag: String,
@@ -172,6 +176,7 @@ impl Call<'_> {
                 let name: String = self.timer.context("not a timer")?.name.chars().rev().collect();
                 self.repeat(&name, 0)?;
             }
+            "uses" => self.say(&(USES.fetch_add(1, Ordering::Relaxed) + 1).to_string()),
             "window" => return count_in_window(words.number()?),
             "times" => self.say(&format!("{}/{}", keyed::event_time_ms(), keyed::watermark_ms())),
             "clock" => self.say(&keyed::processing_time_ms().to_string()),

@@ -134,7 +134,7 @@ impl<'a> LaneReplay<'a> {
             state_offset = self.load_state_before(csn, time)?;
         } else {
             for runner in self.runners() {
-                runner.restart_with(scratch_state(&job.db));
+                runner.replace_state(scratch_state(&job.db));
             }
         }
         if let Some(point) = &analysis.plan.restart {
@@ -157,7 +157,7 @@ impl<'a> LaneReplay<'a> {
         let mut state_offset = Offset::ZERO;
         for runner in self.runners() {
             let (state, offset) = job.state_before(id, csn, time)?;
-            runner.restart_with(state);
+            runner.replace_state(state);
             state_offset = offset;
         }
         Ok(state_offset)
@@ -556,7 +556,7 @@ impl<'a> LaneReplay<'a> {
     /// Commits that all events so far are replayed, and frees the memory that only a running lane needs.
     pub(super) fn complete(&mut self) -> Result<()> {
         let state = self.runner.state().flush()?;
-        self.runner.restart_with(state);
+        self.runner.replace_state(state);
         self.events.shrink();
         self.letters.shrink();
         self.outputs = OutputReader::new(self.job);

@@ -87,7 +87,7 @@ pub(super) fn restore(
             }
         }
     }
-    runner.restart_with(state);
+    runner.replace_state(state);
     Ok(insertions)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The [events](super::events) supply the order and the time, so **no real time needs to pass**, and results are
 //! deterministic. As in a lane, the module pulls one attempt after the other in a *batch call*, which avoids the cost of
-//! entering it for each record. A [`Runner`] owns the module's instance, and lends a [`CallDriver`] to each batch call.
+//! entering it for each record. For each batch call, a [`Runner`] borrows an instance, and lends it a [`CallDriver`].
 //! The driver's outcomes are buffered, and the runner hands them out in the order of the steps.
 
 mod call_driver;
@@ -19,6 +19,7 @@ use logmill_runtime::lanes::stream::StreamContext;
 use logmill_runtime::modules::handler::Handler;
 use logmill_state::internal::ReplayedVersion;
 use logmill_state::store::LaneState;
+use parking_lot::Mutex;
 
 use super::claims::ReplayClaims;
 use super::compare::{ReplayedOutcome, timer_identity};
@@ -35,11 +36,16 @@ pub(super) use call_driver::{EarlierAttempts, Purpose};
 pub(super) use state::{PrivateState, add_keys};
 pub(super) use unread::{NameSampler, UntouchedNames};
 
-/// One module instance and its private state.
+/// The instances of one version that no batch call is using. The lanes of a replay share them, since starting one can take
+/// seconds. There are at most as many as there were batch calls at once.
+pub(super) type SharedInstances = Arc<Mutex<Vec<Box<dyn Handler>>>>;
+
+/// One version of a module in one lane, with its private state.
 pub(super) struct Runner {
     pub(super) consumer: Arc<Consumer>,
-    /// `None` before the first call, and after a call has lost the instance.
-    instance: Option<Box<dyn Handler>>,
+    instances: SharedInstances,
+    /// The memory of the instance after the last batch call, or 0 if that call has lost it.
+    memory_bytes: u64,
     /// `None` during a batch call, which owns it.
     driver: Option<Box<CallDriver>>,
 }
@@ -53,12 +59,17 @@ impl Runner {
     ) -> Self {
         let consumer = Arc::new(consumer);
         let driver = CallDriver::new(Arc::clone(&consumer), claims, job);
-        Self { consumer, instance: None, driver: Some(Box::new(driver)) }
+        Self {
+            consumer,
+            instances: Arc::default(),
+            memory_bytes: 0,
+            driver: Some(Box::new(driver)),
+        }
     }
 
     /// Creates the runner of a version in the lane that has this source.
     pub(super) fn for_lane(job: &Job, version: &Version, lane: PartitionId) -> Result<Self> {
-        let Version { replayed, guest, owners, responses } = version;
+        let Version { replayed, guest, instances, owners, responses } = version;
         let ReplayedVersion { number, version, .. } = replayed;
         let catalog = job.db.views.catalog();
         let partitions = plan::inputs_of(&catalog, &version.settings, lane)
@@ -77,7 +88,8 @@ impl Runner {
         let consumer = Consumer::new(inputs, stream, version, settings, guest);
         let claims =
             ReplayClaims::new(Arc::clone(owners), move |topic| catalog.display_topic(topic));
-        Ok(Self::new(consumer, claims, Some((job, responses))))
+        let runner = Self::new(consumer, claims, Some((job, responses)));
+        Ok(Self { instances: Arc::clone(instances), ..runner })
     }
 
     fn driver(&mut self) -> &mut CallDriver {
@@ -96,14 +108,14 @@ impl Runner {
         driver.state.store.state.due.next_times()
     }
 
-    /// Drops the module's instance. The next call gets a new one.
+    /// Drops the idle instances, so that the next call starts a new one.
     pub(super) fn drop_instance(&mut self) {
-        self.instance = None;
+        self.instances.lock().clear();
+        self.memory_bytes = 0;
     }
 
-    /// Continues with a new instance and another state.
-    pub(super) fn restart_with(&mut self, state: Arc<LaneState>) {
-        self.drop_instance();
+    /// Continues with another state.
+    pub(super) fn replace_state(&mut self, state: Arc<LaneState>) {
         self.state().replace(state);
     }
 
@@ -132,7 +144,7 @@ impl Runner {
 
     /// The memory of the instance, in bytes.
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.instance.as_ref().map_or(0, |instance| instance.memory_bytes())
+        self.memory_bytes
     }
 
     /// Continues with these steps. All outcomes of the earlier steps must have been taken.
@@ -195,22 +207,30 @@ impl Runner {
 
     /// Makes one batch call, unless the steps end before any needs the module.
     fn make_batch_call(&mut self) -> Result<()> {
-        let driver = self.driver.as_mut().expect("no batch call is running");
-        if !driver.begin_batch()? {
+        if !self.driver().begin_batch()? {
             return Ok(());
         }
 
-        let instance =
-            self.consumer.instance(&mut self.instance, driver.call()).map_err(Error::blocked)?;
+        let mut handler = self.instances.lock().pop();
+        let result = self.call_instance(&mut handler);
+        self.memory_bytes = handler.as_ref().map_or(0, |instance| instance.memory_bytes());
+        self.instances.lock().extend(handler);
+        result
+    }
+
+    /// Makes the batch call that the driver has begun. Starts an instance if `handler` has none, and removes it if it is lost.
+    fn call_instance(&mut self, handler: &mut Option<Box<dyn Handler>>) -> Result<()> {
+        let driver = self.driver.as_mut().expect("no batch call is running");
+        let instance = self.consumer.instance(handler, driver.call()).map_err(Error::blocked)?;
         let lent = self.driver.take().expect("it was just used");
         let (returned, unsettled) = instance.handle_batch(lent);
         let returned = (returned as Box<dyn Any>).downcast().expect("it is the same driver");
         let driver: &mut CallDriver = self.driver.insert(returned);
-        self.instance.take_if(|instance| instance.needs_replacement());
+        handler.take_if(|instance| instance.needs_replacement());
 
         // An attempt that has trapped or was canceled ends the batch call without passing through the driver.
         if let Some(called) = unsettled {
-            let result = Consumer::returned(&mut self.instance, &mut driver.state.store, called)
+            let result = Consumer::returned(handler, &mut driver.state.store, called)
                 .map_err(Error::blocked)?;
             driver.conclude(borrow(&result))?;
         }

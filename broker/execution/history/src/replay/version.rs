@@ -11,12 +11,14 @@ use super::claims::ClaimOwners;
 use super::inputs::CorrectedInputs;
 use super::job::Job;
 use super::refetch::Responses;
+use super::runner::SharedInstances;
 use super::{Result, consumer_of};
 
 /// A replayed version, with what its lanes share.
 pub(super) struct Version {
     pub(super) replayed: ReplayedVersion,
     pub(super) guest: Guest,
+    pub(super) instances: SharedInstances,
     pub(super) owners: Arc<ClaimOwners>,
     pub(super) responses: Arc<Responses>,
 }
@@ -44,6 +46,12 @@ impl Version {
         let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
         let owners = ClaimOwners::new(job, settings, key_extractor, Arc::clone(inputs))?;
         let responses = Arc::new(Responses::new(job, may_refetch));
-        Ok(Self { replayed: replayed.clone(), guest, owners: Arc::new(owners), responses })
+        Ok(Self {
+            replayed: replayed.clone(),
+            guest,
+            instances: Arc::default(),
+            owners: Arc::new(owners),
+            responses,
+        })
     }
 }

@@ -82,7 +82,7 @@ impl From<&ReplayedOutcome> for Severity {
 
 impl LaneReplay<'_> {
     /// Adds the failures that a candidate has on the current state, and its baseline has not, to the next
-    /// commit. Replaces the runners, so it must be the last step.
+    /// commit. Replaces the state of the runners, so it must be the last step.
     pub(super) fn try_on_current_state(&mut self) -> Result<()> {
         let Self { job, id, .. } = *self;
         let former_sources = &job.record.order.former_sources;
@@ -103,7 +103,7 @@ impl LaneReplay<'_> {
         // Makes the differences of the replay visible, so that they are not reported twice.
         self.commit()?;
         for runner in self.runners() {
-            runner.restart_with(Arc::clone(&state));
+            runner.replace_state(Arc::clone(&state));
             runner.state().store.claims.owners = Arc::new(ClaimOwners::empty(0));
         }
 

@@ -70,7 +70,7 @@ impl TestLane {
         );
         let mut runner =
             Runner::new(Consumer::new(inputs, context, version, spec, guest), claims, None);
-        runner.restart_with(Arc::clone(&states[0]));
+        runner.replace_state(Arc::clone(&states[0]));
         let mut clocks = LaneClocks::new(&runner.consumer, &[]);
         if let Some(clocks) = &mut clocks {
             clocks.advance(version.created_ts);

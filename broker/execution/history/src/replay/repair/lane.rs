@@ -247,7 +247,7 @@ impl<'a> LaneRepair<'a> {
         let replayed_history = self.replay.events.epoch.map(|epoch| epoch.history_ts);
         if replayed_history.is_some_and(|history_ts| history_ts != cursor.record.history_ts()) {
             // A reset has forgotten the state since the lane's last commit.
-            self.replay.runner.restart_with(scratch_state(db));
+            self.replay.runner.replace_state(scratch_state(db));
         }
         if context.round == Round::Final && self.replay.runner.consumer.stream.is_some() {
             self.remove_unattempted_timers(&cursor)?;
