@@ -380,6 +380,32 @@ async fn a_stage_without_state_gets_the_corrections_of_the_backlog_that_it_began
 }
 
 #[tokio::test]
+async fn a_repair_names_the_claims_that_only_the_faulty_version_makes() {
+    for is_blocked in [false, true] {
+        let fixture = Fixture::start(&[("in", 1)]).await;
+        deploy(&fixture, "first", "--on in --out out").await;
+        // The faulty version truncates the key 123.
+        let mut scripts = vec!["old claim 12; new claim 123; say a", "claim 7", "claim 7"];
+        if is_blocked {
+            scripts.push("claim 12; say b");
+        }
+        fixture.send_all("in", scripts.into_iter().map(|script| record("k", script))).await;
+        fixture.settled("first").await;
+        deploy(&fixture, "first", "--config fixed=1").await;
+
+        let repair = fixture.run(REPAIR).await;
+        let text = repair.to_string();
+        assert!(text.contains("until their window ends: 1"), "{text}");
+        if is_blocked {
+            assert!(text.contains("a key that only an earlier version claims: 1;"), "{text}");
+            assert_eq!(repair.code, Some(4), "{text}");
+        } else {
+            repair.ok();
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_lanes_of_a_repair_share_instances() {
     const LANES: u32 = 32;
     let fixture = Fixture::start(&[("in", LANES)]).await;

@@ -12,6 +12,9 @@
 //!   would be a duplicate of the retracted one. So the claims of corrected records are decided again, as are their duplicates.
 //!   A repair releases the void claims, so that the lanes do not drop a later record for them.
 //!
+//! - A claim that an earlier version made for a record, and that the replayed one does not make, is *obsolete*. A repair keeps
+//!   it, since a later repair with another version may rely on it. It reports such claims, and the records that they block.
+//!
 //! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
 //! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
 //! call is *contested*, and is made again. Because the first call gets the recorded results, an unchanged module fails in
@@ -72,6 +75,11 @@ pub(super) struct ClaimOwners {
     duplicates_of_replaced: SpillMap<(u64, RecordPosition)>,
     /// The unexpired claims of corrected records, which may have to be released. They are [listed](Self::find_live_corrected) once.
     live_corrected: SpillMap<(Fingerprint, ClaimOwner)>,
+    /// The obsolete claims, by hash and record. Changed only while the index is locked.
+    obsolete: SpillMap<ClaimOwner>,
+    /// The hash of each key that a replayed call has found taken, and that call, by hash and record. Changed only while the
+    /// index is locked.
+    denied: SpillMap<(u64, ClaimOwner)>,
 }
 
 /// A key that a replayed call has claimed.
@@ -180,6 +188,8 @@ impl ClaimOwners {
             decided_again: SpillMap::new(db),
             duplicates_of_replaced: SpillMap::new(db),
             live_corrected: SpillMap::new(db),
+            obsolete: SpillMap::new(db),
+            denied: SpillMap::new(db),
         })
     }
 
@@ -269,6 +279,35 @@ impl ClaimOwners {
                 self.index.lock().confirmed.get(&claim_key(hash, claimant))?.is_some();
             count +=
                 u64::from(!is_confirmed && self.decided_again.get(&key_of(claimant))?.is_some());
+        }
+        Ok(count)
+    }
+
+    /// The number of obsolete claims that are still within the window at the time `now`.
+    pub(super) fn count_obsolete(&self, now: Timestamp) -> Result<u64> {
+        let mut count = 0;
+        for claim in self.obsolete.values(&[]) {
+            let (_, claimed) = claim?;
+            count += u64::from(claimed.plus_ms(self.window_ms) > now);
+        }
+        Ok(count)
+    }
+
+    /// How often a replayed record has found a key taken by an obsolete claim of another record.
+    pub(super) fn count_blocked_by_obsolete(&self) -> Result<u64> {
+        if self.obsolete.is_empty() {
+            return Ok(0);
+        }
+        let mut count = 0;
+        for denial in self.denied.values(&[]) {
+            let (hash, (record, time)) = denial?;
+            for claim in self.obsolete.values(&[hash]) {
+                let (claimant, claimed) = claim?;
+                if claimant != record && claimed.0.abs_diff(time.0) < self.window_ms {
+                    count += 1;
+                    break;
+                }
+            }
         }
         Ok(count)
     }
@@ -472,6 +511,10 @@ pub(super) struct ReplayClaims {
     taken: HashMap<Fingerprint, RecordPosition>,
     /// The replaced records of other partitions that the current call has found to own its keys, with the hashes of those.
     replaced_claimants: Vec<(u64, RecordPosition)>,
+    /// The hashes of the keys that the lane's attempt has acquired for the module, and the current call has not claimed so far.
+    unclaimed: Vec<u64>,
+    /// The hashes of the keys that the current call has found taken.
+    denied: Vec<u64>,
     /// Whether any key was acquired, so that later records depend on earlier ones.
     pub(super) has_new: bool,
 }
@@ -517,6 +560,8 @@ impl ReplayClaims {
             tentative_bytes: 0,
             taken: HashMap::new(),
             replaced_claimants: Vec::new(),
+            unclaimed: Vec::new(),
+            denied: Vec::new(),
             has_new: false,
         }
     }
@@ -594,6 +639,26 @@ impl ReplayClaims {
             }
         }
         Ok(false)
+    }
+
+    /// Notes the obsolete claims of an attempt that has its final outcome, and the keys that it has found taken.
+    pub(super) fn note_outcome(&self, decision: Decision) -> Result<()> {
+        let Some(call @ (record, _)) = self.call else { return Ok(()) };
+        if self.unclaimed.is_empty() && self.denied.is_empty() {
+            return Ok(());
+        }
+
+        let _index = self.owners.index.lock();
+        for hash in &self.denied {
+            self.owners.denied.insert(&claim_key(*hash, record), &(*hash, call))?;
+        }
+        // A record that fails now keeps its claims on purpose.
+        if takes_effect(decision) || decision == Decision::Duplicate {
+            for hash in &self.unclaimed {
+                self.owners.obsolete.insert(&claim_key(*hash, record), &call)?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether the failed record of a call that has ended is a probable duplicate. If not, its keys are
@@ -691,31 +756,48 @@ impl CallClaims for ReplayClaims {
         self.call = Some((record, now));
         self.tentative.clear();
         self.tentative_bytes = 0;
+        self.denied.clear();
+        self.unclaimed.clear();
+        if self.recorded.took_effect {
+            let acquired =
+                self.recorded.by_module.iter().filter(|claim| claim.claimant().is_none());
+            self.unclaimed.extend(acquired.map(|claim| claim.key));
+        }
     }
 
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck {
         let prior = match self.recorded.declared {
-            Some(ClaimCheck::Duplicate) if self.owners.inputs.is_empty() => {
-                return ClaimCheck::Duplicate;
-            }
             Some(ClaimCheck::Duplicate) => PriorResult::Taken,
             Some(_) => PriorResult::Free,
             None => PriorResult::Unknown,
         };
-        match self.try_claim(key, KeySource::Declared, prior) {
-            Some(_) => ClaimCheck::Duplicate,
-            None => ClaimCheck::First,
+        // Only a correction can free a key that was taken.
+        let stays_taken = prior == PriorResult::Taken && self.owners.inputs.is_empty();
+        let is_duplicate =
+            stays_taken || self.try_claim(key.clone(), KeySource::Declared, prior).is_some();
+
+        // Most records need no hash.
+        let hash = || Fingerprint::from_key(&key).hash();
+        self.unclaimed.retain(|unclaimed| *unclaimed != hash());
+        if is_duplicate {
+            self.denied.push(hash());
+            return ClaimCheck::Duplicate;
         }
+        ClaimCheck::First
     }
 
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let hash = Fingerprint::from_key(&key).hash();
+        self.unclaimed.retain(|unclaimed| *unclaimed != hash);
         let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash);
         let owner = match recorded.map(RecordedClaim::claimant) {
             Some(Some(claimant)) if !self.may_have_lost_key(hash, claimant) => Some(claimant),
             Some(None) => self.try_claim(key, KeySource::Module, PriorResult::Free),
             Some(Some(_)) | None => self.try_claim(key, KeySource::Module, PriorResult::Unknown),
         };
+        if owner.is_some() {
+            self.denied.push(hash);
+        }
         match owner {
             Some(RecordPosition { partition, offset }) => Ok(Claim::Seen(RecordSource {
                 topic: (self.topic_name)(partition.topic),

@@ -401,7 +401,10 @@ impl<'a> Repair<'a> {
         self.decide_requests(round)?;
         self.list_affected_stages();
         self.version.owners.check_watched_keys()?;
-        self.summary.remaining.false_duplicates = self.version.owners.false_duplicates()?;
+        let (remaining, owners) = (&mut self.summary.remaining, &self.version.owners);
+        remaining.false_duplicates = owners.false_duplicates()?;
+        remaining.obsolete_claims = owners.count_obsolete(self.job.db.entry_time())?;
+        remaining.blocked_by_obsolete_claims = owners.count_blocked_by_obsolete()?;
         self.version.owners.each_void(|_| {
             self.summary.counts.claims += 1;
             Ok(())

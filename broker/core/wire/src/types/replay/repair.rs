@@ -133,6 +133,13 @@ pub struct RepairRemainder {
     /// Records that were dropped for an idempotency key which a corrected record of another partition no longer claims.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub false_duplicates: u64,
+    /// Idempotency keys that an earlier version has claimed for a record, and that the active version does not claim for it.
+    /// They stay claimed until their window ends.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub obsolete_claims: u64,
+    /// Records that count as duplicates because such a claim has their key.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub blocked_by_obsolete_claims: u64,
     /// Records that were late behind a watermark which a wrong event time of a corrected record may have raised.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub behind_wrong_watermark: u64,
@@ -296,6 +303,8 @@ impl RepairRemainder {
         self.withheld_additions += more.withheld_additions;
         self.unmoved_records += more.unmoved_records;
         self.false_duplicates += more.false_duplicates;
+        self.obsolete_claims += more.obsolete_claims;
+        self.blocked_by_obsolete_claims += more.blocked_by_obsolete_claims;
         self.behind_wrong_watermark += more.behind_wrong_watermark;
         self.forgotten_failures += more.forgotten_failures;
         self.late_before_start += more.late_before_start;

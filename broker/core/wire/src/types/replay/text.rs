@@ -90,6 +90,10 @@ impl ReplayDescription {
             ("safe calls that were sent again", counts.calls_refetched),
             ("new last values in compacted topics", counts.last_values),
             ("idempotency keys claimed or released", counts.claims),
+            (
+                "idempotency keys that only an earlier version claims, and that block records with those keys until their window ends",
+                repair.remaining.obsolete_claims,
+            ),
             ("retractions whose content is unavailable", counts.without_content),
             ("retracted requests that are withdrawn before they arrive", counts.requests_withdrawn),
             ("dead letters with a new value or reason", counts.dead_letters_updated),
@@ -276,6 +280,11 @@ impl RepairSummary {
                 format!(
                     "check them with `logmill dlq show {name}`, and purge those that were sent again"
                 ),
+            ),
+            (
+                remaining.blocked_by_obsolete_claims,
+                "records that count as duplicates because of a key that only an earlier version claims",
+                "a repair keeps such claims, so give the keys that the module claims a new prefix and repair again, or produce the records again with other keys".to_owned(),
             ),
             (
                 remaining.awaiting_retry,

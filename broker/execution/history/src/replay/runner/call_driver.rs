@@ -729,6 +729,7 @@ impl CallDriver {
         if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
             self.end_test_attempt_with_calls(outcome.decision)?;
         } else if purpose != Purpose::Trial {
+            self.state.store.claims.note_outcome(outcome.decision)?;
             self.state.settle(outcome.decision)?;
         }
 
