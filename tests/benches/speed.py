@@ -173,8 +173,8 @@ def live_rows(rate):
             rows.append(sides(f"{title}: log bytes", stored_bytes, target="≤ 1.2"))
             continue
         bar = (LIVE, "Redis + worker") if mode == "group" else None
-        rows.append(sides(f"{title}: CPU", cost, target="≤ 1", bar=bar and (*bar, f"CPU time at {rate:,}/s")))
-        rows.append(sides(f"{title}: p99", latency("balance", "p99"), target="≤ 1.2", bar=bar and (*bar, f"p99 at {rate:,}/s")))
+        rows.append(sides(f"{title}: CPU", cost, target="≤ 1", bar=bar and (*bar, f"Payments per CPU second, at {rate:,}/s")))
+        rows.append(sides(f"{title}: p99", latency("balance", "p99"), target="≤ 1.2", bar=bar and (*bar, f"1 ÷ p99, at {rate:,}/s")))
     return rows
 
 
