@@ -16,6 +16,15 @@ from native import add_native_dependency
 pytestmark = pytest.mark.component
 
 PROBE = Path(__file__).parent / "probe"
+
+
+def position(code: str) -> str:
+    """Returns how a failure names the only line of `probe.py` that contains `code`."""
+    lines = (PROBE / "probe.py").read_text().splitlines()
+    [number] = [number for number, line in enumerate(lines, start=1) if code in line]
+    return f"(probe.py:{number})"
+
+
 VALUES = {
     "echo": "echo",
     "RULES": "read at import",
@@ -57,12 +66,12 @@ VALUES = {
 }
 # With OVERSIZED, these are the ten failures that `module test` prints.
 ERRORS = {
-    "{}['cents']": "KeyError: 'cents' (probe.py:21)",
-    "recurse()": "RecursionError: maximum recursion depth exceeded (probe.py:26)",
-    "leave()": "SystemExit: 3 (probe.py:30)",
-    "wrap({})": "ValueError: invalid order (probe.py:37)",
+    "{}['cents']": "KeyError: 'cents' " + position("eval("),
+    "recurse()": "RecursionError: maximum recursion depth exceeded " + position("    recurse()"),
+    "leave()": "SystemExit: 3 " + position("sys.exit(3)"),
+    "wrap({})": "ValueError: invalid order " + position("raise ValueError"),
     "json.decode('[' * 100_000)": "DecodeError: invalid JSON",
-    "Output(key=1)": "TypeError: key must be str or bytes, got int (probe.py:21)",
+    "Output(key=1)": "TypeError: key must be str or bytes, got int " + position("eval("),
     "Drop('\\ud800')": "UnicodeEncodeError",
     "Verdict()": "TypeError: the result of handle must be Done, Retry, DeadLetter or Drop",
     "use('_time_machine')": "ModuleNotFoundError: time-machine needs the native extension",
