@@ -136,6 +136,7 @@ impl Context {
                 && !self.engine().tokens().exists(&token.name)
             {
                 let (creation, secret) = new_token(*token.clone())
+                    .await
                     .map_err(|error| self.fault(error).at_record(Some(index)))?;
                 *command = creation;
                 secrets.push((index as usize, Box::new(secret)));

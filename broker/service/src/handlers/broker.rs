@@ -106,7 +106,16 @@ impl Handler for ops::AuditLs {
 }
 
 /// Makes the secrets of a token, and the command that stores it.
-pub(super) fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
+///
+/// Deriving its SCRAM verifiers takes milliseconds, and one `apply` may create thousands of tokens. So this work uses a blocking
+/// thread: on the async thread, which may be the only one, it would stall every connection.
+pub(super) async fn new_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
+    tokio::task::spawn_blocking(move || generate_token(request))
+        .await
+        .map_err(|_| Error::State(StateError::Panicked("the creation of a token did not finish")))?
+}
+
+fn generate_token(request: ops::TokenCreate) -> Result<(Command, ops::CreatedToken)> {
     let ops::TokenCreate { name, rights, read_state, ttl_ms, aws, replace, owner } = request;
     check_token_name(&name)?;
     let random = || {
@@ -154,7 +163,7 @@ impl Handler for ops::TokenCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let (command, secrets) = new_token(self)?;
+        let (command, secrets) = new_token(self).await?;
         cx.change(command, Mode::default()).await?;
         Ok(secrets)
     }
