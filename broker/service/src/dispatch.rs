@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::audit::Audit;
 use crate::caller::{Caller, Context, Work};
-use crate::forwarding::calls::{Call, mismatch};
+use crate::forwarding::calls::{ForwardedRequest, mismatch};
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 use crate::{Result, limits};
@@ -69,7 +69,9 @@ impl Caller {
 
     fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
         let caller = self.clone();
-        Box::pin(async move { caller.follow(&Call::control(request), redirects).await })
+        Box::pin(
+            async move { caller.follow(&ForwardedRequest::operation(request), redirects).await },
+        )
     }
 
     /// Runs a decoded control request.

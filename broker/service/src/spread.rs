@@ -21,7 +21,7 @@ use logmill_wire::{Control, Effect, Fault, Request, Response, ops};
 use crate::Result;
 use crate::caller::{Caller, Context, Work};
 use crate::dispatch::erased;
-use crate::forwarding::calls::{Call, mismatch};
+use crate::forwarding::calls::{ForwardedRequest, mismatch};
 use crate::operation::Scope;
 use crate::permission::Permission;
 
@@ -158,7 +158,7 @@ impl Parts {
 
     /// Runs a request on one shard.
     async fn send(&self, shard: ShardId, request: Request) -> Result<Response> {
-        self.caller.call_shard(shard, &Call::control(request)).await
+        self.caller.call_shard(shard, &ForwardedRequest::operation(request)).await
     }
 
     /// Runs an operation on one shard.

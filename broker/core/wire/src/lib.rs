@@ -26,6 +26,7 @@ pub mod limits;
 mod open;
 mod operation;
 pub mod ops;
+mod request_table;
 mod types;
 
 pub use cbor::Message;
@@ -43,6 +44,7 @@ pub use open::{
 };
 pub use operation::{Control, Effect, Operation, Sharded};
 pub use ops::{Request, Response};
+pub use request_table::{RequestTable, TypedRequest};
 pub use types::*;
 
 /// The ALPN protocol ID for the TLS handshake.

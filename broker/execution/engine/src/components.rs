@@ -10,6 +10,7 @@ use logmill_log::spawn_logged;
 use logmill_model::{CommitClass, DeploymentName, ModuleDescription, ModuleDigest};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
+use logmill_state::database::peers::PeerRequest;
 use logmill_wire::ComponentChunk;
 use logmill_wire::limits::COMPONENT_CHUNK_BYTES_MAX;
 use parking_lot::Mutex;
@@ -60,10 +61,12 @@ impl Components {
         let others = brokers.iter().filter(|broker| !broker.is_self && !broker.is_suspect);
         let shards = others.filter_map(|broker| broker.shards.first().copied());
         let compiling = Vec::from_iter(shards.map(|shard| async move {
-            while let Ok(Ok(false)) =
-                timeout(COMPILE_POLL_DEADLINE, self.db.peers.compile(shard, digest)).await
-            {
-            }
+            while let Ok(Ok(false)) = timeout(
+                COMPILE_POLL_DEADLINE,
+                self.db.peers.call(shard, PeerRequest::compile(digest)),
+            )
+            .await
+            {}
         }));
         let _ = timeout(COMPILE_WAIT_MAX, join_all(compiling)).await;
     }

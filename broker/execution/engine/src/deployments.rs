@@ -19,6 +19,7 @@ use logmill_model::internal::ResourceName;
 use logmill_model::{DeploymentId, DeploymentName, DeploymentSpec, ModuleLimits, TopicName};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::secrets_key::Secrets;
 use logmill_wire::Deployed;
 
@@ -124,7 +125,13 @@ impl Reports {
             deployed.start.extend(
                 self.db
                     .peers
-                    .starts(*shard, deployed.name.clone(), deployed.previous_version.is_none())
+                    .call(
+                        *shard,
+                        PeerRequest::starts(
+                            deployed.name.clone(),
+                            deployed.previous_version.is_none(),
+                        ),
+                    )
                     .await?,
             );
         }

@@ -140,7 +140,7 @@ impl Shards {
     /// # Errors
     /// Those of the request.
     pub async fn serve(&self, request: PeerRequest) -> Result<PeerResponse, Error> {
-        request.run(self).await
+        request.serve(self).await
     }
 }
 

@@ -22,7 +22,7 @@ use logmill_model::{
     TopicName, TransactionalId,
 };
 use logmill_state::database::Database;
-use logmill_state::database::peers::TransactionRequest;
+use logmill_state::database::peers::{PeerRequest, TransactionRequest};
 use logmill_state::database::transactions::{pending_partition, replace};
 use logmill_state::internal::{
     CommittedRecord, GroupsRecord, PendingOffset, TransactionRecord, TransactionResult,
@@ -437,7 +437,11 @@ impl Transactions {
     }
 
     async fn call(&self, shard: ShardId, request: TransactionRequest) -> Result<(), Error> {
-        self.db.peers.transaction(shard, Box::new(request)).await.map_err(classify_shard_error)
+        self.db
+            .peers
+            .call(shard, PeerRequest::transaction(Box::new(request)))
+            .await
+            .map_err(classify_shard_error)
     }
 }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{Caller, Context};
 use crate::Result;
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::ForwardedRequest;
 
 /// Each conflict means that another change has committed, so this many concurrent requests for one resource all succeed.
 const ATTEMPTS_MAX: u32 = 64;
@@ -53,7 +53,7 @@ impl Caller {
     /// # Errors
     /// Those of the operation with the same effect; overloaded if a lookup of this attempt is outdated.
     pub async fn change(&self, change: Change, mode: Mode) -> Result<()> {
-        let call = Call::change(change, mode, self.observed());
+        let call = ForwardedRequest::change(change, mode, self.observed());
         let changed = Box::pin(self.call_shard(ShardId::CONTROLLER, &call)).await;
         changed.inspect_err(|fault| self.note_conflict(fault, 1))
     }

@@ -17,13 +17,13 @@ use logmill_model::{
 };
 use logmill_wire::{
     Change, DeadLetterEdit, DeadLettersMarked, ErrorCode, Fault, Message, Mode, ModuleLogLine,
-    Protocol, QueuePoll, Request, ResetRequest, Response, ops,
+    Protocol, QueuePoll, Request, ResetRequest, Response, TypedRequest, ops,
 };
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use super::messages::{self, Client, Purpose, SentFault, embedded};
+use super::messages::{self, Client, Embedded, Purpose, SentFault};
 use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
 use crate::batches::{Published, SentBatches};
 use crate::caller::Caller;
@@ -59,105 +59,189 @@ impl Client {
     }
 }
 
-/// An operation on one shard, whose result is an `R`.
-pub(crate) struct Call<R> {
-    sent: SentCall,
-    result: fn(Reply) -> Result<R>,
+/// A [`ForwardedRequest`] whose result has the type `R`.
+pub(crate) type Call<R> = TypedRequest<ForwardedRequest, R>;
+
+logmill_wire::request_table! {
+    /// A request that a broker sends to the owner of a shard on behalf of one of its clients.
+    pub(crate) enum ForwardedRequest;
+    /// The response to the [`ForwardedRequest`] of the same name.
+    pub(crate) enum ForwardedResponse;
+    /// Serves forwarded requests with the rights of the client.
+    pub(crate) trait ForwardedHandler;
+
+    /// Runs an operation of the public protocol. [`ForwardedRequest::operation`] builds this request.
+    Control: control(request: Embedded<Request>) -> Embedded<Response>;
+    /// Lists the queues on which the client has any right.
+    Queues: queues() -> Vec<(DeploymentName, DeploymentSpec)>;
+    /// Reads up to `max` records of a partition, without waiting for new ones.
+    Read: read(topic: TopicName, partition: u32, from: StartPosition, max: usize) -> ReadRecords;
+    /// Reads up to `max` records of a partition with the corrections of repairs applied. With `after`, the page
+    /// continues after the record with that offset or ID.
+    ReadCorrected: read_corrected(
+        topic: TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> CorrectedPage;
+    /// Returns the next page of a search in a topic.
+    Search: search(topic: TopicName, search: Search) -> SearchPage;
+    /// Appends one record to a topic, and returns its position.
+    Produce: produce(topic: TopicName, record: Record) -> RecordSource;
+    /// Appends batches in one commit. The sender has already charged them to the client's quota.
+    Publish: publish(topic: TopicName, batches: SentBatches) -> Vec<Published>;
+    /// Reads the stored record of which a producer has sent a duplicate. Returns `None` if it has been removed.
+    Original: original(topic: TopicName, partition: u32, offset: Offset) -> Option<Record>;
+    /// Replaces the value of a dead letter, and returns the offset of the new dead letter.
+    Edit: edit(edit: DeadLetterEdit, value: Bytes) -> Offset;
+    /// Returns the receiver's broker ID and its encoded recent metrics, which include the chart of this deployment.
+    History: history(chart: Option<DeploymentName>) -> (Option<u32>, Bytes);
+    /// Creates a missing topic for a producer.
+    AutoCreate: auto_create(topic: TopicName) -> ();
+    /// Changes the catalog, unless one of the definitions that the sender has `observed` has changed since.
+    Change: change(change: Change, mode: Mode, observed: Vec<Observed>) -> ();
+    /// Settles and leases records in the receiver's lanes of a queue.
+    Poll: poll(poll: QueuePoll) -> Polled;
+    /// Waits until a queue may have a record to lease, but no longer than a poll may wait.
+    Watch: watch(queue: DeploymentName) -> ();
+    /// Counts the records in the receiver's lanes of a queue.
+    Stats: stats(queue: DeploymentName) -> QueueStats;
+    /// Purges the receiver's lanes of a queue.
+    Purge: purge(name: DeploymentName) -> ();
+    /// Records the time of a queue's purge in the catalog.
+    NotePurge: note_purge(name: DeploymentName) -> ();
+    /// Sends dead letters back to their queue.
+    Redrive: redrive(redrive: ops::DlqRedrive) -> DeadLettersMarked;
+    /// Checks that the receiver would accept a reset of a deployment's cursors, and changes nothing.
+    CheckReset: check_reset(reset: ResetRequest) -> ();
+    /// Reads a module's log without waiting, and gives its future lines sequence numbers of at least `floor`. Also
+    /// returns a lower bound for the sequence numbers of all future lines.
+    Log: log(request: ops::ModuleLogs, floor: u64) -> (Vec<ModuleLogLine>, u64);
 }
 
-impl Call<Response> {
-    pub(crate) fn control(request: Request) -> Self {
-        let result = |reply| match reply {
-            Reply::Control(response) => Ok(response),
-            _ => Err(mismatch()),
+impl ForwardedRequest {
+    /// Wraps an operation of the public protocol.
+    pub(crate) fn operation(request: Request) -> Call<Response> {
+        let control = Self::control(Embedded(request));
+        let extract = |response| match response {
+            ForwardedResponse::Control(Embedded(response)) => Some(response),
+            _ => None,
         };
-        Self { sent: SentCall::Control(request), result }
+        Call { request: control.request, extract }
     }
 }
 
-/// Declares each call with its result, and the code that serves it. A row becomes a constructor of [`Call`].
-macro_rules! calls {
-    ($caller:ident; $($(#[$doc:meta])* $Name:ident: $name:ident($($field:ident: $Field:ty),*) -> $Result:ty = $serve:expr;)*) => {
-        #[derive(Clone, Serialize, Deserialize)]
-        #[expect(clippy::large_enum_variant, reason = "most calls are control requests")]
-        enum SentCall {
-            Control(#[serde(with = "embedded")] Request),
-            $($Name(Box<($($Field,)*)>),)*
-        }
+/// Serves a request in the shard that the caller is pinned to, or else in the local shard that has its resource.
+struct LocalShards<'a>(&'a Caller);
 
-        #[derive(Serialize, Deserialize)]
-        enum Reply {
-            Control(#[serde(with = "embedded")] Response),
-            $($Name(Box<$Result>),)*
-        }
+impl ForwardedHandler for LocalShards<'_> {
+    type Error = Fault;
 
-        $(impl Call<$Result> {
-            $(#[$doc])*
-            pub(crate) fn $name($($field: $Field),*) -> Self {
-                let result = |reply| match reply {
-                    Reply::$Name(result) => Ok(*result),
-                    _ => Err(mismatch()),
-                };
-                Self { sent: SentCall::$Name(Box::new(($($field,)*))), result }
-            }
-        })*
+    async fn control(&self, request: Embedded<Request>) -> Result<Embedded<Response>> {
+        self.0.dispatch(request.0).await.map(Embedded)
+    }
 
-        impl SentCall {
-            /// Runs it on the shard that the caller is pinned to, or else on the local one that has its resource.
-            async fn run(self, $caller: &Caller) -> Result<Reply> {
-                match self {
-                    Self::Control(request) => $caller.dispatch(request).await.map(Reply::Control),
-                    $(Self::$Name(fields) => {
-                        let ($($field,)*) = *fields;
-                        Box::pin(async { $serve }).await.map(Box::new).map(Reply::$Name)
-                    })*
-                }
-            }
-        }
-    };
+    async fn queues(&self) -> Result<Vec<(DeploymentName, DeploymentSpec)>> {
+        Ok(self.0.local_queues())
+    }
+
+    async fn read(
+        &self,
+        topic: TopicName,
+        partition: u32,
+        from: StartPosition,
+        max: usize,
+    ) -> Result<ReadRecords> {
+        self.0.read_here(&topic, partition, from, max).await
+    }
+
+    async fn read_corrected(
+        &self,
+        topic: TopicName,
+        partition: u32,
+        from: StartPosition,
+        after: Option<Offset>,
+        max: usize,
+    ) -> Result<CorrectedPage> {
+        self.0.read_corrected_here(&topic, partition, from, after, max).await
+    }
+
+    async fn search(&self, topic: TopicName, search: Search) -> Result<SearchPage> {
+        self.0.search_here(&topic, &search).await
+    }
+
+    async fn produce(&self, topic: TopicName, record: Record) -> Result<RecordSource> {
+        self.0.produce_here(&topic, &record).await
+    }
+
+    async fn publish(&self, topic: TopicName, batches: SentBatches) -> Result<Vec<Published>> {
+        self.0.writer(&topic)?.publish_here(batches).await
+    }
+
+    async fn original(
+        &self,
+        topic: TopicName,
+        partition: u32,
+        offset: Offset,
+    ) -> Result<Option<Record>> {
+        self.0.writer(&topic)?.read_here(partition, offset).await
+    }
+
+    async fn edit(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset> {
+        self.0.call(DlqEdit { edit, value }).await
+    }
+
+    async fn history(&self, chart: Option<DeploymentName>) -> Result<(Option<u32>, Bytes)> {
+        self.0.history_here(chart.as_ref())
+    }
+
+    async fn auto_create(&self, topic: TopicName) -> Result<()> {
+        self.0.call(TopicAutoCreate { topic }).await
+    }
+
+    async fn change(&self, change: Change, mode: Mode, observed: Vec<Observed>) -> Result<()> {
+        self.0.change_here(change, mode, observed).await
+    }
+
+    async fn poll(&self, poll: QueuePoll) -> Result<Polled> {
+        self.0.call(PollPart(poll)).await
+    }
+
+    async fn watch(&self, queue: DeploymentName) -> Result<()> {
+        self.0.call(Watch(queue)).await
+    }
+
+    async fn stats(&self, queue: DeploymentName) -> Result<QueueStats> {
+        self.0.queue(queue, None)?.local_stats().await
+    }
+
+    async fn purge(&self, name: DeploymentName) -> Result<()> {
+        self.0.call(QueuePurge { name }).await
+    }
+
+    async fn note_purge(&self, name: DeploymentName) -> Result<()> {
+        self.0.call(QueueNotePurge(name)).await
+    }
+
+    async fn redrive(&self, redrive: ops::DlqRedrive) -> Result<DeadLettersMarked> {
+        self.0.call(QueueRedrive(redrive)).await
+    }
+
+    async fn check_reset(&self, reset: ResetRequest) -> Result<()> {
+        self.0.call(CheckReset(reset)).await
+    }
+
+    async fn log(&self, request: ops::ModuleLogs, floor: u64) -> Result<(Vec<ModuleLogLine>, u64)> {
+        self.0.call(LogPart(request, floor)).await
+    }
 }
 
-calls! {
-    caller;
-    /// Lists the queues on which the caller has any right.
-    Queues: queues() -> Vec<(DeploymentName, DeploymentSpec)> = Ok(caller.local_queues());
-    Read: read(topic: TopicName, partition: u32, from: StartPosition, max: usize) -> ReadRecords =
-        caller.read_here(&topic, partition, from, max).await;
-    ReadCorrected: read_corrected(topic: TopicName, partition: u32, from: StartPosition, after: Option<Offset>, max: usize)
-        -> CorrectedPage = caller.read_corrected_here(&topic, partition, from, after, max).await;
-    Search: search(topic: TopicName, search: Search) -> SearchPage = caller.search_here(&topic, &search).await;
-    Produce: produce(topic: TopicName, record: Record) -> RecordSource = caller.produce_here(&topic, &record).await;
-    /// Appends batches in one commit. The sender has charged the quota.
-    Publish: publish(topic: TopicName, batches: SentBatches) -> Vec<Published> = caller.writer(&topic)?.publish_here(batches).await;
-    /// Reads the record of which a producer has sent a duplicate.
-    Original: original(topic: TopicName, partition: u32, offset: Offset) -> Option<Record> =
-        caller.writer(&topic)?.read_here(partition, offset).await;
-    /// Replaces the value of a dead letter.
-    Edit: edit(edit: DeadLetterEdit, value: Bytes) -> Offset = caller.call(DlqEdit { edit, value }).await;
-    /// Returns the ID and the metrics of the shard's owner, with the chart of this deployment.
-    History: history(chart: Option<DeploymentName>) -> (Option<u32>, Bytes) = caller.history_here(chart.as_ref());
-    /// Creates a missing topic for a producer.
-    AutoCreate: auto_create(topic: TopicName) -> () = caller.call(TopicAutoCreate { topic }).await;
-    /// Makes a change if these lookups are still current.
-    Change: change(change: Change, mode: Mode, observed: Vec<Observed>) -> () =
-        caller.change_here(change, mode, observed).await;
-    Poll: poll(poll: QueuePoll) -> Polled = caller.call(PollPart(poll)).await;
-    /// Waits until a queue may have a record, or for the longest time of a poll.
-    Watch: watch(queue: DeploymentName) -> () = caller.call(Watch(queue)).await;
-    Stats: stats(queue: DeploymentName) -> QueueStats = caller.queue(queue, None)?.local_stats().await;
-    Purge: purge(name: DeploymentName) -> () = caller.call(QueuePurge { name }).await;
-    NotePurge: note_purge(name: DeploymentName) -> () = caller.call(QueueNotePurge(name)).await;
-    Redrive: redrive(redrive: ops::DlqRedrive) -> DeadLettersMarked = caller.call(QueueRedrive(redrive)).await;
-    CheckReset: check_reset(reset: ResetRequest) -> () = caller.call(CheckReset(reset)).await;
-    /// Reads a module's log without waiting, and numbers its future lines from `floor` at least. Also returns a
-    /// sequence that no later line is below.
-    Log: log(request: ops::ModuleLogs, floor: u64) -> (Vec<ModuleLogLine>, u64) = caller.call(LogPart(request, floor)).await;
-}
-
+/// The message that replies to a [`ForwardedRequest`].
 #[derive(Serialize, Deserialize)]
-struct Outcome(Result<Reply, SentFault>);
+struct Outcome(Result<ForwardedResponse, SentFault>);
 
-impl Message for SentCall {
+impl Message for ForwardedRequest {
     const NAME: &'static str = "forwarded call";
     const BYTES_MAX: usize = COMMIT_BYTES_MAX + (1 << 20);
 }
@@ -176,7 +260,8 @@ pub(crate) fn mismatch() -> Fault {
 impl Caller {
     /// Runs a call on the shard that has its resource, whichever broker owns it.
     pub(crate) async fn call_owner<R>(&self, call: Call<R>) -> Result<R> {
-        match call.sent.clone().run(self).await.and_then(call.result) {
+        let response = call.request.clone().serve(&LocalShards(self)).await;
+        match response.and_then(|response| (call.extract)(response).ok_or_else(mismatch)) {
             Err(fault) if fault.code == ErrorCode::OtherShard && !self.is_pinned() => {
                 Box::pin(self.follow(&call, vec![fault])).await
             }
@@ -196,10 +281,16 @@ impl Caller {
         call: &Call<R>,
         wait: Duration,
     ) -> Result<R> {
-        Box::pin(self.send_call(shard, &call.sent, wait)).await.and_then(call.result)
+        let response = Box::pin(self.send_call(shard, &call.request, wait)).await?;
+        (call.extract)(response).ok_or_else(mismatch)
     }
 
-    async fn send_call(&self, shard: ShardId, call: &SentCall, wait: Duration) -> Result<Reply> {
+    async fn send_call(
+        &self,
+        shard: ShardId,
+        call: &ForwardedRequest,
+        wait: Duration,
+    ) -> Result<ForwardedResponse> {
         let peer = self.peer();
         let client = Client {
             address: peer.address,
@@ -215,7 +306,9 @@ impl Caller {
             Fault::new(ErrorCode::NotOwner, format!("shard {shard} is unavailable; try again"))
         })?;
         match reached? {
-            Reached::Local(shard) => call.clone().run(&self.clone().pinned(shard)).await,
+            Reached::Local(shard) => {
+                call.clone().serve(&LocalShards(&self.clone().pinned(shard))).await
+            }
             Reached::Remote(mut stream, _in_flight) => {
                 let mut memory = peer.responses.permit();
                 let exchange = async {
@@ -271,9 +364,11 @@ fn reserve(memory: &mut MemoryPermit, bytes: usize) -> Result<()> {
 
 /// Reads a call, runs it and replies. Cancels it if the sender closes the stream first.
 pub(super) async fn serve(caller: &Caller, mut stream: Box<dyn LinkStream>) -> io::Result<()> {
-    let call = timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
+    let request: ForwardedRequest =
+        timeout(limits::FRAME_DEADLINE, messages::read(&mut stream)).await??;
+    let handler = LocalShards(caller);
     let result = tokio::select! {
-        result = SentCall::run(call, caller) => result,
+        result = request.serve(&handler) => result,
         _ = stream.read_u8() => return Ok(()),
     };
     let mut memory = caller.peer().responses.permit();

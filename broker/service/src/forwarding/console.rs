@@ -11,7 +11,7 @@ use logmill_model::{
 use logmill_wire::{CorrectedRead, DeadLetterEdit, ErrorCode, Fault, Request, Response};
 use parking_lot::Mutex;
 
-use super::calls::Call;
+use super::calls::ForwardedRequest;
 use crate::Result;
 use crate::batches::{Batches, Published};
 use crate::caller::Caller;
@@ -52,7 +52,7 @@ impl Caller {
         from: StartPosition,
         max: usize,
     ) -> Result<ReadRecords> {
-        self.call_owner(Call::read(topic.clone(), partition, from, max)).await
+        self.call_owner(ForwardedRequest::read(topic.clone(), partition, from, max)).await
     }
 
     pub(super) async fn read_here(
@@ -89,7 +89,14 @@ impl Caller {
         after: Option<Offset>,
         max: usize,
     ) -> Result<CorrectedPage> {
-        self.call_owner(Call::read_corrected(topic.clone(), partition, from, after, max)).await
+        self.call_owner(ForwardedRequest::read_corrected(
+            topic.clone(),
+            partition,
+            from,
+            after,
+            max,
+        ))
+        .await
     }
 
     pub(super) async fn read_corrected_here(
@@ -132,7 +139,7 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call) and [`TopicReader::search`](crate::TopicReader::search).
     pub async fn search_topic(&self, topic: &TopicName, search: &Search) -> Result<SearchPage> {
-        self.call_owner(Call::search(topic.clone(), search.clone())).await
+        self.call_owner(ForwardedRequest::search(topic.clone(), search.clone())).await
     }
 
     pub(super) async fn search_here(
@@ -152,7 +159,7 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call) and [`TopicWriter::publish`](crate::TopicWriter::publish).
     pub async fn produce_record(&self, topic: &TopicName, record: Record) -> Result<RecordSource> {
-        self.call_owner(Call::produce(topic.clone(), record)).await
+        self.call_owner(ForwardedRequest::produce(topic.clone(), record)).await
     }
 
     pub(super) async fn produce_here(
@@ -172,7 +179,7 @@ impl Caller {
     /// # Errors
     /// As [`call`](Self::call).
     pub async fn edit_dead_letter(&self, edit: DeadLetterEdit, value: Bytes) -> Result<Offset> {
-        self.call_owner(Call::edit(edit, value)).await
+        self.call_owner(ForwardedRequest::edit(edit, value)).await
     }
 
     /// Runs a request on each available shard, and returns at least one response, those of local shards first.
@@ -185,7 +192,7 @@ impl Caller {
         request: Request,
         missing: &Mutex<BTreeSet<ShardId>>,
     ) -> Result<Vec<Response>> {
-        let call = Call::control(request);
+        let call = ForwardedRequest::operation(request);
         let mut shards: Vec<_> = self.shards().difference(&missing.lock()).copied().collect();
         shards.sort_by_cached_key(|shard| self.peer().service.shard(*shard).is_none());
         let mut calls = Vec::new();
@@ -206,7 +213,7 @@ impl Caller {
         missing: &Mutex<BTreeSet<ShardId>>,
         decode: fn(&[u8]) -> Option<T>,
     ) -> Vec<T> {
-        let call = Call::history(chart.cloned());
+        let call = ForwardedRequest::history(chart.cloned());
         let wanted: BTreeSet<_> = self.shards().difference(&missing.lock()).copied().collect();
         let mut owners = Vec::new();
         let mut calls = Vec::new();

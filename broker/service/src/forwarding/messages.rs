@@ -5,9 +5,10 @@
 use std::io;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use logmill_model::ShardId;
 use logmill_wire::{ErrorCode, Fault, Message, Protocol};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::{Origin, Traffic};
@@ -121,23 +122,23 @@ pub(super) async fn read_body<M: Message>(
     M::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-/// Embeds a message as a byte string, which reuses the encoder that `logmill_wire` has compiled.
-pub(super) mod embedded {
-    use bytes::Bytes;
-    use logmill_wire::Message;
-    use serde::{Deserialize as _, Deserializer, Serializer, de, ser};
+/// A message of the public protocol inside a message between brokers.
+///
+/// It is encoded as a byte string. That reuses the encoder in `logmill_wire`, instead of compiling a second one for all
+/// operations.
+#[derive(Clone)]
+pub(crate) struct Embedded<M>(pub(crate) M);
 
-    pub(in super::super) fn serialize<S: Serializer>(
-        message: &impl Message,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&message.to_bytes().map_err(ser::Error::custom)?)
+impl<M: Message> Serialize for Embedded<M> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0.to_bytes().map_err(ser::Error::custom)?)
     }
+}
 
-    pub(in super::super) fn deserialize<'de, M: Message, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<M, D::Error> {
-        M::from_bytes(&Bytes::deserialize(deserializer)?).map_err(de::Error::custom)
+impl<'de, M: Message> Deserialize<'de> for Embedded<M> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = Bytes::deserialize(deserializer)?;
+        M::from_bytes(&bytes).map(Self).map_err(de::Error::custom)
     }
 }
 

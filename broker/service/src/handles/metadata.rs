@@ -11,7 +11,7 @@ use logmill_wire::ErrorCode;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caller::Caller;
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::ForwardedRequest;
 use crate::permission::Permission;
 use crate::{Result, metrics};
 
@@ -144,7 +144,7 @@ impl Caller {
         }
         let cx = self.route(|_| true);
         if create && self.creates_topics() && cx.allows(Permission::Topic(Right::Produce, topic)) {
-            self.call_owner(Call::auto_create(topic.clone())).await?;
+            self.call_owner(ForwardedRequest::auto_create(topic.clone())).await?;
         }
         match timeout_at(deadline, cx.engine().shards().catch_up()).await {
             Ok(Ok(())) => self.topic(topic),

@@ -11,7 +11,7 @@ use logmill_wire::{
 };
 
 use crate::caller::{Caller, Context};
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::ForwardedRequest;
 use crate::handlers::queues::{
     QueuePurge, QueueRedrive, QueueStats, poll, wait_for_response_memory,
 };
@@ -95,7 +95,8 @@ impl Caller {
     /// # Errors
     /// Forbidden; not owner or unknown, if the controller shard is unavailable.
     pub async fn forget_deduplication_ids(&self, name: DeploymentName) -> Result<()> {
-        self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::note_purge(name)).await
+        self.call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::note_purge(name))
+            .await
     }
 
     /// The queues of all shards on which it has any right, with their settings.
@@ -103,7 +104,9 @@ impl Caller {
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
     pub async fn queues(&self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
-        let queues = self.call_shard(logmill_model::ShardId::CONTROLLER, &Call::queues()).await?;
+        let queues = self
+            .call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::queues())
+            .await?;
         Ok(queues.into_iter().collect())
     }
 

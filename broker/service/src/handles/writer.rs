@@ -26,7 +26,7 @@ use crate::batches::{
     Batches, Published, SentBatches, Stored, in_input_order, positions, sizes_of,
 };
 use crate::caller::{Caller, Context};
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::{Call, ForwardedRequest};
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
@@ -404,7 +404,8 @@ impl TopicWriter {
                         (partition, batch.bytes().clone(), batch.crc(), indexes, is_moved)
                     },
                 );
-                self.call(shard, Call::publish(self.topic.clone(), sent.collect())).await?
+                self.call(shard, ForwardedRequest::publish(self.topic.clone(), sent.collect()))
+                    .await?
             }
             _ => self.commit_here(batches).await?,
         };
@@ -574,7 +575,7 @@ impl TopicWriter {
         }
         self.cx
             .caller
-            .call_shard(shard, &Call::original(self.topic.clone(), partition, offset))
+            .call_shard(shard, &ForwardedRequest::original(self.topic.clone(), partition, offset))
             .await
     }
 

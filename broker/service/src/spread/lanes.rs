@@ -10,7 +10,7 @@ use logmill_wire::{
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::{Call, ForwardedRequest};
 
 /// A page of state with this many bytes gets no values of a further shard.
 const PAGE_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ impl Parts {
         if let Some(partition) = reset.0.partition {
             return self.one(self.shard_of(partition), reset).await;
         }
-        self.check_all(&Call::check_reset(reset.0.clone())).await?;
+        self.check_all(&ForwardedRequest::check_reset(reset.0.clone())).await?;
         self.all(reset).await.map(merge_moves)
     }
 
@@ -76,7 +76,7 @@ impl Parts {
         let probe =
             ops::QueueSeek { to: StartPosition::Latest, mode: Mode::DryRun, ..seek.clone() };
         self.one(self.shards[0], probe).await?;
-        self.check_all(&Call::check_reset(seek.clone().into())).await?;
+        self.check_all(&ForwardedRequest::check_reset(seek.clone().into())).await?;
         self.all(seek).await.map(merge_moves)
     }
 
@@ -124,10 +124,11 @@ impl Parts {
 
     async fn merged_log(&self, request: &ops::ModuleLogs) -> Result<Vec<ModuleLogLine>> {
         // Without a common floor, a quiet shard would hold back the lines of the others.
-        let ends =
-            self.call_all(&Call::log(ops::ModuleLogs { max: 0, ..request.clone() }, 0)).await?;
+        let ends = self
+            .call_all(&ForwardedRequest::log(ops::ModuleLogs { max: 0, ..request.clone() }, 0))
+            .await?;
         let floor = ends.iter().map(|part| part.1).max().unwrap_or(0);
-        let parts = self.call_all(&Call::log(request.clone(), floor)).await?;
+        let parts = self.call_all(&ForwardedRequest::log(request.clone(), floor)).await?;
         Ok(merge_logs(parts, request.max.min(LOG_LINES_MAX) as usize))
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::ForwardedRequest;
 use crate::handlers::queues::{
     QueueStats, skip_leasing_over_quota, to_reply, wait_for_response_memory,
 };
@@ -160,7 +160,7 @@ impl Parts {
         delay: Duration,
     ) -> (ShardId, Result<()>) {
         sleep(delay).await;
-        (shard, self.caller.call_shard(shard, &Call::watch(queue.clone())).await)
+        (shard, self.caller.call_shard(shard, &ForwardedRequest::watch(queue.clone())).await)
     }
 
     /// Polls a shard whose owner accepts that within `wait`. It does not wait for records.
@@ -168,7 +168,7 @@ impl Parts {
         if poll.max > 0 {
             wait_for_response_memory(&self.caller).await;
         }
-        let call = Call::poll(QueuePoll { wait_ms: 0, ..poll });
+        let call = ForwardedRequest::poll(QueuePoll { wait_ms: 0, ..poll });
         self.caller.call_shard_within(shard, &call, wait).await
     }
 
@@ -200,7 +200,7 @@ impl Parts {
             return self.one(shard, request).await;
         }
         if request.mode == Mode::default() && request.only.worker.is_none() {
-            self.check_all(&Call::control(request.clone().into())).await?;
+            self.check_all(&ForwardedRequest::operation(request.clone().into())).await?;
         }
         let released = self.all(request).await?.iter().map(|part| part.released).sum();
         Ok(ops::ReleasedLeases { released })
@@ -224,7 +224,7 @@ impl Parts {
 
     pub(crate) async fn queue_stats(&self, queue: &DeploymentName) -> Result<QueueStats> {
         let mut all = QueueStats::default();
-        for part in self.call_all(&Call::stats(queue.clone())).await? {
+        for part in self.call_all(&ForwardedRequest::stats(queue.clone())).await? {
             all.available += part.available;
             all.leased += part.leased;
             all.delayed += part.delayed;
@@ -236,7 +236,8 @@ impl Parts {
     /// The shard of partition 0 goes first: it has the delayed records, and may reject the purge because of them.
     pub(crate) async fn purge(&self, queue: DeploymentName) -> Result<()> {
         for shard in &self.shards {
-            let purged = self.caller.call_shard(*shard, &Call::purge(queue.clone())).await;
+            let purged =
+                self.caller.call_shard(*shard, &ForwardedRequest::purge(queue.clone())).await;
             if let Err(mut fault) = purged {
                 if *shard != self.shards[0] {
                     fault.text = format!("done only in the shards before {shard}: {}", fault.text);
@@ -254,6 +255,6 @@ impl Parts {
         redrive: ops::DlqRedrive,
     ) -> Result<DeadLettersMarked> {
         let shard = self.shard_of(redrive.partition);
-        self.caller.call_shard(shard, &Call::redrive(redrive)).await
+        self.caller.call_shard(shard, &ForwardedRequest::redrive(redrive)).await
     }
 }

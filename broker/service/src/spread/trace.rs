@@ -10,7 +10,7 @@ use logmill_wire::{DecisionQuery, DecisionsPage, Fault, ops};
 use super::{Parts, Work};
 use crate::Result;
 use crate::caller::Caller;
-use crate::forwarding::calls::Call;
+use crate::forwarding::calls::ForwardedRequest;
 
 /// The low bits of a position among decisions are an offset; the others select the shard.
 const OFFSET_BITS: u32 = 47;
@@ -31,7 +31,7 @@ impl Caller {
         let shards = search
             .partition
             .map_or_else(|| parts.shards.clone(), |only| vec![parts.shard_of(only)]);
-        let call = Call::search(topic.clone(), search.clone());
+        let call = ForwardedRequest::search(topic.clone(), search.clone());
         Some(Box::pin(async move {
             let mut calls = Vec::new();
             for shard in &shards {

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use logmill_log::Cluster;
 use logmill_log::backup::{Checkpoint, ClusterBackup};
 use logmill_model::{BackupReport, Csn, ShardId, as_ms};
+use logmill_state::database::peers::PeerRequest;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -115,9 +116,9 @@ impl Backups {
         let first = BTreeSet::from([ShardId::CONTROLLER]);
         let others = (1..shard_count).map(ShardId).collect();
         let peers = &self.db.peers;
-        let mut done = peers.hold(ShardId::CONTROLLER, backup).await;
+        let mut done = peers.call(ShardId::CONTROLLER, PeerRequest::hold(backup)).await;
         if done.is_ok() {
-            done = on_all(&others, |shard| peers.hold(shard, backup)).await;
+            done = on_all(&others, |shard| peers.call(shard, PeerRequest::hold(backup))).await;
         }
         if done.is_ok() {
             done = self.fix(&first, backup, fixed).await;
@@ -125,7 +126,9 @@ impl Backups {
         if done.is_ok() {
             done = self.fix(&others, backup, fixed).await;
         }
-        let released = on_all(&(&first | &others), |shard| peers.release(shard, backup)).await;
+        let released =
+            on_all(&(&first | &others), |shard| peers.call(shard, PeerRequest::release(backup)))
+                .await;
         Ok(done.and(released)?)
     }
 
@@ -137,7 +140,7 @@ impl Backups {
     ) -> Result<(), StateError> {
         let mut calls = Vec::new();
         for shard in shards {
-            calls.push(self.db.peers.checkpoint(*shard, backup));
+            calls.push(self.db.peers.call(*shard, PeerRequest::checkpoint(backup)));
         }
         let results = join_all(calls).await;
         let mut done = Ok(());

@@ -4,6 +4,7 @@ use logmill_catalog::planner::Maintenance;
 use logmill_model::DeploymentName;
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::limits::LANE_RETRY_WAIT;
+use logmill_state::database::peers::PeerRequest;
 use tokio::sync::mpsc;
 
 use crate::Error;
@@ -31,7 +32,10 @@ impl Executor {
             return Ok(self
                 .db
                 .peers
-                .pause(logmill_model::ShardId::CONTROLLER, name, request.version, reason)
+                .call(
+                    logmill_model::ShardId::CONTROLLER,
+                    PeerRequest::pause(name, request.version, reason),
+                )
                 .await?);
         }
         self.pause_version(name, request.version, reason).await

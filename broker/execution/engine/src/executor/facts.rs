@@ -16,6 +16,7 @@ use logmill_runtime::outbox::SetupError;
 use logmill_runtime::outbox::module_requests::ModuleRequests;
 use logmill_runtime::outbox::webhook::Webhook;
 use logmill_runtime::supervisor::deployment::ModuleStatus;
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::TokenRecord;
 use logmill_state::limits::CATALOG_TRIES_MAX;
 use logmill_state::seed::random_bytes;
@@ -162,7 +163,7 @@ impl Executor {
         for (shard, measures) in by_shard {
             let parts = match shard == self.db.shard() {
                 true => self.measure(&measures, |_| false).await?,
-                false => self.db.peers.measure(shard, measures.clone()).await?,
+                false => self.db.peers.call(shard, PeerRequest::measure(measures.clone())).await?,
             };
             for (measure, part) in measures.into_iter().zip(parts) {
                 *known.measures.entry(measure).or_default() += part;

@@ -8,6 +8,7 @@ use logmill_model::{
     GroupName, Offset, PartitionId, Right, ShardId, StartPosition, TopicId, TopicName,
 };
 use logmill_state::database::backlog::{Backlog, Lookup};
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_wire::{
     GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, Impact, ImpactKind,
@@ -325,8 +326,9 @@ impl Groups {
         }
         let mut all = BTreeMap::new();
         for (shard, partitions) in by_shard {
-            let resolve =
-                |at: StartPosition| db.peers.offsets(shard, topic.clone(), partitions.clone(), at);
+            let resolve = |at: StartPosition| {
+                db.peers.call(shard, PeerRequest::offsets(topic.clone(), partitions.clone(), at))
+            };
             let offsets = if let StartPosition::Offset(asked) = at {
                 // Checked here, because any error of another shard means that it is unavailable.
                 let starts = resolve(StartPosition::Earliest).await?;

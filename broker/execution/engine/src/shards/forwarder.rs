@@ -18,7 +18,7 @@ use logmill_runtime::lanes::stream::upstream::{
 use logmill_runtime::limits::WATERMARK_DELAY;
 use logmill_state::database::Database;
 use logmill_state::database::backlog::Backlog;
-use logmill_state::database::peers::{Forward, SentBatch, Upstream};
+use logmill_state::database::peers::{Forward, PeerRequest, SentBatch, Upstream};
 use logmill_state::internal::Delay;
 use logmill_wire::{ErrorCode, ForwardingQueue};
 use parking_lot::Mutex;
@@ -434,7 +434,7 @@ impl Forwarder {
             batches,
             upstream,
         };
-        let marks = db.peers.forward(route.to, forward).await?;
+        let marks = db.peers.call(route.to, PeerRequest::forward(forward)).await?;
         if marks.iter().any(|(queue, mark)| *mark > db.log.end_offset(*queue)) {
             let cause = "it has received records that this shard does not have; restore all shards from one backup";
             return Err(StateError::ShardUnavailable {

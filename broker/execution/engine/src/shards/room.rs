@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use futures_util::future::try_join_all;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{PartitionId, ShardId, TopicId, TopicName};
+use logmill_state::database::peers::PeerRequest;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
@@ -83,7 +84,8 @@ impl Shards {
         for &index in &partitions {
             queued.push(db.sequencer.queued_bytes(queue(index))?);
         }
-        let ask = || db.peers.room(shard, name.clone(), topic.id, partitions.clone());
+        let ask =
+            || db.peers.call(shard, PeerRequest::room(name.clone(), topic.id, partitions.clone()));
         let room: Vec<u64> = ask().await?;
         if queued.iter().zip(&room).all(|(queued, room)| queued < room) {
             return Ok(());

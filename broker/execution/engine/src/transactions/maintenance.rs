@@ -11,7 +11,7 @@ use logmill_model::{
     AbortedRange, CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TransactionalId,
 };
 use logmill_state::Commit;
-use logmill_state::database::peers::{TransactionRef, TransactionRequest};
+use logmill_state::database::peers::{PeerRequest, TransactionRef, TransactionRequest};
 use logmill_state::internal::TransactionState::{Complete, Ongoing, Prepare};
 use logmill_state::internal::{
     ParticipantRecord, TransactionRecord, TransactionResult, TransactionsRecord,
@@ -147,7 +147,10 @@ impl Transactions {
             let is_pending = match self.db.require_controller() {
                 Ok(()) => self.is_pending(&transaction),
                 Err(_) => {
-                    self.db.peers.is_pending(ShardId::CONTROLLER, transaction.clone()).await?
+                    self.db
+                        .peers
+                        .call(ShardId::CONTROLLER, PeerRequest::is_pending(transaction.clone()))
+                        .await?
                 }
             };
             if !is_pending {

@@ -11,6 +11,7 @@ use logmill_model::{
     Csn, Offset, PartitionId, StartPosition, Timestamp, TopicName, Unplaceable, serialize_as_array,
 };
 use logmill_state::database::Database;
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::RecordWrite;
 use parking_lot::Mutex;
 
@@ -239,7 +240,10 @@ async fn offset_at(
     let at = StartPosition::Time(time);
     match db.views.catalog().forwarded_to(partition) {
         Some(shard) => {
-            let offsets = db.peers.offsets(shard, topic.clone(), vec![partition.index], at).await?;
+            let offsets = db
+                .peers
+                .call(shard, PeerRequest::offsets(topic.clone(), vec![partition.index], at))
+                .await?;
             Ok(offsets.into_iter().max().unwrap_or_default())
         }
         None => Ok(db.log.offset_at(partition, time).await?),

@@ -20,7 +20,7 @@ use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_runtime::requests::origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
 use logmill_state::database::Database;
-use logmill_state::database::peers::SentBatch;
+use logmill_state::database::peers::{PeerRequest, SentBatch};
 use logmill_state::internal::{RecordWrite, ReplayOutputs, ScheduleRecord};
 use tokio::runtime::Handle;
 
@@ -166,7 +166,10 @@ pub(super) async fn end_of_outputs(
         }
         tokio::time::sleep(PENDING_POLL).await;
     }
-    let ends = db.peers.offsets(to, topic.clone(), vec![partition.index], StartPosition::Latest);
+    let ends = db.peers.call(
+        to,
+        PeerRequest::offsets(topic.clone(), vec![partition.index], StartPosition::Latest),
+    );
     Ok(ends.await?.into_iter().max().unwrap_or_default())
 }
 
@@ -522,7 +525,14 @@ impl DestinationRead<'_> {
         if reader.passed_ts.ms_until(since) > SKEW_MS {
             let found = db
                 .peers
-                .offsets(to, topic.clone(), vec![partition.index], StartPosition::Time(since))
+                .call(
+                    to,
+                    PeerRequest::offsets(
+                        topic.clone(),
+                        vec![partition.index],
+                        StartPosition::Time(since),
+                    ),
+                )
                 .await?;
             reader.next = found.into_iter().fold(reader.next, Offset::max);
         }
@@ -530,7 +540,14 @@ impl DestinationRead<'_> {
         let mut is_pending = has_queued(db, partition, until).await?;
         for chunk in db
             .peers
-            .table(to, topic.clone(), vec![(partition.index, reader.next)], self.bytes_max)
+            .call(
+                to,
+                PeerRequest::table(
+                    topic.clone(),
+                    vec![(partition.index, reader.next)],
+                    self.bytes_max,
+                ),
+            )
             .await?
         {
             is_pending |= !chunk.open.is_empty();

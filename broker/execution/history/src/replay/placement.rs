@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use logmill_model::ShardId;
 use logmill_state::database::Database;
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::ReplaysRecord;
 use logmill_state::views::replays::Replays;
 use logmill_wire::{ReplayId, ReplayRequest};
@@ -32,7 +33,7 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
     for &shard in shards {
         // The controller asks all other shards, and each of those asks only the controller.
         if (shard == ShardId::CONTROLLER) != (own == ShardId::CONTROLLER) {
-            let parts = db.peers.replays(shard).await?;
+            let parts = db.peers.call(shard, PeerRequest::replays()).await?;
             others.insert(shard, parts);
         }
     }

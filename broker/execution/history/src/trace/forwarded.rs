@@ -15,7 +15,7 @@ use logmill_catalog::Catalog;
 use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{
-    CommitQuery, Direction, ForwardedRecord, Links, Received, Source, TraceRequest,
+    CommitQuery, Direction, ForwardedRecord, Links, PeerRequest, Received, Source, TraceRequest,
 };
 use logmill_state::internal::DecisionsRecord;
 use logmill_wire::TracedForwarding;
@@ -256,14 +256,23 @@ impl<'a> Lineage<'a> {
     pub(super) async fn received(&self, shard: ShardId, query: CommitQuery) -> Option<Received> {
         self.call(
             shard,
-            self.traces.db.peers.received(shard, Box::new(query), self.quota.bytes_max),
+            self.traces
+                .db
+                .peers
+                .call(shard, PeerRequest::received(Box::new(query), self.quota.bytes_max)),
         )
         .await
     }
 
     async fn links(&self, shard: ShardId, request: TraceRequest) -> Links {
         let found = self
-            .call(shard, self.traces.db.peers.links(shard, Box::new(request), self.quota.bytes_max))
+            .call(
+                shard,
+                self.traces
+                    .db
+                    .peers
+                    .call(shard, PeerRequest::links(Box::new(request), self.quota.bytes_max)),
+            )
             .await;
         found.map_or_else(Links::cut, |links| *links)
     }

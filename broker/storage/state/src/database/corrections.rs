@@ -7,6 +7,7 @@ use logmill_wire::ReplayId;
 use serde::{Deserialize, Serialize};
 
 use super::Database;
+use super::peers::PeerRequest;
 use crate::Error;
 use crate::internal::RepairPhase;
 
@@ -105,7 +106,7 @@ impl Database {
             let mut delivery = if shard == self.shard() {
                 self.corrections_delivery(topic)
             } else {
-                self.peers.corrections_delivery(shard, topic.clone()).await?
+                self.peers.call(shard, PeerRequest::corrections_delivery(topic.clone())).await?
             };
             delivery.uncommitted.retain(|id| Some(*id) != except);
             shards.push(delivery);

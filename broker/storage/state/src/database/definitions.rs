@@ -10,7 +10,7 @@ use logmill_model::{BatchBuilder, Offset, PartitionId, Record, ShardId};
 use tokio::time::Instant;
 
 use super::Database;
-use super::peers::{Definitions, Replication};
+use super::peers::{Definitions, PeerRequest, Replication};
 use crate::Error;
 use crate::internal::{CatalogRecord, ResourceName};
 
@@ -83,10 +83,13 @@ impl Database {
             return Ok(());
         }
         let since = self.followed.lock().revision;
-        let mut response = self.peers.definitions(ShardId::CONTROLLER, since, report).await?;
+        let mut response =
+            self.peers.call(ShardId::CONTROLLER, PeerRequest::definitions(since, report)).await?;
         while response.has_more {
-            let next =
-                self.peers.snapshot(ShardId::CONTROLLER, response.revision, response.records.len());
+            let next = self.peers.call(
+                ShardId::CONTROLLER,
+                PeerRequest::snapshot(response.revision, response.records.len()),
+            );
             let page = next.await?.ok_or(Error::NoController)?;
             response.records.extend(page.records);
             response.has_more = page.has_more;

@@ -17,7 +17,9 @@ use logmill_model::{
     ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName,
     TransactionalId,
 };
-use logmill_wire::{ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource};
+use logmill_wire::{
+    ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource, TypedRequest,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{RwLock, watch};
@@ -44,97 +46,69 @@ pub trait ShardLinks: Send + Sync {
     ) -> TaskFuture<'_, Result<PeerResponse, Fault>>;
 }
 
-/// Declares each request with its response. A row becomes a method of [`Peers`] that sends the request, one of
-/// [`PeerHandler`] that serves it, and a variant of the two messages.
-macro_rules! requests {
-    ($($(#[$doc:meta])* $Name:ident: $name:ident($($field:ident: $Field:ty),*) -> $Response:ty;)*) => {
-        /// A request from another shard.
-        #[derive(Debug, Clone, Serialize, Deserialize)]
-        pub enum PeerRequest {
-            $($(#[$doc])* $Name($($Field),*),)*
-        }
+logmill_wire::request_table! {
+    /// A request that one shard sends to another with [`Peers::call`].
+    #[derive(Debug)]
+    pub enum PeerRequest;
+    /// The response to the [`PeerRequest`] of the same name.
+    #[derive(Debug, Clone)]
+    pub enum PeerResponse;
+    /// Serves the requests of other shards.
+    pub trait PeerHandler;
 
-        /// The response to the [`PeerRequest`] of the same name.
-        #[derive(Debug, Clone, Serialize, Deserialize)]
-        pub enum PeerResponse {
-            $($Name($Response),)*
-        }
-
-        /// Serves the requests of other shards.
-        pub trait PeerHandler {
-            type Error;
-
-            $($(#[$doc])*
-            fn $name(&self, $($field: $Field),*) -> impl Future<Output = Result<$Response, Self::Error>> + Send;)*
-        }
-
-        impl PeerRequest {
-            /// Passes it to the method that serves it.
-            pub async fn run<H: PeerHandler>(self, handler: &H) -> Result<PeerResponse, H::Error> {
-                match self {
-                    $(Self::$Name($($field),*) => handler.$name($($field),*).await.map(PeerResponse::$Name),)*
-                }
-            }
-        }
-
-        /// Each of these fails with [`Error::ShardUnavailable`], also for an error of the request. It may have had
-        /// its effect then.
-        impl Peers {
-            $($(#[$doc])*
-            pub async fn $name(&self, shard: ShardId, $($field: $Field),*) -> Result<$Response, Error> {
-                match self.call(shard, PeerRequest::$Name($($field),*)).await? {
-                    PeerResponse::$Name(response) => Ok(response),
-                    _ => Err(unavailable(shard, "unexpected response; all brokers must run the same release")),
-                }
-            })*
-        }
-    };
-}
-
-requests! {
-    /// Appends the records of forwarding queues. Returns for each partition the first offset of its queue that is
-    /// not appended yet.
+    /// Appends records from the sender's forwarding queues to the receiver's partitions. Returns, for each queue, the
+    /// offset of its first record that is not appended yet.
     Forward: forward(records: Forward) -> Vec<(PartitionId, Offset)>;
-    /// The age of the oldest record of these topics that the shard has yet to forward `to` another or to a relay,
-    /// in milliseconds; 0 if there is none.
+    /// Returns the age, in milliseconds, of the oldest record of these topics that the receiver has yet to forward to
+    /// the shard `to`, directly or through a third shard. Returns 0 if there is no such record.
     InTransit: in_transit(to: ShardId, topics: Vec<TopicId>) -> u64;
-    /// The bytes by which these partitions are below their limit; `u64::MAX` without one. Fails if one is full.
+    /// Returns, for each of these partitions, how many more bytes fit under the topic's size limit, or `u64::MAX` if
+    /// there is no limit. Fails if a partition is full.
     Room: room(topic: TopicName, id: TopicId, partitions: Vec<u32>) -> Vec<u64>;
-    /// Resolves a position in these partitions.
+    /// Resolves a position, such as a time, to an offset in each of these partitions.
     Offsets: offsets(topic: TopicName, partitions: Vec<u32>, at: StartPosition) -> Vec<Offset>;
-    /// Reads partitions of a topic from these offsets. One batch may exceed `bytes_max`.
+    /// Reads batches from partitions of a topic. `from` has the number and the first offset of each partition. A single
+    /// batch may exceed `bytes_max`.
     Table: table(topic: TopicName, from: Vec<(u32, Offset)>, bytes_max: usize) -> Vec<TableChunk>;
-    /// Returns the changes of the controller's catalog since a revision. With a `report`, waits a few seconds for one.
+    /// Returns the changes of the controller shard's catalog since a revision. A sender that includes a `report` of its
+    /// progress is polling, so the receiver waits a few seconds for a change.
     Definitions: definitions(since: Option<Offset>, report: Option<Replication>) -> Definitions;
-    /// Continues a snapshot of the catalog after this many records. None if that revision is no longer kept.
+    /// Returns the next page of a snapshot of the catalog, after its first `skip` records. Returns `None` if the
+    /// receiver no longer keeps that revision.
     Snapshot: snapshot(revision: Offset, skip: usize) -> Option<Definitions>;
-    /// Where the shard's lanes of a deployment are, or where they began if it `is_new`.
+    /// Returns the offsets that the receiver's lanes of a deployment read next. If the deployment `is_new`, returns the
+    /// offsets at which they began instead.
     Starts: starts(name: DeploymentName, is_new: bool) -> Vec<StartOffset>;
-    /// The shard's part of each quantity.
+    /// Returns the receiver's share of each quantity that the planner needs, such as a topic's number of records.
     Measure: measure(measures: Vec<Measure>) -> Vec<u64>;
-    /// Compiles an uploaded module. Returns false if that is still in progress after a second.
+    /// Compiles an uploaded module. Returns `false` if the compilation is still running after a second.
     Compile: compile(digest: ModuleDigest) -> bool;
-    /// Pauses this version of a deployment in all shards.
+    /// Makes the controller shard pause a deployment in all shards, if this version is still the active one.
     Pause: pause(name: DeploymentName, version: u32, reason: String) -> ();
-    /// Reports lanes of a stream module to the shard of lane 0, and returns those of all shards.
+    /// Reports the sender's lanes of a stream module to the shard of lane 0. Returns the merged reports of all shards.
     Lanes: lanes(name: DeploymentName, report: LaneReport) -> LaneReport;
-    /// Lists the shard's parts of replays.
+    /// Lists the receiver's part of each replay.
     Replays: replays() -> ReplayParts;
-    /// How far the shard has come with the repairs that correct a topic.
+    /// Returns the receiver's progress with the repairs that write corrections for a topic.
     CorrectionsDelivery: corrections_delivery(topic: TopicName) -> CorrectionsDelivery;
-    /// Write-locks the [gate](Peers::gate) for this backup, under a lease.
+    /// Write-locks the receiver's [gate](Peers::gate) for the cluster backup with this ID. The lock is a lease: it
+    /// expires unless it is released in time.
     Hold: hold(backup: u64) -> ();
-    /// Fixes the shard's point in time while this backup holds its gate.
+    /// Fixes the point in the receiver's log up to which a cluster backup copies it. The backup must hold the
+    /// receiver's [gate](Peers::gate).
     Checkpoint: checkpoint(backup: u64) -> Checkpoint;
-    /// Unlocks the gate. Fails unless this backup has held it all the time, and thus also when repeated.
+    /// Unlocks the receiver's [gate](Peers::gate). Fails unless this backup has held the lock without interruption, so
+    /// a repeated request fails too.
     Release: release(backup: u64) -> ();
-    /// Follows links for a trace. Also returns the bytes that count against the client's quota.
+    /// Finds the source or the copies of a record, for a trace. Also returns the number of bytes that were read, which
+    /// count against the client's quota.
     Links: links(request: Box<TraceRequest>, bytes_max: usize) -> (Box<Links>, usize);
-    /// Finds the records that the sender has forwarded. Also returns the bytes that count against the client's quota.
+    /// Finds the records that one commit of the sender has forwarded to the receiver, for a trace. Also returns the
+    /// number of bytes that were read, which count against the client's quota.
     Received: received(query: Box<CommitQuery>, bytes_max: usize) -> (Received, usize);
-    /// Runs a step of a Kafka transaction.
+    /// Runs one step of a Kafka transaction in the receiver.
     Transaction: transaction(step: Box<TransactionRequest>) -> ();
-    /// Whether the coordinator will still send the result of a transaction.
+    /// Returns whether the transaction coordinator has yet to send the result of this transaction.
     IsPending: is_pending(transaction: TransactionRef) -> bool;
 }
 
@@ -452,7 +426,23 @@ impl Peers {
             .map_err(|_| Error::NoController)
     }
 
-    async fn call(&self, shard: ShardId, request: PeerRequest) -> Result<PeerResponse, Error> {
+    /// Sends a request to the current owner of `shard`, and waits up to 15 seconds for the response.
+    ///
+    /// # Errors
+    /// [`Error::ShardUnavailable`] for every failure, including an error that the receiver returns. The request may
+    /// have taken effect nevertheless.
+    pub async fn call<R>(
+        &self,
+        shard: ShardId,
+        TypedRequest { request, extract }: TypedRequest<PeerRequest, R>,
+    ) -> Result<R, Error> {
+        let response = self.send(shard, request).await?;
+        extract(response).ok_or_else(|| {
+            unavailable(shard, "unexpected response; all brokers must run the same release")
+        })
+    }
+
+    async fn send(&self, shard: ShardId, request: PeerRequest) -> Result<PeerResponse, Error> {
         let links = self
             .links
             .get()

@@ -7,7 +7,7 @@ use logmill_model::{CommitClass, Offset, PartitionId, ProducerIdentity, ShardId,
 use tokio::time::Instant;
 
 use super::Database;
-use super::peers::{TableChunk, TransactionRef, TransactionRequest};
+use super::peers::{PeerRequest, TableChunk, TransactionRef, TransactionRequest};
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::Error;
@@ -112,7 +112,10 @@ impl Database {
         while !behind.is_empty() {
             let from: Vec<_> =
                 behind.iter().map(|copy| (copy.number(), self.log.end_offset(*copy))).collect();
-            let read = || self.peers.table(shard, name.clone(), from.clone(), TABLE_BYTES_MAX);
+            let read = || {
+                self.peers
+                    .call(shard, PeerRequest::table(name.clone(), from.clone(), TABLE_BYTES_MAX))
+            };
             let mut chunks = read().await?;
             if self.pass_on_commits(shard, &chunks).await? {
                 chunks = read().await?;
@@ -157,7 +160,7 @@ impl Database {
                 let producer = ProducerIdentity { id, epoch: local.epoch };
                 let transaction = TransactionRef { id: local.id, producer, number };
                 let end = TransactionRequest::End(transaction, TransactionResult::Commit);
-                self.peers.transaction(shard, Box::new(end)).await?;
+                self.peers.call(shard, PeerRequest::transaction(Box::new(end))).await?;
                 is_outdated = true;
             }
         }

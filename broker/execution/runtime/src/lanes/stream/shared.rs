@@ -5,7 +5,7 @@ use std::sync::Arc;
 use logmill_model::internal::shard_of_partition;
 use logmill_model::{DeploymentName, ShardId};
 use logmill_state::database::Database;
-use logmill_state::database::peers::LaneReport;
+use logmill_state::database::peers::{LaneReport, PeerRequest};
 
 use super::partitioners::Partitioners;
 use super::watermarks::LaneActivities;
@@ -52,7 +52,7 @@ impl SharedByLanes {
         loop {
             let mut report = self.report();
             report.activities.retain(|(lane, _)| is_local(*lane));
-            match db.peers.lanes(shards[0], name.clone(), report).await {
+            match db.peers.call(shards[0], PeerRequest::lanes(name.clone(), report)).await {
                 Ok(mut all) => {
                     all.activities.retain(|(lane, _)| !is_local(*lane));
                     self.merge(all, true);

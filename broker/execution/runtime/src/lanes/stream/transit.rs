@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use logmill_model::internal::ResourceName;
 use logmill_model::{ShardId, Timestamp, TopicId, TopicName};
 use logmill_state::database::Database;
+use logmill_state::database::peers::PeerRequest;
 use logmill_state::internal::Delay;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -156,7 +157,8 @@ impl Transit {
 
     /// The age of a shard's oldest record for this one. As a duration, it needs no common clock.
     async fn ask(&self, shard: ShardId, topics: &[TopicId]) -> Result<(u64, ShardId), ShardId> {
-        let request = self.db.peers.in_transit(shard, self.db.shard(), topics.to_vec());
+        let request =
+            self.db.peers.call(shard, PeerRequest::in_transit(self.db.shard(), topics.to_vec()));
         match timeout(TRANSIT_DEADLINE, request).await {
             Ok(Ok(age_ms)) => Ok((age_ms, shard)),
             failure => {
