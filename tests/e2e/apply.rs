@@ -14,6 +14,7 @@ use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, CountFrom, DataDir, KillAt, ObjectStore, Setup,
     Step, Terminal, guest, http, repository, sqs, until, within,
 };
+use logmill_wire::Mode;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
@@ -1011,14 +1012,14 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         change: PolicyChange::default(),
         partitions,
         exchange: None,
-        confirmed: true,
+        mode: Mode::Force,
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
         webhook_key: None,
     };
     let webhook =
-        ops::TopicWebhook { topic: events(), webhook: None, confirmed: true, owner: owner() };
+        ops::TopicWebhook { topic: events(), webhook: None, mode: Mode::Force, owner: owner() };
     let rights = Rights::new([Right::Consume], "*".parse().unwrap());
     let token = ops::TokenAlter {
         name: worker(),

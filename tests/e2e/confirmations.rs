@@ -170,7 +170,7 @@ async fn forgetting_claims_or_abandoning_dead_letters_needs_confirmation() {
 #[tokio::test]
 async fn accepting_the_clock_needs_confirmation() {
     let broker = Broker::start(PROGRAM).await;
-    let rejected = broker.admin().await.accept_clock(false).await.unwrap_err();
+    let rejected = broker.admin().await.accept_clock(Mode::default()).await.unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::ConfirmationRequired));
     broker.run("clock accept").await.rejected(2, "permanently delete the records");
     broker.run("clock accept --yes").await.ok();

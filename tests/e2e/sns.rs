@@ -12,6 +12,7 @@ use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
     Reply, Setup, form, get, http_at, metric, require_python, until,
 };
+use logmill_wire::Mode;
 use ring::signature::{
     RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
 };
@@ -294,7 +295,8 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
     let moved = receiver.url("/moved");
     target.url.clone_from(&moved);
     let patch = DeploymentPatch { dlq: Some("elsewhere".parse().unwrap()), ..Default::default() };
-    let request = DeployRequest { confirmed: true, ..DeployRequest::webhook(name, target, patch) };
+    let request =
+        DeployRequest { mode: Mode::Force, ..DeployRequest::webhook(name, target, patch) };
     broker.admin().await.call(logmill_wire::ops::ModuleDeploy(request.into())).await.unwrap();
     let parameters = [("SubscriptionArn", subscription.as_str())];
     let shown = aws.sns("GetSubscriptionAttributes", &parameters).await.body;

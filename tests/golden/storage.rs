@@ -16,6 +16,7 @@ use logmill_log::storage::DiskStorage;
 use logmill_log::{ExpectedState, JournalStore, accept_losses};
 use logmill_server::{Config, Server};
 use logmill_tests::{DataDir, files, listing, until};
+use logmill_wire::Mode;
 
 use crate::guest;
 
@@ -292,7 +293,8 @@ impl Life {
         self.put(topic, 0, &["0 done", "1 done"].map(|value| record("k", value))).await;
         let keep = async |limit| {
             let change = PolicyChange { retention_time_ms: Some(limit), ..PolicyChange::default() };
-            let change = TopicChange { policy: change, confirmed: true, ..TopicChange::default() };
+            let change =
+                TopicChange { policy: change, mode: Mode::Force, ..TopicChange::default() };
             self.admin.alter_topic(topic.parse().unwrap(), change).await.unwrap();
         };
         keep(RetentionLimit::Of(1)).await;

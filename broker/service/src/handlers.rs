@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use logmill_engine::{CatalogError, Error, StateError, WaitReason, offload};
 use logmill_model::{DeploymentName, Right};
-use logmill_wire::DeploymentDescription;
+use logmill_wire::{DeploymentDescription, Mode};
 use serde_json::Value;
 
 use crate::caller::Context;
@@ -76,4 +76,9 @@ fn parameters<const N: usize>(objects: [Value; N]) -> String {
     let fields = objects.iter().filter_map(Value::as_object).flatten();
     let fields = fields.filter(|(key, value)| *key != "name" && !value.is_null());
     fields.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// The `confirmed` parameter of an audit entry: `true` if the request accepts any impact, and otherwise absent.
+fn confirmed_parameter(mode: &Mode) -> Option<bool> {
+    (*mode != Mode::default()).then_some(true)
 }

@@ -88,10 +88,13 @@ impl Admin {
         if reports.len() == count { Ok(reports) } else { Err(unexpected_response()) }
     }
 
-    /// Accepts the system clock of the broker's machine after a jump. Unless it is `confirmed`, the
-    /// broker only reports the consequence.
-    pub async fn accept_clock(&self, confirmed: bool) -> Result<(), Error> {
-        self.call(ops::ClockAccept { confirmed }).await
+    /// Accepts the system clock of the broker's machine after a jump. Retention and expiry then act on that
+    /// time, which is an impact that `mode` must accept.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`]: confirmation required, with the impact.
+    pub async fn accept_clock(&self, mode: Mode) -> Result<(), Error> {
+        self.call(ops::ClockAccept { mode }).await
     }
 
     /// Copies all durable data to a directory on the broker's machine, given by its absolute path;

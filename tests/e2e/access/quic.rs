@@ -37,7 +37,7 @@ pub(super) async fn rows(fixture: &Fixture) -> Vec<Row> {
     let webhook = ops::TopicWebhook {
         topic: "acme.new".parse().unwrap(),
         webhook: Some((WebhookScheme::GitHub, Secret::new("secret"))),
-        confirmed: false,
+        mode: Mode::default(),
         owner: None,
     };
     let none = || json!({});
@@ -140,7 +140,7 @@ async fn schedule_rows(fixture: &Fixture) -> Vec<Row> {
         typed(cron("acme.new", "acme.in", "new none")).audited(),
         control("cron.ls", json!({})).access(Authenticated).shows("acme-payload"),
         control("cron.delete", json!({"name": "acme.yearly"})).audited(),
-        control("clock.accept", json!({"confirmed": true})).access(Administrator).audited(),
+        control("clock.accept", json!({"mode": "force"})).access(Administrator).audited(),
     ]
 }
 

@@ -479,7 +479,7 @@ async fn binding_again_restores_an_edited_condition() {
     let name = all.into_iter().find(|found| found.world == World::Binding).unwrap().name;
     let paid = RecordConditions { pattern: Some("order.paid".to_owned()), ..Default::default() };
     let mut edit = DeployRequest::binding(name, paid, DeploymentPatch::default());
-    edit.confirmed = true;
+    edit.mode = logmill_wire::Mode::Force;
     admin.deploy(edit).await.unwrap();
 
     let token = broker.with_token("worker", "--allow consume").await;

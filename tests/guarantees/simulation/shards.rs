@@ -47,7 +47,7 @@ use logmill_model::{
 };
 use logmill_service::Fault;
 use logmill_tests::{DEADLINE, Rng, pause, rounds, soaks};
-use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId, ops};
+use logmill_wire::{DeployRequest, DeploymentStatus, LeaseId, Mode, ops};
 
 use crate::broker::Machine;
 use crate::broker::clock::{MockClock, skip};
@@ -203,7 +203,7 @@ fn consumer(name: &str, out: &str, digest: ModuleDigest, revision: usize) -> Dep
         ..DeploymentPatch::default()
     };
     let request = DeployRequest::new(deployment(name), digest);
-    DeployRequest { world: Some(World::Consumer), patch, confirmed: true, ..request }
+    DeployRequest { world: Some(World::Consumer), patch, mode: Mode::Force, ..request }
 }
 
 fn binding(name: &str, on: &str, to: &str) -> DeployRequest {
@@ -213,7 +213,7 @@ fn binding(name: &str, on: &str, to: &str) -> DeployRequest {
         ..DeploymentPatch::default()
     };
     let all = RecordConditions { pattern: Some("#".to_owned()), ..RecordConditions::default() };
-    DeployRequest { confirmed: true, ..DeployRequest::binding(deployment(name), all, patch) }
+    DeployRequest { mode: Mode::Force, ..DeployRequest::binding(deployment(name), all, patch) }
 }
 
 struct Driver {
@@ -528,7 +528,7 @@ impl Driver {
                 self.attempt(Box::pin(first.change(ops::ModuleRollback {
                     name: id,
                     to: Some(1),
-                    confirmed: true,
+                    mode: Mode::Force,
                 })))
                 .await?
             }

@@ -24,9 +24,7 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         let Self::Accept { confirm } = self;
         let admin = session.admin().await?;
-        confirm
-            .send(async |mode| admin.accept_clock(mode != logmill_wire::Mode::default()).await)
-            .await?;
+        confirm.send(async |mode| admin.accept_clock(mode).await).await?;
         let accepted = serde_json::json!({"accepted": true});
         session.output.show(&accepted, "the broker uses the system clock again")
     }

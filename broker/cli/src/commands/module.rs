@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use logmill_model::{DeploymentName, LimitsChange};
-use logmill_wire::ops;
+use logmill_wire::{Mode, ops};
 
 use super::deployment;
 use super::deployment::{describe, logs};
@@ -133,7 +133,7 @@ impl Commands {
             Self::Diff { name, from, to } => versions::diff(session, name, from, to).await,
             Self::Rollback { name, to, confirm } => {
                 let admin = session.admin().await?;
-                let rollback = ops::ModuleRollback { name, to, confirmed: false };
+                let rollback = ops::ModuleRollback { name, to, mode: Mode::default() };
                 let deployed = confirm.deploy(&admin, rollback).await?;
                 session.output.show_lines(&deployed, deploy::summary(&deployed, "activated"))
             }

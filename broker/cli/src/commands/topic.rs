@@ -10,7 +10,7 @@ use itertools::Itertools as _;
 use logmill_model::{
     LabelChange, PlacementRequest, Pointer, PolicyChange, TopicName, TopicPolicy, Update,
 };
-use logmill_wire::{PartitionDescription, TopicDescription, ops};
+use logmill_wire::{Mode, PartitionDescription, TopicDescription, ops};
 
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
@@ -175,7 +175,7 @@ impl Commands {
                     ops::TopicWebhook {
                         topic: topic.clone(),
                         webhook,
-                        confirmed: false,
+                        mode: Mode::default(),
                         owner: None,
                     }
                     .into()

@@ -9,7 +9,7 @@ use logmill_model::{
     Backoff, DeploymentName, Order, Rate, RecordSelection, StartPosition, TopicName, Update, World,
 };
 use logmill_wire::{
-    AlterWebhook, CreateWebhook, DeploymentDescription, WebhookHeader, WebhookSecret,
+    AlterWebhook, CreateWebhook, DeploymentDescription, Mode, WebhookHeader, WebhookSecret,
 };
 
 use crate::commands::deployment;
@@ -191,7 +191,7 @@ impl AlterArgs {
             concurrency: self.limits.concurrency,
             timeout_ms: self.limits.timeout,
             headers: self.changes.read()?,
-            confirmed: false,
+            mode: Mode::default(),
         };
         if request == AlterWebhook::new(request.name.clone()) {
             return Err(usage(

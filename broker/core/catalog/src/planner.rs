@@ -231,18 +231,33 @@ struct Planner<'a> {
 impl Planner<'_> {
     /// Changes nothing if it fails.
     fn try_command(&mut self, index: usize, command: &Command) -> Result<Step, Error> {
+        let own_mode = command.own_mode();
+        if own_mode == Some(&Mode::DryRun) {
+            return Err(Error::InvalidChange(
+                "the mode of a single change cannot be dry_run; send the change in a catalog.apply with that mode"
+                    .to_owned(),
+            ));
+        }
+
         let saved = (self.catalog.clone(), self.next_id);
         let defined = command.defined_topic().filter(|topic| self.expected.remove(topic));
         self.step = Step { index, ..Step::default() };
         self.assesses = match self.mode {
             Mode::DryRun => true,
-            Mode::Apply { .. } => !command.is_confirmed(),
+            Mode::Apply { .. } => own_mode != Some(&Mode::Force),
             Mode::Force => false,
         };
         if let Err(error) = self.run(command).and_then(|()| self.align_corrections()) {
             (self.catalog, self.next_id) = saved;
             self.expected.extend(defined);
             return Err(error);
+        }
+
+        // A dry run reports every impact. Otherwise, the request must accept those that the command has not.
+        if *self.mode != Mode::DryRun
+            && let Some(own_mode) = own_mode
+        {
+            self.report().impacts.retain(|impact| !own_mode.accepts(impact));
         }
         Ok(std::mem::take(&mut self.step))
     }

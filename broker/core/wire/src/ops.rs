@@ -77,9 +77,9 @@ operations! {
         pub partitions: Option<u32>,
         /// Where the body of an incoming webhook has its record key; absent keeps the setting.
         pub webhook_key: Option<logmill_model::Update<logmill_model::Pointer>>,
-        /// Accepts all impacts of the change.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
+        /// The accepted impacts, such as deleted records or keys that move to other partitions.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
@@ -89,9 +89,9 @@ operations! {
         pub topic: TopicName,
         /// The scheme and the secret; absent removes them.
         pub webhook: Option<(WebhookScheme, Secret)>,
-        /// Whether it may replace or remove another secret.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
+        /// The accepted impacts. Replacing or removing another secret is an impact.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
         /// The project and environment of the request; another owner is an error.
         pub owner: Option<Owner>,
     } -> TopicDescription, Admin;
@@ -118,10 +118,10 @@ operations! {
     "status" Status -> BrokerStatus, Read;
     /// Accepts the system clock after a jump.
     "clock.accept" ClockAccept {
-        /// Confirms that retention and expiry may act on that time. Required.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
-    } -> (), Admin;
+        /// The accepted impacts. This operation always has one: retention and expiry act on the new time.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
+    } -> (), Admin, unless |op| op.mode == Mode::DryRun => Read;
     /// Copies all durable data to a directory on the broker's machine. Of several shards, each has a subdirectory.
     "backup" Backup {
         /// The absolute path of the directory.
@@ -180,9 +180,9 @@ operations! {
         pub name: DeploymentName,
         /// The version; defaults to the one before the active one.
         pub to: Option<u32>,
-        /// As [`DeployRequest::confirmed`].
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
+        /// The accepted impacts, which are the same as for a [deploy](DeployRequest::mode).
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
     } -> Deployed, Admin;
     /// Changes the limits of a deployment's instances.
     "module.limits" ModuleLimits {
@@ -194,9 +194,9 @@ operations! {
         pub deadline_ms: Option<u64>,
         /// Limit on the module state of a lane, in bytes; absent keeps it.
         pub max_state_bytes: Option<u64>,
-        /// Whether the state limit may fall below the state of a lane.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        pub confirmed: bool,
+        /// The accepted impacts. A state limit below the current state of a lane is an impact.
+        #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+        pub mode: Mode,
     } -> logmill_model::ModuleLimits, Admin,
         unless |op| op.memory_bytes.or(op.deadline_ms).or(op.max_state_bytes).is_none() => Read;
     /// Resets a deployment's cursors.
@@ -699,7 +699,7 @@ impl TopicAlter {
             exchange,
             partitions,
             webhook_key: None,
-            confirmed: false,
+            mode: Mode::default(),
             owner,
         }
     }

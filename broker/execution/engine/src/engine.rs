@@ -681,20 +681,20 @@ impl Engine {
     /// # Errors
     /// [`CatalogError::ConfirmationRequired`], [`StateError::DiskFull`]: nothing has changed. [`StateError::Unknown`],
     /// [`StateError::ShuttingDown`].
-    pub async fn accept_clock(&self, confirmed: bool) -> Result<(), Error> {
-        if !confirmed {
-            let clock = &self.options().clock;
-            let wall = clock.jump().map_or_else(|| clock.now(), |jump| jump.wall).to_rfc3339();
-            let consequence = format!(
-                "accept {wall} as the current time, and permanently delete the records and idempotency keys that have expired by then"
-            );
-            return Err(CatalogError::ConfirmationRequired(vec![Impact::new(
-                ImpactKind::ChangesTime,
-                &"clock",
-                consequence,
-            )])
-            .into());
+    pub async fn accept_clock(&self, mode: &Mode) -> Result<(), Error> {
+        let clock = &self.options().clock;
+        let wall = clock.jump().map_or_else(|| clock.now(), |jump| jump.wall).to_rfc3339();
+        let consequence = format!(
+            "accept {wall} as the current time, and permanently delete the records and idempotency keys that have expired by then"
+        );
+        let impact = Impact::new(ImpactKind::ChangesTime, &"clock", consequence);
+        if !mode.accepts(&impact) {
+            return Err(CatalogError::ConfirmationRequired(vec![impact]).into());
         }
+        if *mode == Mode::DryRun {
+            return Ok(());
+        }
+
         // The correction starts a new journal file.
         self.0.db.check_space(CommitClass::Produce)?;
         self.options().clock.accept();

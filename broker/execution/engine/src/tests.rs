@@ -9,7 +9,7 @@ use logmill_model::{Header, Record, RecordBatch, TopicName, TopicPolicy};
 use logmill_state::clock::Clock;
 use logmill_state::maintenance::retention::Retention;
 use logmill_state::testing::MockClock;
-use logmill_wire::BrokerStatus;
+use logmill_wire::{BrokerStatus, Mode};
 use tempfile::TempDir;
 
 use crate::{Ack, Engine, Options};
@@ -107,7 +107,7 @@ async fn clock_days_ahead_at_startup_does_not_expire_recent_records() {
         mock_clock.advance(20 * MINUTE);
         assert_eq!(left(&engine).await, 2, "the clock is still unconfirmed");
 
-        engine.accept_clock(true).await.unwrap();
+        engine.accept_clock(&Mode::Force).await.unwrap();
         assert_eq!(reported(&engine.status().await), (false, false));
         assert_eq!(left(&engine).await, 2);
         assert_eq!(send(&engine, "c").await.append_ts, mock_clock.now());
@@ -140,7 +140,7 @@ async fn time_continues_from_entries_in_the_future_and_dedupe_windows_still_expi
     assert_eq!((later.duplicates.len(), later.append_ts), (0, ahead.plus_ms(5000)));
 
     // Entries in the future count as written when the clock is accepted, also for the next start.
-    engine.accept_clock(true).await.unwrap();
+    engine.accept_clock(&Mode::Force).await.unwrap();
     mock_clock.advance(1999);
     assert_eq!(send(&engine, "a").await.duplicates.len(), 1);
     engine.shutdown().await.unwrap();

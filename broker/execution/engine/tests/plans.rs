@@ -16,7 +16,7 @@ use logmill_model::{
 };
 use logmill_wire::ops::{self, TokenCreate, TopicCreate};
 use logmill_wire::{
-    Change, ChangeReport, DeployRequest, Deployed, DeploymentStatus, Impact, TopicSpec,
+    Change, ChangeReport, DeployRequest, Deployed, DeploymentStatus, Impact, Mode, TopicSpec,
 };
 use tempfile::TempDir;
 
@@ -130,7 +130,7 @@ async fn a_deployment_keeps_its_owner_and_rejects_another() {
     bench.deploy(&DeployRequest::queue(name(), Some(5000), reading("t"))).await.unwrap();
     bench
         .engine
-        .change(ops::ModuleRollback { name: name(), to: None, confirmed: false })
+        .change(ops::ModuleRollback { name: name(), to: None, mode: Mode::default() })
         .await
         .unwrap();
     bench.restart().await;

@@ -10,7 +10,8 @@ use logmill_model::{
     DeliverySpec, DeploymentKind, DeploymentName, IdempotencyScope, OnFailure, QueueSpec, World,
 };
 use logmill_wire::{
-    DeploymentDescription, DeploymentStatus, LaneState, ModuleLogLine, VersionDescription, ops,
+    DeploymentDescription, DeploymentStatus, LaneState, Mode, ModuleLogLine, VersionDescription,
+    ops,
 };
 use serde::Deserialize;
 
@@ -244,7 +245,8 @@ async fn change(
         }
         "rollback" => {
             let to: u32 = form::required("version", &change.to)?;
-            let changes = vec![ops::ModuleRollback { name, to: Some(to), confirmed: false }.into()];
+            let changes =
+                vec![ops::ModuleRollback { name, to: Some(to), mode: Mode::default() }.into()];
             let mode = confirm::mode(change.accepted.as_deref())?;
             match broker.call(ops::CatalogApply { changes, mode, shards: None }).await {
                 Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
@@ -269,7 +271,7 @@ async fn change(
                 memory_bytes,
                 deadline_ms,
                 max_state_bytes: None,
-                confirmed: false,
+                mode: Mode::default(),
             };
             broker.call(limits).await?;
             format!("The limits of {target} were updated.")

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use logmill_engine::Options;
 use logmill_engine::clock::{Clock, TimeSource};
 use logmill_model::Timestamp;
-use logmill_wire::{Ack, Frame, ProduceOpen, ProduceOpened, Request, Response, StreamKind, ops};
+use logmill_wire::{
+    Ack, Frame, Mode, ProduceOpen, ProduceOpened, Request, Response, StreamKind, ops,
+};
 
 use super::support::{Client, Site, batch};
 use crate::{Settings, serve};
@@ -61,7 +63,7 @@ async fn a_clock_that_jumps_stamps_no_record_until_an_operator_accepts_it() {
     assert_eq!(jump.believed, START.plus_ms(5));
     assert_eq!(jump.wall, START.plus_ms(5 + CENTURY_MS));
 
-    let accept = ops::ClockAccept { confirmed: true };
+    let accept = ops::ClockAccept { mode: Mode::Force };
     assert_eq!(client.call(Request::ClockAccept(accept)).await, Ok(Response::Done));
     assert_eq!(appended_at(&client).await, START.plus_ms(5 + CENTURY_MS));
     let Ok(Response::Status(status)) = client.call(Request::Status(ops::Status)).await else {

@@ -60,7 +60,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         topic: topic(name),
         change,
         partitions: None,
-        confirmed: true,
+        mode: Mode::Force,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),

@@ -4,8 +4,8 @@ use logmill_model::{
     Offset, OnFull, PolicyChange, RetentionLimit, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_wire::{
-    Data, Frame, Produce, ProduceOpen, ProduceOpened, Request, Response, StreamKind, SubscribeOpen,
-    SubscribeOpened, TopicDescription, ops,
+    Data, Frame, Mode, Produce, ProduceOpen, ProduceOpened, Request, Response, StreamKind,
+    SubscribeOpen, SubscribeOpened, TopicDescription, ops,
 };
 
 use super::support::{Client, Site, Stream, large_batch, soon};
@@ -21,7 +21,7 @@ fn altered(change: PolicyChange) -> Request {
         topic: topic(),
         change,
         partitions: None,
-        confirmed: true,
+        mode: Mode::Force,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),

@@ -89,7 +89,7 @@ impl Handler for ops::ClockAccept {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.engine().accept_clock(self.confirmed).await
+        cx.engine().accept_clock(&self.mode).await
     }
 }
 

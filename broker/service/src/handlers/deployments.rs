@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::{Result, list, parameters, report_all};
 use crate::caller::Context;
+use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
@@ -46,7 +47,7 @@ impl Handler for ops::ModuleDeploy {
     }
 
     fn detail(&self) -> String {
-        let DeployRequest { world, digest, patch, paused, confirmed, .. } = &*self.0;
+        let DeployRequest { world, digest, patch, paused, mode, .. } = &*self.0;
         let config =
             patch.config.is_some() || self.0.config_set.len() + self.0.config_unset.len() > 0;
         // The configuration, a subscription and a webhook's URL may hold credentials.
@@ -61,7 +62,7 @@ impl Handler for ops::ModuleDeploy {
             patch.secrets.take().map(|all| Vec::from_iter(all.into_iter().map(|(name, _)| name)));
         let selection = patch.selection.take().as_ref().map_or(Value::Null, selection_parameters);
         let grants = json!({"allow_http": patch.allow_http.take(), "allow_private": patch.allow_private.take(), "secrets": secrets});
-        let flags = json!({"paused": paused.then_some(true), "confirmed": confirmed.then_some(true), "complete": self.0.complete.then_some(true)});
+        let flags = json!({"paused": paused.then_some(true), "confirmed": confirmed_parameter(mode), "complete": self.0.complete.then_some(true)});
         // Long details are truncated, so the most sensitive parameters come first.
         let module = json!({"world": world, "digest": digest, "owner": self.0.owner});
         let config =
@@ -238,7 +239,8 @@ impl Handler for ops::ModuleLimits {
     }
 
     fn detail(&self) -> String {
-        parameters([json!(self)])
+        let limits = Self { mode: Mode::default(), ..self.clone() };
+        parameters([json!(limits), json!({"confirmed": confirmed_parameter(&self.mode)})])
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
@@ -354,7 +356,7 @@ impl Handler for ops::WebhookAlter {
         parameters([
             // The URL may hold credentials.
             json!({"url": url.is_some().then_some(true), "allow_private": allow_private.then_some(true)}),
-            json!({"confirmed": self.0.confirmed.then_some(true)}),
+            json!({"confirmed": confirmed_parameter(&self.0.mode)}),
             selection.as_ref().map_or(Value::Null, selection_parameters),
             json!({"max_attempts": max_attempts, "backoff": backoff}),
             json!({"rate": self.0.rate, "concurrency": self.0.concurrency, "timeout_ms": self.0.timeout_ms}),

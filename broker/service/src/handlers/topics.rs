@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::{Result, list, parameters};
 use crate::caller::Context;
+use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
@@ -47,7 +48,7 @@ impl Handler for ops::TopicAlter {
     }
 
     fn detail(&self) -> String {
-        let confirmed = self.confirmed.then_some(true);
+        let confirmed = confirmed_parameter(&self.mode);
         parameters([
             json!({"partitions": self.partitions, "confirmed": confirmed}),
             json!({"webhook_key": self.webhook_key}),

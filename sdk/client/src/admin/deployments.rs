@@ -10,7 +10,7 @@ use logmill_wire::{
 };
 use sha2::{Digest as _, Sha256};
 
-use crate::{Admin, Error, LogQuery};
+use crate::{Admin, Error, LogQuery, Mode};
 
 impl Admin {
     /// Deploys an uploaded module, or a new version of a deployment.
@@ -101,7 +101,7 @@ impl Admin {
         &self,
         name: DeploymentName,
         to: logmill_model::Timestamp,
-        mode: logmill_wire::Mode,
+        mode: Mode,
     ) -> Result<(), Error> {
         self.call(ops::ModuleAdvance { name, to, mode }).await
     }
@@ -158,7 +158,7 @@ impl Admin {
     }
 
     /// Activates an earlier version; None is the one before the active one.
-    /// A rollback with impacts, such as removing a source, must be `confirmed`.
+    /// `mode` must accept its impacts, such as the removal of a source.
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment; deployment refused if the version is not kept.
@@ -166,14 +166,14 @@ impl Admin {
         &self,
         name: DeploymentName,
         to: Option<u32>,
-        confirmed: bool,
+        mode: Mode,
     ) -> Result<Deployed, Error> {
-        self.call(ops::ModuleRollback { name, to, confirmed }).await
+        self.call(ops::ModuleRollback { name, to, mode }).await
     }
 
     /// Changes the memory in bytes and the deadline in milliseconds of a deployment's instances;
-    /// None keeps a limit. A state limit below the state of a lane must be `confirmed`. Returns all
-    /// limits.
+    /// None keeps a limit. Returns all limits. A state limit below the current state of a lane is an
+    /// impact that `mode` must accept.
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown deployment, deployment refused.
@@ -181,10 +181,10 @@ impl Admin {
         &self,
         name: DeploymentName,
         change: LimitsChange,
-        confirmed: bool,
+        mode: Mode,
     ) -> Result<ModuleLimits, Error> {
         let LimitsChange { memory_bytes, deadline_ms, max_state_bytes } = change;
-        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes, confirmed })
+        self.call(ops::ModuleLimits { name, memory_bytes, deadline_ms, max_state_bytes, mode })
             .await
     }
 

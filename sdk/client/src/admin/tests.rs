@@ -115,7 +115,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 topic: name(),
                 change,
                 partitions: None,
-                confirmed: false,
+                mode: Mode::default(),
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),

@@ -3,17 +3,17 @@
 use logmill_model::{PolicyChange, Secret, TopicName, TopicPolicy, WebhookScheme};
 use logmill_wire::{TopicDescription, ops};
 
-use crate::{Admin, Error};
+use crate::{Admin, Error, Mode};
 
 /// A change of a topic. The default changes nothing.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct TopicChange {
     /// The settings to change; the others are kept.
     pub policy: PolicyChange,
     /// The new partition count, which can only grow. Producers use new partitions once they are reopened.
     pub partitions: Option<u32>,
-    /// Accepts all impacts of the change, such as removed records or remapped keys.
-    pub confirmed: bool,
+    /// The accepted impacts, such as deleted records or keys that move to other partitions.
+    pub mode: Mode,
 }
 
 impl Admin {
@@ -52,13 +52,12 @@ impl Admin {
         topic: TopicName,
         change: TopicChange,
     ) -> Result<TopicDescription, Error> {
-        let TopicChange { policy: change, partitions, confirmed } = change;
+        let TopicChange { policy: change, partitions, mode } = change;
         let request = ops::TopicAlter {
             topic,
             change,
             partitions,
-
-            confirmed,
+            mode,
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
@@ -72,14 +71,14 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Rejected`]: unknown topic, bad request; confirmation required if another secret is set
-    /// and the change is not `confirmed`.
+    /// and `mode` does not accept replacing it.
     pub async fn set_webhook(
         &self,
         topic: TopicName,
         webhook: Option<(WebhookScheme, Secret)>,
-        confirmed: bool,
+        mode: Mode,
     ) -> Result<TopicDescription, Error> {
-        self.call(ops::TopicWebhook { topic, webhook, confirmed, owner: None }).await
+        self.call(ops::TopicWebhook { topic, webhook, mode, owner: None }).await
     }
 
     /// Lists all topics, by name.

@@ -167,7 +167,8 @@ impl Driver {
                 DeployRequest { world, patch, ..DeployRequest::new(parsed(name), digest) }
             }
         };
-        Ok(DeployRequest { complete, confirmed: !complete, owner: owner(complete), ..request })
+        let mode = if complete { Mode::default() } else { Mode::Force };
+        Ok(DeployRequest { complete, mode, owner: owner(complete), ..request })
     }
 
     /// Deploys a revision, and returns its version.
@@ -402,7 +403,7 @@ impl Driver {
         let before = deployment.versions.range(..deployment.version).next_back();
         let Some((&version, &revision)) = before else { return Ok(()) };
         self.broker
-            .call(ops::ModuleRollback { name: parsed(name), to: Some(version), confirmed: true })
+            .call(ops::ModuleRollback { name: parsed(name), to: Some(version), mode: Mode::Force })
             .await?;
         let deployment = self.deployment(name);
         deployment.activate(version, revision);
@@ -493,7 +494,7 @@ impl Driver {
                 memory_bytes: None,
                 deadline_ms: None,
                 max_state_bytes: Some(if tight { STATE_BYTES } else { default }),
-                confirmed: true,
+                mode: Mode::Force,
             };
             self.broker.call(limits).await?;
             let deployment = self.deployment(name);

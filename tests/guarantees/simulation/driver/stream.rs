@@ -143,7 +143,7 @@ impl Driver {
         let request = DeployRequest {
             world: Some(World::Consumer),
             patch: patch(spec, revision),
-            confirmed: true,
+            mode: Mode::Force,
             ..DeployRequest::new(parsed(NAME), digest)
         };
         self.broker.call(ops::ModuleDeploy(Box::new(request))).await?;

@@ -9,7 +9,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault, Stored, ops};
 use logmill_tests::{DEADLINE, pause};
-use logmill_wire::{Change, CronEntry, ScheduleRequest, TopicPartition, TopicSpec};
+use logmill_wire::{Change, CronEntry, Mode, ScheduleRequest, TopicPartition, TopicSpec};
 
 use super::Driver;
 use super::apply::{Comparison, Via};
@@ -397,8 +397,12 @@ impl Driver {
         partitions: Option<u32>,
     ) -> Result<(), Fault> {
         let topic = self.model.layout.topic_name(topic);
-        let alter =
-            ops::TopicAlter { change, partitions, confirmed: true, ..ops::TopicAlter::new(topic) };
+        let alter = ops::TopicAlter {
+            change,
+            partitions,
+            mode: Mode::Force,
+            ..ops::TopicAlter::new(topic)
+        };
         self.broker.call(alter).await?;
         Ok(())
     }

@@ -17,7 +17,7 @@ use logmill_model::{
 };
 use logmill_service::{Batches, Fault};
 use logmill_tests::Rng;
-use logmill_wire::{DeployRequest, ErrorCode, ReplayRequest, ReplayState, ops};
+use logmill_wire::{DeployRequest, ErrorCode, Mode, ReplayRequest, ReplayState, ops};
 
 use super::events::cover;
 use super::{Driver, SHARDS, binding, deployment, drive, topic};
@@ -349,7 +349,7 @@ impl<'a> Run<'a> {
                     let rollback = ops::ModuleRollback {
                         name: deployment("saga"),
                         to: Some(number - 1),
-                        confirmed: false,
+                        mode: Mode::default(),
                     };
                     controller.change(rollback).await.map(drop)
                 }

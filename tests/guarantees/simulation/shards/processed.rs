@@ -98,7 +98,7 @@ async fn set_up(driver: &Driver) -> Checked {
         ..DeploymentPatch::default()
     };
     let queue = DeployRequest::queue(deployment("work"), Some(LEASE_MS), patch);
-    let request = DeployRequest { confirmed: true, ..queue };
+    let request = DeployRequest { mode: Mode::Force, ..queue };
     engine.deploy(request).await?;
     Box::pin(move_group(driver, "jobs", StartPosition::Earliest)).await
 }

@@ -90,7 +90,7 @@ pub(super) fn module_on(
     DeployRequest {
         world: Some(World::Consumer),
         patch,
-        confirmed: true,
+        mode: Mode::Force,
         ..DeployRequest::new(deployment(name), digest)
     }
 }

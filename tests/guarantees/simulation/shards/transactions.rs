@@ -23,7 +23,7 @@ use logmill_model::{
 };
 use logmill_service::{ErrorCode, Fault};
 use logmill_tests::{DEADLINE, Rng};
-use logmill_wire::{DeployRequest, Disposition, QueuePoll, TopicPartition};
+use logmill_wire::{DeployRequest, Disposition, Mode, QueuePoll, TopicPartition};
 
 use super::events::{Events, cover};
 use super::{Driver, binding, consumer, deployment, drive, read, topic};
@@ -192,7 +192,7 @@ impl Run<'_> {
         let requests = Vec::from([
             consumer("count", "out", digest, 0),
             binding("to-copies", "in", "copies"),
-            DeployRequest { confirmed: true, ..queue },
+            DeployRequest { mode: Mode::Force, ..queue },
         ]);
         for request in requests {
             self.driver.deploy(request).await?;

@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 use logmill_model::{DeploymentName, LimitsChange, format_duration};
-use logmill_wire::{SettingChange, VersionDescription};
+use logmill_wire::{Mode, SettingChange, VersionDescription};
 
 use super::deploy::format_value;
 use crate::commands::deployment::describe::lane_figure;
@@ -63,11 +63,11 @@ pub(super) async fn limits(
             memory_bytes,
             deadline_ms,
             max_state_bytes,
-            confirmed: false,
+            mode: Mode::default(),
         };
         confirm.apply(&admin, &[request.into()]).await?;
     }
-    let limits = admin.set_limits(name.clone(), LimitsChange::default(), false).await?;
+    let limits = admin.set_limits(name.clone(), LimitsChange::default(), Mode::default()).await?;
     let memory = format_bytes(limits.memory_bytes);
     let deadline = format_duration(limits.deadline_ms);
     let state = format_bytes(limits.max_state_bytes);

@@ -4,7 +4,7 @@ use logmill_model::internal::{DeploymentRecord, TopicRecord};
 use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, DesiredState, PartitionId, Timestamp, TopicName,
 };
-use logmill_wire::{Change, ops};
+use logmill_wire::{Change, Mode, ops};
 
 use crate::Error;
 use crate::cascade::{Deletion, Ending, Unbind};
@@ -120,19 +120,21 @@ impl Command {
         }
     }
 
-    /// Whether it accepts all of its impacts. The other protocols have no confirmations.
-    pub(super) fn is_confirmed(&self) -> bool {
+    /// The impacts that this command accepts by itself, in addition to those that the whole request accepts. Returns
+    /// `None` if only the request decides.
+    pub(super) fn own_mode(&self) -> Option<&Mode> {
         match self {
-            Self::Change(Change::TopicAlter(change)) => change.confirmed,
-            Self::Change(Change::TopicWebhook(change)) => change.confirmed,
-            Self::Change(Change::ModuleDeploy(change)) => change.0.confirmed,
-            Self::Change(Change::ModuleRollback(change)) => change.confirmed,
-            Self::Change(Change::ModuleLimits(change)) => change.confirmed,
-            Self::Change(Change::WebhookAlter(change)) => change.0.confirmed,
-            Self::DeployWithTopics(change, _) => change.0.confirmed,
-            Self::CreateToken(new) => new.replace,
-            Self::Change(_) | Self::DeclareQueue(..) => false,
-            _ => true,
+            Self::Change(Change::TopicAlter(change)) => Some(&change.mode),
+            Self::Change(Change::TopicWebhook(change)) => Some(&change.mode),
+            Self::Change(Change::ModuleDeploy(change)) => Some(&change.0.mode),
+            Self::Change(Change::ModuleRollback(change)) => Some(&change.mode),
+            Self::Change(Change::ModuleLimits(change)) => Some(&change.mode),
+            Self::Change(Change::WebhookAlter(change)) => Some(&change.0.mode),
+            Self::DeployWithTopics(change, _) => Some(&change.0.mode),
+            Self::CreateToken(new) => new.replace.then_some(&Mode::Force),
+            Self::Change(_) | Self::DeclareQueue(..) => None,
+            // The remaining commands come from the broker itself, or from protocols that have no confirmations.
+            _ => Some(&Mode::Force),
         }
     }
 }

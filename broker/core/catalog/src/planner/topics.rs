@@ -10,7 +10,7 @@ use logmill_model::{
     DeploymentName, KafkaSettings, Owner, Placement, PolicyChange, Secret, ShardId, TopicId,
     TopicLabels, TopicLifetime, TopicName, TopicPolicy, WebhookScheme,
 };
-use logmill_wire::{ChangeReport, ImpactKind, SettingChange, TopicSpec, ops};
+use logmill_wire::{ChangeReport, ImpactKind, Mode, SettingChange, TopicSpec, ops};
 
 use crate::planner::Planner;
 use crate::settings::previous::{changes, present};
@@ -237,7 +237,7 @@ impl Planner<'_> {
             exchange,
             partitions,
             webhook_key: Some(webhook_key.into()),
-            confirmed: false,
+            mode: Mode::default(),
             owner,
         })?;
         self.set_topic_secret(&spec.topic, webhook.as_ref(), None)

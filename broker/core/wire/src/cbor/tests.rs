@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     BrokerStatus, CronDescription, CronEntry, DelayedRecord, DeployRequest, DeploymentDescription,
-    DeploymentStatus, Hello, LaneDescription, LaneState, Limits, LostOffsets, ModuleLogLine,
+    DeploymentStatus, Hello, LaneDescription, LaneState, Limits, LostOffsets, Mode, ModuleLogLine,
     MovedLane, PartitionDescription, ProduceOpen, ProduceOpened, Request, ResetRequest, Response,
     ScheduleDescription, ScheduleRequest, SchedulesPage, StartOffset, SubscribeOpen,
     SubscribeOpened, TopicDescription, Upload, Welcome, ops,
@@ -33,7 +33,7 @@ fn deploy_request() -> DeployRequest {
     DeployRequest {
         declared: None,
         shard_offset: Some(1),
-        confirmed: true,
+        mode: Mode::Force,
         name: name("triage"),
         digest: Some(ModuleDigest([0xab; 32])),
         world: Some(World::Consumer),
@@ -160,7 +160,7 @@ fn alter(change: PolicyChange) -> Request {
         topic: name("t"),
         change,
         partitions,
-        confirmed: true,
+        mode: Mode::Force,
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
@@ -173,7 +173,7 @@ fn alter(change: PolicyChange) -> Request {
 fn requests_that_define_topics_round_trip() {
     for request in [
         Request::TopicWebhook(ops::TopicWebhook {
-            confirmed: true,
+            mode: Mode::Force,
             topic: name("t"),
             webhook: Some((WebhookScheme::GitHub, Secret::new("s"))),
             owner: None,
@@ -181,7 +181,7 @@ fn requests_that_define_topics_round_trip() {
         Request::TopicWebhook(ops::TopicWebhook {
             topic: name("t"),
             webhook: None,
-            confirmed: false,
+            mode: Mode::default(),
             owner: None,
         }),
         Request::TopicCreate(ops::TopicCreate {
@@ -235,7 +235,7 @@ fn every_other_request_round_trips() {
         Request::TopicDescribe(ops::TopicDescribe { topic: name("t") }),
         Request::TopicDelete(ops::TopicDelete { topic: name("t"), owner: None }),
         Request::Status(ops::Status),
-        Request::ClockAccept(ops::ClockAccept { confirmed: false }),
+        Request::ClockAccept(ops::ClockAccept { mode: Mode::default() }),
         Request::Backup(ops::Backup { to: "/var/backups/logmill".into() }),
         Request::ModuleDeploy(ops::ModuleDeploy(deploy_request().into())),
         Request::ModuleLs(ops::ModuleLs),
@@ -253,7 +253,7 @@ fn every_other_request_round_trips() {
             owner: None,
         }),
         Request::ModuleReset(ops::ModuleReset(ResetRequest {
-            mode: crate::Mode::Force,
+            mode: Mode::Force,
             name: deployment(),
             to: StartPosition::Ago(60_000),
             topic: Some(name("t")),
@@ -445,7 +445,7 @@ fn dead_letter_messages_round_trip() {
             name: deployment(),
             partition: 3,
             offsets: vec![Offset(4), Offset(7)],
-            mode: crate::Mode::default(),
+            mode: Mode::default(),
             force: false,
             reason: None,
             accept: Default::default(),
@@ -455,7 +455,7 @@ fn dead_letter_messages_round_trip() {
             name: deployment(),
             partition: 3,
             offsets: Vec::new(),
-            mode: crate::Mode::DryRun,
+            mode: Mode::DryRun,
             force: true,
             reason: None,
             accept: Default::default(),
@@ -765,7 +765,7 @@ fn only_an_apply_may_exceed_the_size_of_a_request() {
     let change = ops::ModulePause { name: "a-deployment-with-a-rather-long-name".parse().unwrap() };
     let apply = Request::from(ops::CatalogApply {
         changes: vec![change.into(); 5000],
-        mode: crate::Mode::default(),
+        mode: Mode::default(),
         shards: None,
     });
     let bytes = apply.to_bytes().unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::Mode;
 use bytes::Bytes;
 use logmill_model::{
     DeploymentName, DeploymentPatch, ModuleDigest, Offset, Owner, RecordConditions, TopicName,
@@ -33,9 +34,10 @@ pub struct DeployRequest {
     /// A note for `module versions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Confirms a change that loses module state, unprocessed records, claims or open dead letters.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub confirmed: bool,
+    /// The accepted impacts, such as the loss of module state, unprocessed records, idempotency keys
+    /// or open dead letters.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub mode: Mode,
     /// The [names](DeploymentPatch::names) of the settings that a project file declares; None without a project
     /// file. A setting that the file declared before, and that is absent now, returns to its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -93,7 +95,7 @@ impl DeployRequest {
             config_unset: Vec::new(),
             paused: false,
             note: None,
-            confirmed: false,
+            mode: Mode::default(),
             declared: None,
             complete: false,
             owner: None,

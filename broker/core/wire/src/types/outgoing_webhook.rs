@@ -1,5 +1,6 @@
 //! Requests and responses of outgoing webhooks.
 
+use crate::Mode;
 use logmill_model::{
     Backoff, DeploymentName, Order, Owner, Rate, RecordSelection, Secret, StartPosition, Timestamp,
     TopicName, Update,
@@ -80,9 +81,9 @@ pub struct AlterWebhook {
     /// Headers to set or remove. The others stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<WebhookHeader>,
-    /// Accepts that a new selection drops waiting records.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub confirmed: bool,
+    /// The accepted impacts. A new selection that drops waiting records is an impact.
+    #[serde(default, skip_serializing_if = "logmill_model::is_default")]
+    pub mode: Mode,
 }
 
 impl AlterWebhook {
@@ -100,7 +101,7 @@ impl AlterWebhook {
             concurrency: None,
             timeout_ms: None,
             headers: Vec::new(),
-            confirmed: false,
+            mode: Mode::default(),
         }
     }
 }

@@ -76,7 +76,10 @@ pub struct TopicSpec {
     pub owner: Option<Owner>,
 }
 
-/// Whether a request takes effect, and with which impacts. The default accepts none.
+/// Whether a request takes effect, and which [impacts](Impact) it may have. The default accepts none.
+///
+/// A [`Change`] that has a mode of its own may also have the impacts that this mode accepts. Its own mode cannot be a dry
+/// run: to try a change, send it in a [`CatalogApply`](crate::ops::CatalogApply) whose mode is [`DryRun`](Self::DryRun).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {

@@ -54,7 +54,7 @@ pub(super) async fn add_queue(engine: &Engine, name: &str) -> DeploymentName {
     };
     let queue: DeploymentName = name.parse().unwrap();
     let request = DeployRequest::queue(queue.clone(), Some(30_000), patch);
-    let request = DeployRequest { confirmed: true, ..request };
+    let request = DeployRequest { mode: Mode::Force, ..request };
     engine.deploy(request).await.unwrap();
     queue
 }

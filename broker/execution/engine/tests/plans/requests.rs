@@ -134,7 +134,7 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                 ..reading(on)
             };
             let secret = Some((WebhookScheme::GitHub, Secret::new(level.to_string())));
-            let confirmed = false;
+            let mode = Mode::default();
             let altered = AlterWebhook { max_attempts: Some(level), ..AlterWebhook::new(name()) };
             let rights = Rights::new([Right::Produce], on.parse().unwrap());
             select(vec![
@@ -142,8 +142,13 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                 ops::TopicCreate::new(source(), 1, policy).into(),
                 ops::TopicAlter { partitions: Some(level), ..ops::TopicAlter::new(source()) }
                     .into(),
-                ops::TopicWebhook { topic: source(), webhook: secret, confirmed, owner: None }
-                    .into(),
+                ops::TopicWebhook {
+                    topic: source(),
+                    webhook: secret,
+                    mode: mode.clone(),
+                    owner: None,
+                }
+                .into(),
                 delete_topic(on),
                 Command::RemoveTopic { topic: source(), if_unused: level == 1 },
                 queue(id, on),
@@ -152,13 +157,13 @@ fn commands(digest: ModuleDigest) -> impl Strategy<Value = Command> {
                     patch,
                     ..DeployRequest::new(name(), digest)
                 }),
-                ops::ModuleRollback { name: name(), to: None, confirmed }.into(),
+                ops::ModuleRollback { name: name(), to: None, mode: mode.clone() }.into(),
                 ops::ModuleLimits {
                     name: name(),
                     memory_bytes,
                     deadline_ms: None,
                     max_state_bytes: None,
-                    confirmed,
+                    mode: mode.clone(),
                 }
                 .into(),
                 ops::ModulePause { name: name() }.into(),

@@ -5,7 +5,7 @@ use logmill_model::{
     DeliverySpec, DeploymentPatch, FailureAction, Offset, OnExpired, PolicyChange, RetentionLimit,
 };
 use logmill_wire::SettleOutcome::Done;
-use logmill_wire::{DeployRequest, Disposition};
+use logmill_wire::{DeployRequest, Disposition, Mode};
 
 use super::sweep::described;
 use super::{Bench, LEASE_MS, queue, retry, settings};
@@ -84,7 +84,7 @@ async fn dead_lettering_creates_the_topic_and_dropping_needs_confirmation() {
         matches!(unconfirmed, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
         "{unconfirmed:?}"
     );
-    let confirmed = DeployRequest { confirmed: true, ..with_action(FailureAction::Drop) };
+    let confirmed = DeployRequest { mode: Mode::Force, ..with_action(FailureAction::Drop) };
     deploy(&bench, confirmed).await.unwrap();
     bench.produce(&[""]).await;
     let leased = bench.receive(1).await;

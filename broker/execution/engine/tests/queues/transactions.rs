@@ -152,7 +152,7 @@ async fn a_dedupe_window_needs_confirmation_once_a_transaction_has_written_to_th
         matches!(checked, Err(Error::Catalog(CatalogError::ConfirmationRequired(_)))),
         "{checked:?}"
     );
-    bench.engine.change(ops::TopicAlter { confirmed: true, ..request }).await.unwrap();
+    bench.engine.change(ops::TopicAlter { mode: Mode::Force, ..request }).await.unwrap();
     bench.engine.shutdown().await.unwrap();
 }
 

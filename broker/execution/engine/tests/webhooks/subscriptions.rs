@@ -9,7 +9,7 @@ use logmill_model::{
     SnsSubscriber, SnsSubscription, SnsWebhook, SubscriptionState, Timestamp, TopicLifetime,
     TopicName, TopicPolicy, Update, WebhookSettings,
 };
-use logmill_wire::{DeployRequest, ops};
+use logmill_wire::{DeployRequest, Mode, ops};
 
 use super::Bench;
 use crate::harness::changes::Changes;
@@ -93,7 +93,7 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
 async fn subscribe_with_redrive(bench: &Bench, id: &str, dead_letters: &TopicName) -> Subscription {
     let mut subscription = subscribe(bench, id).await;
     subscription.request.patch.dlq = Some(dead_letters.clone());
-    subscription.request.confirmed = true;
+    subscription.request.mode = Mode::Force;
     deploy(bench, subscription.request.clone()).await;
     subscription
 }
@@ -238,7 +238,7 @@ async fn the_webhook_of_a_subscription_does_not_create_the_topic_of_a_redrive_qu
     let topic: TopicName = "deleted".parse().unwrap();
     let mut request = subscribe(&bench, "1").await.request;
     request.patch.dlq = Some(topic.clone());
-    request.confirmed = true;
+    request.mode = Mode::Force;
     let deployed = bench.engine.deploy(request).await;
     assert!(
         matches!(deployed, Err(Error::Catalog(CatalogError::UnknownTopic(missing))) if missing == topic)
@@ -283,7 +283,7 @@ async fn a_declared_redrive_topic_is_created_only_with_its_webhook() {
             unbind(&bench, &binding).await;
         }
         request.patch.dlq = Some(topic.clone());
-        request.confirmed = true;
+        request.mode = Mode::Force;
         let declared = queue_topics(&[&topic]);
         let deployed = bench
             .engine
@@ -373,7 +373,7 @@ async fn restrict_queue(bench: &Bench, sns_topic: &str) {
     let patch =
         DeploymentPatch { on, policy, max_message_bytes: Some(1024), ..DeploymentPatch::default() };
     let request = DeployRequest::queue("failed".parse().unwrap(), Some(30_000), patch);
-    deploy(bench, DeployRequest { confirmed: true, ..request }).await;
+    deploy(bench, DeployRequest { mode: Mode::Force, ..request }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

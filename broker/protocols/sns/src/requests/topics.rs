@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use logmill_model::{LabelChange, Right, SubscriptionState, TopicLabels};
 use logmill_service::{Command, Permission, ops, unless_missing};
+use logmill_wire::Mode;
 
 use super::{Context, Page, subscriptions};
 use crate::arn::TopicArn;
@@ -187,5 +188,5 @@ fn relabel(before: &Topic, after: &Topic) -> Command {
         .cloned()
         .collect();
     let labels = LabelChange { set: TopicLabels(set), remove, replace: false };
-    ops::TopicAlter { labels, confirmed: true, ..ops::TopicAlter::new(after.arn.topic()) }.into()
+    ops::TopicAlter { labels, mode: Mode::Force, ..ops::TopicAlter::new(after.arn.topic()) }.into()
 }

@@ -229,7 +229,8 @@ pub fn without_prompt(
     let own = request.name.dead_letter_topic();
     let replaces_own = active.and_then(DeploymentSpec::dlq) == Some(&own)
         && request.patch.dlq.as_ref().is_some_and(|dlq| *dlq != own);
-    ops::ModuleDeploy(DeployRequest { confirmed: !replaces_own, ..request }.into())
+    let mode = if replaces_own { Mode::default() } else { Mode::Force };
+    ops::ModuleDeploy(DeployRequest { mode, ..request }.into())
 }
 
 /// Makes the change of a request, whose deploys are [`without_prompt`].

@@ -10,7 +10,7 @@ use logmill_model::{
 };
 use logmill_service::{Batches, Stored};
 use logmill_tests::pause;
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, Mode};
 
 use crate::operation::{Kind, Place};
 use crate::shards::events::{Events, cover};
@@ -67,7 +67,7 @@ async fn set_up(driver: &Driver, route_only: bool) -> Checked {
             ..DeploymentPatch::default()
         };
         let request = DeployRequest::new(deployment(&format!("route-{to}")), digest);
-        DeployRequest { world: Some(World::Router), patch, confirmed: true, ..request }
+        DeployRequest { world: Some(World::Router), patch, mode: Mode::Force, ..request }
     });
     let bindings = ["copies", "both"].map(|to| binding(&format!("bind-{to}"), "in", to));
     for request in Vec::from_iter(routers.into_iter().chain(bindings)) {

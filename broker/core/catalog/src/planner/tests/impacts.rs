@@ -4,6 +4,7 @@ use logmill_wire::ImpactKind::{
     BreaksKeyAffinity, ChangesTime, DeletesRecords, DeletesState, DisablesIdempotency,
     RejectsRecords, RemapsKeys, SkipsRecords,
 };
+use logmill_wire::{ErrorCode, Impact, Mode};
 use serde_json::json;
 
 use super::fixture::Fixture;
@@ -169,4 +170,21 @@ fn some_changes_of_a_module_need_confirmation_only_once_it_has_data() {
         fixture.set_deployment_measure("s", measure, 1);
         fixture.assert_impacts(&change, &[(kind, text)]);
     }
+}
+
+#[test]
+fn a_change_accepts_only_the_impacts_that_its_own_mode_names() {
+    let policy = json!({"retention_time_ms": 2 * HOUR_MS, "dedupe_window_ms": HOUR_MS});
+    let fixture = Fixture::new(&[topic("t").with("policy", policy)]);
+    let shorten = json!({"retention_time_ms": HOUR_MS, "dedupe_window_ms": HOUR_MS / 2});
+    let alter = |mode: Mode| alter_topic("t").with("change", &shorten).with("mode", mode);
+    let accepting = |kind, topic| Mode::accepting([&Impact::new(kind, &topic, String::new())]);
+    let records = (DeletesRecords, "shorten the retention time");
+    let duplicates = (DisablesIdempotency, "shorten the dedupe window");
+
+    fixture.assert_impacts(&alter(Mode::default()), &[records, duplicates]);
+    fixture.assert_impacts(&alter(accepting(DeletesRecords, "other")), &[records, duplicates]);
+    fixture.assert_impacts(&alter(accepting(DeletesRecords, "t")), &[duplicates]);
+    fixture.assert_impacts(&alter(Mode::Force), &[]);
+    fixture.assert_rejected(ErrorCode::BadRequest, &[(alter(Mode::DryRun), "catalog.apply")]);
 }

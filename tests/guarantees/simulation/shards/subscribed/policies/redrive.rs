@@ -5,7 +5,7 @@ use logmill_model::{
     DeploymentName, DeploymentPatch, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
     SnsWebhook, TopicPolicy, WebhookSettings,
 };
-use logmill_wire::DeployRequest;
+use logmill_wire::{DeployRequest, Mode};
 
 use super::{Queue, SIZES, SNS_TOPICS, arn, change, decide, message, source};
 use crate::broker::receiver::host;
@@ -126,7 +126,7 @@ async fn subscribe(driver: &Driver) -> Checked {
         let url = format!("https://{}/", host(sns_topic));
         let target = WebhookSettings { url, sns, ..WebhookSettings::default() };
         let request = DeployRequest::webhook(webhook(sns_topic), target, patch);
-        let request = DeployRequest { confirmed: true, ..request };
+        let request = DeployRequest { mode: Mode::Force, ..request };
         engine.deploy(request).await?;
     }
     Ok(())
