@@ -162,7 +162,7 @@ codes! {
     /// to that shard and repeat the request there.
     OtherShard = 48 "other shard" retry no_effect;
     /// The request has a destructive side effect, which the message states. Repeat it with a `mode`
-    /// that accepts its impacts, with `confirmed`, or with `replace` for a token.
+    /// that accepts its impacts, or with `replace` for a token.
     ConfirmationRequired = 49 "confirmation required" no_retry no_effect;
     /// The group has members.
     GroupInUse = 50 "group in use" no_retry no_effect;
