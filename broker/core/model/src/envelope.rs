@@ -1,13 +1,15 @@
 //! The broker's metadata of a batch, stored and sent next to it.
 //!
-//! # Layout, 64 bytes (little-endian)
+//! # Layout (little-endian)
+//!
+//! An encoded envelope has 64 bytes, or 72 if the batch has a watermark.
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
 //! | 0 | 8 | base offset |
 //! | 8 | 8 | append time, ms since the Unix epoch |
 //! | 16 | 8 | commit sequence number |
-//! | 24 | 8 | producer id, 0 for none. With a watermark, bits 16 to 62 hold that instead |
+//! | 24 | 8 | producer id, 0 for none |
 //! | 32 | 8 | first sequence of the producer in this batch |
 //! | 40 | 4 | producer epoch |
 //! | 44 | 4 | last offset delta |
@@ -18,20 +20,19 @@
 //! | 61 | 1 | compression: 0 none, 1 lz4, 2 zstd |
 //! | 62 | 1 | hops: how many modules the records have passed through, as outputs or dead letters |
 //! | 63 | 1 | [`TransactionRole`]: 0 none, 1 records, 2 copies, 3 commit, 4 abort. Always 0 on the wire |
+//! | 64 | 8 | watermark, ms since the Unix epoch. Present only if bit 2 of the flags is set |
 
 use bytes::{BufMut, Bytes};
 
 use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, TransactionRole};
 
-/// The size of an encoded envelope, in bytes.
+/// The size of an encoded envelope without a watermark, in bytes. Size limits and statistics count this size for every batch.
 pub const ENVELOPE_BYTES: usize = 64;
+/// The size of the optional watermark at the end of an encoded envelope.
+const WATERMARK_BYTES: usize = 8;
 const REWRITTEN: u8 = 1;
 const AWAITS_ROUTING: u8 = 2;
 const HAS_WATERMARK: u8 = 4;
-
-/// A watermark takes the bits of the producer ID that a [`BatchOrigin`] leaves free. They last until the year 6429.
-const WATERMARK_SHIFT: u32 = u16::BITS;
-const WATERMARK_MAX: u64 = (FORWARDED - 1) >> WATERMARK_SHIFT;
 
 /// The producer of a batch, and the sequence of its first record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,8 +68,8 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
-    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. [`encode`](Self::encode)
-    /// omits it for a batch of a client's producer.
+    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. `None` if the
+    /// batch was written without one. Clients never receive it.
     pub watermark: Option<Timestamp>,
     /// How its records are compressed.
     pub compression: Compression,
@@ -142,18 +143,23 @@ impl Envelope {
         Ok(batch)
     }
 
-    /// Writes the 64 bytes of the layout.
+    /// The number of bytes that [`encode`](Self::encode) writes and [`decode`](Self::decode) reads for this envelope.
+    #[inline]
+    pub fn encoded_bytes(&self) -> usize {
+        match self.watermark {
+            Some(_) => ENVELOPE_BYTES + WATERMARK_BYTES,
+            None => ENVELOPE_BYTES,
+        }
+    }
+
+    /// Appends the encoded envelope to `out`.
     pub fn encode(&self, out: &mut impl BufMut) {
         let producer =
             self.producer.unwrap_or(ProducerStamp { id: 0, epoch: 0, first_sequence: 0 });
-        let watermark =
-            self.watermark.filter(|_| self.producer.is_none() || self.origin().is_some());
-        let watermark_bits =
-            watermark.map_or(0, |time| time.0.min(WATERMARK_MAX) << WATERMARK_SHIFT);
         out.put_u64_le(self.base_offset.0);
         out.put_u64_le(self.append_ts.0);
         out.put_u64_le(self.csn.0);
-        out.put_u64_le(producer.id | watermark_bits);
+        out.put_u64_le(producer.id);
         out.put_u64_le(producer.first_sequence);
         out.put_u32_le(producer.epoch);
         out.put_u32_le(self.last_delta);
@@ -164,19 +170,25 @@ impl Envelope {
         out.put_u8(
             flag(REWRITTEN, self.rewritten)
                 | flag(AWAITS_ROUTING, self.awaits_routing)
-                | flag(HAS_WATERMARK, watermark.is_some()),
+                | flag(HAS_WATERMARK, self.watermark.is_some()),
         );
         out.put_u8(self.compression.code());
         out.put_u8(self.hops);
         out.put_u8(self.transaction.map_or(0, |role| role as u8));
+        if let Some(watermark) = self.watermark {
+            out.put_u64_le(watermark.0);
+        }
     }
 
-    /// Reads the 64 bytes of the layout.
+    /// Decodes the envelope at the start of `encoded`. Ignores anything after its [`encoded_bytes`](Self::encoded_bytes).
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the envelope is truncated, or has an unknown flag, transaction role or compression.
     #[inline]
-    pub fn decode(bytes: &[u8; ENVELOPE_BYTES]) -> Result<Self, Error> {
+    pub fn decode(encoded: &[u8]) -> Result<Self, Error> {
+        let Some((bytes, rest)) = encoded.split_first_chunk::<ENVELOPE_BYTES>() else {
+            return Err(layout("wrong size"));
+        };
         let u64_at = |at: usize| {
             u64::from_le_bytes(bytes[at..at + 8].try_into().expect("slice has 8 bytes"))
         };
@@ -189,9 +201,14 @@ impl Envelope {
         {
             return Err(layout("unknown flags"));
         }
-        let watermark = (bytes[60] & HAS_WATERMARK != 0)
-            .then(|| (u64_at(24) >> WATERMARK_SHIFT) & WATERMARK_MAX);
-        let id = u64_at(24) ^ (watermark.unwrap_or(0) << WATERMARK_SHIFT);
+
+        let watermark = if bytes[60] & HAS_WATERMARK == 0 {
+            None
+        } else {
+            let field = rest.first_chunk().ok_or_else(|| layout("wrong size"))?;
+            Some(Timestamp(u64::from_le_bytes(*field)))
+        };
+        let id = u64_at(24);
         Ok(Self {
             base_offset: Offset(u64_at(0)),
             append_ts: Timestamp(u64_at(8)),
@@ -207,7 +224,7 @@ impl Envelope {
             crc: u32_at(56),
             rewritten: bytes[60] & REWRITTEN != 0,
             awaits_routing: bytes[60] & AWAITS_ROUTING != 0,
-            watermark: watermark.map(Timestamp),
+            watermark,
             compression: Compression::from_code(bytes[61])
                 .ok_or_else(|| layout("unknown compression"))?,
             hops: bytes[62],
@@ -297,18 +314,16 @@ mod tests {
     fn a_watermark_never_changes_the_producer() {
         let origin = BatchOrigin { shard: crate::ShardId(u16::MAX), csn: Csn(7), queue_offset: 3 };
         let client = ProducerStamp { id: 1 << 20, epoch: 1, first_sequence: 2 };
-        for (producer, time, stored) in [
-            (None, 5, Some(5)),
-            (Some(origin.into()), u64::MAX, Some(WATERMARK_MAX)),
-            (Some(client), 5, None),
-        ] {
-            let envelope = Envelope { producer, ..Envelope::decode(&[0; ENVELOPE_BYTES]).unwrap() };
-            let mut bytes = [0; ENVELOPE_BYTES];
-            Envelope { watermark: Some(Timestamp(time)), ..envelope }.encode(&mut &mut bytes[..]);
-            assert_eq!(
-                Envelope::decode(&bytes),
-                Ok(Envelope { watermark: stored.map(Timestamp), ..envelope })
-            );
+        for (producer, time) in [(None, 5), (Some(origin.into()), u64::MAX), (Some(client), 5)] {
+            let watermark = Some(Timestamp(time));
+            let envelope = Envelope { producer, watermark, ..Envelope::default() };
+            let mut bytes = Vec::new();
+            envelope.encode(&mut bytes);
+
+            assert_eq!(bytes.len(), envelope.encoded_bytes());
+            assert_eq!(bytes[ENVELOPE_BYTES..], time.to_le_bytes());
+            assert_eq!(Envelope::decode(&bytes), Ok(envelope));
+            assert!(Envelope::decode(&bytes[..bytes.len() - 1]).is_err());
         }
     }
 }

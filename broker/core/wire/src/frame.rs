@@ -274,7 +274,8 @@ impl Frame {
             Self::Append(append) => append.encode_head(out),
             Self::Ack(ack) => ack.encode(out),
             Self::Credit(bytes) => out.put_u64_le(*bytes),
-            Self::Data(data) => data.envelope.encode(out),
+            // The envelope of a data frame has a fixed size, without room for a watermark.
+            Self::Data(data) => Envelope { watermark: None, ..data.envelope }.encode(out),
             Self::Progress(Progress { next, end }) => {
                 out.put_u64_le(next.0);
                 out.put_u64_le(end.0);
@@ -432,8 +433,7 @@ impl Data {
     fn decode(body: Bytes) -> Result<Self, LayoutError> {
         let mut batch = at_least(body, ENVELOPE_BYTES)?;
         let head = batch.split_to(ENVELOPE_BYTES);
-        let head = head[..].try_into().expect("split at the length of an envelope");
-        let envelope = Envelope::decode(head)?;
+        let envelope = Envelope::decode(&head)?;
         if envelope.bytes as usize != batch.len() {
             return Err(LayoutError::EnvelopeMismatch);
         }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use bytes::{Buf as _, Bytes};
 use logmill_log::StoredBatch;
-use logmill_model::{ENVELOPE_BYTES, Envelope, Offset, PartitionId};
+use logmill_model::{Envelope, Offset, PartitionId};
 use logmill_state::database::Database;
 use logmill_state::internal::lane_of_key;
 use parking_lot::Mutex;
@@ -121,9 +121,9 @@ impl SharedScan {
     ) -> Result<VecDeque<StoredBatch>> {
         let mut share = self.shares.get(&share_key(partition, start, lane))?.unwrap_or_default();
         let mut batches = VecDeque::new();
-        while let Some(envelope) = share.first_chunk() {
-            let envelope = Envelope::decode(envelope)?;
-            share.advance(ENVELOPE_BYTES);
+        while !share.is_empty() {
+            let envelope = Envelope::decode(&share)?;
+            share.advance(envelope.encoded_bytes());
             let batch = envelope.check_batch(share.split_to(envelope.bytes as usize))?;
             batches.push_back(StoredBatch { partition, envelope, batch });
         }

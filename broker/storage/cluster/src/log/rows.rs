@@ -5,16 +5,17 @@
 //!
 //! | slice | rest of the key | value |
 //! |---|---|---|
-//! | 0 | `e`, CSN (8) | the envelopes of an entry's producers: partition (12) and envelope (64) of each |
+//! | 0 | `e`, CSN (8) | the envelopes of an entry's producers: partition (12) and envelope of each |
 //! | 0 | `n` | the newest entry: CSN (8), time (8) |
 //! | 0 | `o` | number of times the log was opened (8) |
 //! | 0 | `p`, partition (12), first offset (8) | a chunk: end (8), slice (4), bytes (8), time of its first batch (8), CSN (8) and time (8) of its last one |
 //! | 0 | `t` | empty; never read |
-//! | 1 | partition (12), last offset (8) | a batch of a partition that is compacted by key: envelope (64) and batch |
+//! | 1 | partition (12), last offset (8) | a batch of a partition that is compacted by key: envelope and batch |
 //! | 2 and up | partition (12), last offset (8) | the same for other partitions, in time order |
 //!
 //! A partition is its topic (8) and index (4). Batches are keyed by their *last* offset, so a seek
 //! finds the batch that contains an offset. A chunk is a sequence of batches of one partition.
+//! An [`Envelope`] has 64 bytes, or 72 with a watermark.
 
 use std::ops::Range;
 
@@ -116,25 +117,26 @@ pub(crate) fn decode_batch_key(key: &[u8]) -> Result<(PartitionId, Offset), Erro
 }
 
 pub(crate) fn encode_batch(stored: &StoredBatch) -> Bytes {
-    let mut value = BytesMut::with_capacity(stored.bytes());
+    let bytes = stored.envelope.encoded_bytes() + stored.batch.bytes().len();
+    let mut value = BytesMut::with_capacity(bytes);
     stored.envelope.encode(&mut value);
     value.put_slice(stored.batch.bytes());
     value.freeze()
 }
 
 pub(crate) fn decode_envelope(value: &[u8]) -> Result<Envelope, Error> {
-    let Some(envelope) = value.first_chunk::<ENVELOPE_BYTES>() else {
+    if value.len() < ENVELOPE_BYTES {
         let what = format!("truncated to {} bytes", value.len());
         return Err(Error::Layout { noun: "stored batch", what });
-    };
-    Envelope::decode(envelope)
+    }
+    Envelope::decode(value)
 }
 
 /// # Errors
 /// If the batch is corrupt.
 pub(crate) fn decode_batch(partition: PartitionId, value: &Bytes) -> Result<StoredBatch, Error> {
     let envelope = decode_envelope(value)?;
-    let batch = envelope.check_batch(value.slice(ENVELOPE_BYTES..))?;
+    let batch = envelope.check_batch(value.slice(envelope.encoded_bytes()..))?;
     Ok(StoredBatch { partition, envelope, batch })
 }
 
@@ -215,12 +217,11 @@ pub(crate) fn encode_envelopes<'a>(
 
 pub(crate) fn decode_envelopes(mut value: &[u8]) -> Result<Vec<(PartitionId, Envelope)>, Error> {
     let mut found = Vec::new();
-    while let Some((row, rest)) = value.split_first_chunk::<{ PARTITION_BYTES + ENVELOPE_BYTES }>()
-    {
-        let (mut partition, envelope) = row.split_at(PARTITION_BYTES);
-        let envelope = envelope.first_chunk().expect("the rest of the row");
-        found.push((get_partition(&mut partition), Envelope::decode(envelope)?));
-        value = rest;
+    while value.len() >= PARTITION_BYTES + ENVELOPE_BYTES {
+        let partition = get_partition(&mut value);
+        let envelope = Envelope::decode(value)?;
+        value.advance(envelope.encoded_bytes());
+        found.push((partition, envelope));
     }
     expect("list of envelopes", value, 0)?;
     Ok(found)

@@ -13,9 +13,8 @@ use logmill_catalog::Measure;
 use logmill_log::backup::Checkpoint;
 use logmill_log::{StoredBatch, TaskFuture};
 use logmill_model::{
-    Csn, DeploymentName, ENVELOPE_BYTES, Envelope, ModuleDigest, Offset, PartitionId,
-    ProducerIdentity, Record, RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName,
-    TransactionalId,
+    Csn, DeploymentName, Envelope, ModuleDigest, Offset, PartitionId, ProducerIdentity, Record,
+    RecordBatch, ShardId, StartPosition, Timestamp, TopicId, TopicName, TransactionalId,
 };
 use logmill_wire::{
     ErrorCode, Fault, StartOffset, TopicPartition, TracedCopy, TracedSource, TypedRequest,
@@ -264,7 +263,7 @@ pub struct SentBatch(Bytes, Bytes);
 
 impl From<&StoredBatch> for SentBatch {
     fn from(stored: &StoredBatch) -> Self {
-        let mut envelope = Vec::with_capacity(ENVELOPE_BYTES);
+        let mut envelope = Vec::with_capacity(stored.envelope.encoded_bytes());
         stored.envelope.encode(&mut envelope);
         Self(envelope.into(), stored.batch.bytes().clone())
     }
@@ -282,9 +281,11 @@ impl SentBatch {
     /// # Errors
     /// [`Error::Invalid`].
     pub fn check(&self) -> Result<(Envelope, RecordBatch), Error> {
-        let short =
-            |_| logmill_model::Error::Layout { noun: "envelope", what: "wrong size".to_owned() };
-        let envelope = Envelope::decode(self.0[..].try_into().map_err(short)?)?;
+        let envelope = Envelope::decode(&self.0)?;
+        if envelope.encoded_bytes() != self.0.len() {
+            let what = "wrong size".to_owned();
+            return Err(logmill_model::Error::Layout { noun: "envelope", what }.into());
+        }
         Ok((envelope, envelope.check_batch(self.1.clone())?))
     }
 }
