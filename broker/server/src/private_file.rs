@@ -2,8 +2,10 @@
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+
+use logmill_platform::{AtomicWrite, TemporaryName};
 
 use crate::{Error, limits};
 
@@ -37,15 +39,10 @@ pub(crate) fn create_directory(path: &Path) -> Result<(), Error> {
 /// new content, never a part. On a full disk, an existing file is overwritten instead, since the
 /// broker must be able to start.
 pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = Path::new(&temporary);
-    let written = match replace(path, temporary, content) {
-        Err(cause) if is_full(&cause) && path.exists() => {
-            // If this fails, the next write removes it.
-            let _ = fs::remove_file(temporary);
-            overwrite(path, content)
-        }
+    let temporary_name = TemporaryName::WithExtension("new");
+    let options = AtomicWrite { mode: FILE_MODE, is_durable: true, temporary_name };
+    let written = match options.write(path, &[content]) {
+        Err(cause) if is_full(&cause) && path.exists() => overwrite(path, content),
         written => written,
     };
     written.map_err(|cause| Error::file("write", path, cause))
@@ -53,20 +50,6 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
 
 fn is_full(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-fn replace(path: &Path, temporary: &Path, content: &[u8]) -> io::Result<()> {
-    // A crash may have left one with another mode.
-    match fs::remove_file(temporary) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
-        _ => {}
-    }
-    let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(temporary)?;
-    file.write_all(content).and_then(|()| file.sync_all())?;
-    fs::rename(temporary, path)?;
-    let directory = path.parent().unwrap_or_else(|| Path::new("."));
-    File::open(directory)?.sync_all()
 }
 
 /// Overwrites in place, which needs no new space: a small file fits in one page.

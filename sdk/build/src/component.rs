@@ -1,6 +1,7 @@
 //! Builds a project into a component.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use logmill_model::World;
@@ -174,11 +175,15 @@ fn encode(library: &Path, dir: &Path) -> Result<Vec<u8>, Error> {
 /// Replaces the file atomically, so that readers get the old or the new one.
 pub(crate) fn write(path: &Path, content: &[u8]) -> Result<(), Error> {
     let failed = |error| Error::io("failed to write", path, error);
-    if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(failed)?;
-    }
-    let new = path.with_extension("new");
-    fs::write(&new, content).and_then(|()| fs::rename(&new, path)).map_err(failed)
+    let directory = path.parent().unwrap_or_else(|| Path::new("."));
+    fs::create_dir_all(directory).map_err(failed)?;
+
+    // Unlike `NamedTempFile::new_in`, this gives the file the default permissions.
+    let created = tempfile::Builder::new().make_in(directory, |random| File::create_new(random));
+    let mut temporary = created.map_err(failed)?;
+    temporary.as_file_mut().write_all(content).map_err(failed)?;
+    temporary.persist(path).map_err(|error| failed(error.error))?;
+    Ok(())
 }
 
 pub(crate) fn read(path: &Path) -> Result<Built, Error> {

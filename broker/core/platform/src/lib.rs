@@ -3,11 +3,13 @@
 //! [`current`] returns the [`Platform`] of this process. Production brokers run on Linux. The
 //! portable fallbacks are for local development on macOS, and are also compiled and tested on Linux.
 //!
-//! Calls that work on both systems do not belong here. For example, [`File::sync_data`] is
-//! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable.
+//! Calls that work on both systems need no wrapper here. For example, [`File::sync_data`] is
+//! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable. The one portable
+//! helper is [`AtomicWrite`], which the crates of the broker share to replace small files.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+mod atomic_file;
 mod counters;
 #[cfg(target_os = "linux")]
 mod linux;
@@ -24,6 +26,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
+pub use atomic_file::{AtomicWrite, TemporaryName};
 pub use counters::{CpuTicks, OomKills};
 pub use memory::MemoryUse;
 pub use resources::ProcessLimits;

@@ -19,15 +19,16 @@
 //! an unfinished file that the holder finds is left from a crash. Reading needs no lock.
 
 use std::collections::HashSet;
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::hash::{Hash, Hasher};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use crc32c::crc32c;
 use logmill_model::ModuleDigest;
+use logmill_platform::{AtomicWrite, TemporaryName};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, futimens};
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
@@ -88,7 +89,7 @@ impl Cache {
     /// large.
     pub(crate) fn store(&self, digest: ModuleDigest, code: &[u8]) {
         let path = self.path(digest);
-        if let Err(error) = self.locked(|| write_atomically(&path, code)) {
+        if let Err(error) = self.locked(|| write_code(&path, code)) {
             tracing::warn!(path = %path.display(), "failed to cache compiled code: {error}");
         }
         self.evict();
@@ -174,15 +175,11 @@ fn mark_used(file: &File) -> io::Result<()> {
     Ok(futimens(file, &Timestamps { last_access: omit, last_modification: now })?)
 }
 
-/// Writes the file atomically.
-fn write_atomically(path: &Path, code: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_extension(UNFINISHED);
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(MAGIC)?;
-    file.write_all(&crc32c(code).to_le_bytes())?;
-    file.write_all(code)?;
-    fs::rename(&unfinished, path)
+/// Atomically writes a cache file: the header, followed by the compiled code.
+fn write_code(path: &Path, code: &[u8]) -> io::Result<()> {
+    let temporary_name = TemporaryName::WithExtension(UNFINISHED);
+    let options = AtomicWrite { mode: 0o600, is_durable: false, temporary_name };
+    options.write(path, &[MAGIC, &crc32c(code).to_le_bytes(), code])
 }
 
 fn digest_of(file: &Path) -> Option<ModuleDigest> {

@@ -3,14 +3,15 @@
 //! The directory holds only data that can be rebuilt, plus the broker ID, so that a restarted
 //! broker keeps its identity.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::storage::{DiskStorage, Storage as _};
 use logmill_log::{CLUSTER_FILE, Cluster, FORMAT_VERSION, has_journal};
+use logmill_platform::{AtomicWrite, TemporaryName};
 use logmill_state::split::ListImports;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -43,12 +44,9 @@ impl Identity {
         // Kafka clients require a positive broker ID.
         let broker = getrandom::u32()? >> 1;
         let identity = Self { format: FORMAT_VERSION, cluster: cluster.to_owned(), broker };
-        let temporary = path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(&identity)?)?;
-        file.sync_all()?;
-        fs::rename(temporary, path)?;
-        File::open(data)?.sync_all()?;
+        let temporary_name = TemporaryName::WithExtension("new");
+        let options = AtomicWrite { mode: 0o666, is_durable: true, temporary_name };
+        options.write(&path, &[&serde_json::to_vec(&identity)?])?;
         Ok(identity)
     }
 }

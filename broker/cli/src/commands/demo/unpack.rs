@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use anyhow::Context as _;
 use flate2::read::GzDecoder;
-use tempfile::NamedTempFile;
+use logmill_platform::{AtomicWrite, TemporaryName};
 
 use crate::{Result, embedded};
 
@@ -47,10 +47,9 @@ fn create_if_missing(path: &Path, text: &str) -> io::Result<()> {
     }
     let dir = path.parent().expect("every path is inside the root");
     fs::create_dir_all(dir)?;
-    let mut file = NamedTempFile::new_in(dir)?;
-    file.write_all(text.as_bytes())?;
-    file.persist(path)?;
-    Ok(())
+    let options =
+        AtomicWrite { mode: 0o600, is_durable: false, temporary_name: TemporaryName::Random };
+    options.write(path, &[text.as_bytes()])
 }
 
 #[cfg(test)]
