@@ -4,10 +4,11 @@
 //! build or a test needs.
 
 mod convert;
+mod display;
 mod file;
 mod form;
 mod scalars;
-mod settings;
+
 mod tables;
 mod tree;
 mod variables;
