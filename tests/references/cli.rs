@@ -137,8 +137,10 @@ fn argument(arg: &Arg) -> String {
     let mut values = Vec::new();
     if arg.get_action().takes_values() {
         values = arg.get_possible_values();
-        let defaults = arg.get_default_values().iter();
-        sentences.extend(defaults.map(|default| format!("Default: `{}`.", default.display())));
+        if !arg.is_hide_default_value_set() {
+            let defaults = arg.get_default_values().iter();
+            sentences.extend(defaults.map(|default| format!("Default: `{}`.", default.display())));
+        }
     }
     sentences.extend(arg.get_env().map(|name| format!("Environment: `{}`.", name.display())));
     values.retain(|value| !value.is_hide_set());

@@ -6,15 +6,8 @@ use logmill_model::Timestamp;
 
 use crate::{Result, usage};
 
+pub(crate) use logmill_build::values::parse_assignment;
 pub(crate) use logmill_build::{InvalidQuantity, parse_bytes, parse_ms};
-
-/// Parses a name and a value, as in `team=core`. The value may contain equals signs.
-pub(crate) fn parse_assignment(text: &str) -> Result<(String, String)> {
-    match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err(usage(format!("invalid assignment {text:?}; use NAME=VALUE"))),
-    }
-}
 
 /// Parses a rate, as in `20000/s`.
 pub(crate) fn parse_rate(text: &str) -> Result<u64> {

@@ -7,7 +7,9 @@ mod convert;
 mod display;
 mod file;
 mod form;
+mod keys;
 mod scalars;
+pub mod settings;
 
 mod tables;
 mod tree;

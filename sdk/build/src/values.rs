@@ -31,6 +31,9 @@ pub enum InvalidValue {
     /// It is not a count.
     #[error("must be a whole number or `unlimited`, got {0:?}")]
     Count(String),
+    /// The text is not `NAME=VALUE`, or its name is empty.
+    #[error("invalid assignment {0:?}; use NAME=VALUE")]
+    Assignment(String),
     /// It is not a policy for unrouted records.
     #[error("invalid value {0:?}; use keep or refuse")]
     Unrouted(String),
@@ -54,6 +57,14 @@ pub enum InvalidValue {
         "other users could read a secret that is written here; use {0}:env:NAME or {0}:file:PATH"
     )]
     InlineSecret(WebhookScheme),
+}
+
+/// Parses a name and a value, as in `team=core`. The value may contain equals signs.
+pub fn parse_assignment(text: &str) -> Result<(String, String), InvalidValue> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err(InvalidValue::Assignment(text.to_owned())),
+    }
 }
 
 /// Parses a duration, or `off`.
@@ -126,6 +137,27 @@ pub fn parse_concurrency(text: &str) -> Result<Update<u32>, InvalidValue> {
 /// Parses a duration, or `unlimited`.
 pub fn parse_time_limit(text: &str) -> Result<RetentionLimit, InvalidValue> {
     parse_limit(text, parse_ms)
+}
+
+/// Parses the TTL of a queue's records: a duration, or `unlimited` to remove the TTL.
+pub fn parse_queue_ttl(text: &str) -> Result<Update<u64>, InvalidValue> {
+    Ok(Update::from(parse_time_limit(text)?.value()))
+}
+
+/// Parses how long a queue may be unused: a positive duration, or `never` to remove the limit.
+pub fn parse_queue_expiry(text: &str) -> Result<Update<u64>, InvalidValue> {
+    match parse_idle(text)? {
+        0 => Ok(Update::Clear),
+        ms => Ok(Update::Set(ms)),
+    }
+}
+
+/// Parses the maximum length of a queue: a number of records, or `unlimited` to remove the limit.
+pub fn parse_max_length(text: &str) -> Result<Update<u64>, InvalidValue> {
+    match parse_count(text)? {
+        DeliverySpec::UNLIMITED => Ok(Update::Clear),
+        count => Ok(Update::Set(count.into())),
+    }
 }
 
 /// Parses a size, or `unlimited`.

@@ -2,10 +2,11 @@
 
 use clap::Subcommand;
 use itertools::Itertools as _;
+use logmill_build::project::settings::BindingConditions;
 use logmill_build::values::parse_unrouted;
 use logmill_model::{
-    DeploymentKind, DeploymentName, DeploymentPatch, FilterPolicyScope, OutputGrant,
-    RecordConditions, TopicName, Unrouted, World,
+    DeploymentKind, DeploymentName, DeploymentPatch, OutputGrant, RecordConditions, TopicName,
+    Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -13,7 +14,6 @@ use crate::commands::deployment;
 use crate::commands::module::deploy::{deploy_confirmed, format_changes};
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
-use crate::quantity::parse_assignment;
 use crate::{Result, Session};
 
 /// Route records to additional topics by key, header or value
@@ -59,34 +59,8 @@ pub(crate) struct Create {
     /// Destination topics; created if missing, with as many partitions as the largest source
     #[arg(long, num_args = 1.., required = true, value_name = "TOPIC")]
     out: Vec<TopicName>,
-    /// Copy records with exactly this key, in which * and # are ordinary characters; may be empty
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-    key: Option<String>,
-    /// Copy records whose key matches this dot-separated pattern: * matches one word, # any number
-    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
-    pattern: Option<String>,
-    /// Copy records with this header; may be repeated
-    #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
-    header: Vec<(String, String)>,
-    /// Match any of the headers instead of all
-    #[arg(long, requires = "header")]
-    any: bool,
-    /// Copy records for which this expression is true, e.g. 'value.amount > 100'
-    ///
-    /// The CEL expression can use key, headers, value (as JSON) and topic. Missing fields do not
-    /// match.
-    #[arg(long = "where", value_name = "CEL")]
-    expression: Option<String>,
-    /// Copy records that this filter policy of Amazon SNS accepts
-    #[arg(long, value_name = "JSON")]
-    filter_policy: Option<String>,
-    /// What the filter policy applies to: MessageAttributes (the headers) or MessageBody (the value)
-    /// [default: MessageAttributes]
-    #[arg(long, value_name = "SCOPE", requires = "filter_policy")]
-    filter_policy_scope: Option<FilterPolicyScope>,
-    /// Set this header on each copy, replacing those with the same name; may be repeated
-    #[arg(long, value_name = "N=V", value_parser = parse_assignment, allow_hyphen_values = true)]
-    set_header: Vec<(String, String)>,
+    #[command(flatten)]
+    conditions: BindingConditions,
     /// Policy for records that match no binding of their topic: keep them, or refuse the batch
     /// [default: keep]
     #[arg(long, value_name = "keep|refuse", value_parser = parse_unrouted)]
@@ -100,17 +74,10 @@ pub(crate) struct Create {
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { name, on, out, key, pattern, header: headers, any, expression, .. } = self;
-        let conditions = RecordConditions {
-            key,
-            pattern,
-            headers,
-            any,
-            expression,
-            filter_policy: self.filter_policy,
-            filter_policy_scope: self.filter_policy_scope.unwrap_or_default(),
-            set_headers: self.set_header,
-        };
+        let Self { name, on, out, .. } = self;
+        let mut conditions = RecordConditions::default();
+        self.conditions.copy_to(&mut conditions);
+
         let alternate = self.alternate.map(Unrouted::Alternate);
         let patch = DeploymentPatch {
             on: Some(on),

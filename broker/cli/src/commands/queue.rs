@@ -4,12 +4,11 @@ mod release;
 mod work;
 
 use clap::Subcommand;
-use logmill_build::values::{parse_count, parse_idle, parse_rate_limit, parse_time_limit};
+use logmill_build::project::settings::{QueueDeliverySettings, QueueSettings};
 use logmill_client::{Admin, ConsumedRecord, LeasedRecord};
 use logmill_model::{
-    Backoff, DeadLetterRoute, DeliverySpec, DeploymentName, DeploymentPatch, FailureAction, Offset,
-    Order, Overflow, Rate, RecordSelection, RetentionLimit, RouteTarget, StartPosition, Timestamp,
-    TopicName, Update, World,
+    DeadLetterRoute, DeploymentName, DeploymentPatch, FailureAction, Offset, RecordSelection,
+    RouteTarget, Timestamp, TopicName, Update, World,
 };
 use logmill_wire::ops::{self, LeaseFilter, PendingLease, PendingPage};
 use logmill_wire::{DeployRequest, Disposition, LeaseId, QueuePoll, SettleOutcome};
@@ -37,7 +36,7 @@ pub(crate) enum Commands {
     #[command(
         after_help = "Example:\n  logmill queue create mails --on signups --lease 1m --max-attempts 3"
     )]
-    Create(Create),
+    Create(Box<Create>),
     /// List queues
     #[command(after_help = "Example:\n  logmill queue ls")]
     Ls,
@@ -108,25 +107,8 @@ pub(crate) struct Create {
     /// Source topics; created if missing
     #[arg(long, num_args = 1.., value_name = "TOPIC")]
     on: Vec<TopicName>,
-    /// Start position of a new queue: earliest, latest, an offset, @TIME or -DURATION [default:
-    /// earliest]
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    from: Option<StartPosition>,
-    /// Lease duration [default: 30s]
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    lease: Option<u64>,
-    /// How often a record may be leased, over all workers, e.g. 14/s or 100/m [default: unlimited]
-    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
-    rate: Option<Update<Rate>>,
-    /// Failed attempts before a record is dead-lettered, or unlimited [default: 5]
-    #[arg(long, value_name = "N", value_parser = parse_count)]
-    max_attempts: Option<u32>,
-    /// Delay before a retry: fixed:D, exp:D..D or list:D,D,…
-    #[arg(long, value_name = "BACKOFF")]
-    backoff: Option<Backoff>,
-    /// With key, only one record of each key is leased at a time, in order [default: none]
-    #[arg(long, value_name = "key|none")]
-    order: Option<Order>,
+    #[command(flatten)]
+    delivery: QueueDeliverySettings,
     /// Deliver only the records for which this expression is true, e.g. 'value.amount > 100'
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
@@ -153,30 +135,8 @@ pub(crate) struct Create {
     /// Remove --route-to from an existing queue
     #[arg(long, conflicts_with = "route_to")]
     remove_route: bool,
-    /// Expire records this long after their append, for this queue only; or `unlimited`
-    #[arg(long, value_name = "D", value_parser = parse_time_limit)]
-    ttl: Option<RetentionLimit>,
-    /// Deliver records with a higher header `priority` first, up to this one; 0 ignores priorities
-    #[arg(long, value_name = "N")]
-    max_priority: Option<u8>,
-    /// Records that may wait in each partition, or unlimited [default: unlimited]
-    #[arg(long, value_name = "N", value_parser = parse_count)]
-    max_length: Option<u32>,
-    /// At --max-length, fail the first record or reject new ones [default: drop-head]
-    #[arg(long, value_name = "drop-head|reject-publish|reject-publish-dlx")]
-    overflow: Option<Overflow>,
-    /// Give records to one worker at a time
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
-    single_active_consumer: Option<bool>,
-    /// Delete the queue, and the topics that this command creates, after this time without workers
-    #[arg(long, value_name = "D|never", value_parser = parse_idle)]
-    expires: Option<u64>,
+    #[command(flatten)]
+    settings: QueueSettings,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
@@ -304,41 +264,28 @@ impl Commands {
 
 impl Create {
     fn request(self) -> DeployRequest {
-        let Self { queue, on, from, lease, max_attempts, backoff, order, dlq, .. } = self;
         let selection = RecordSelection { expression: self.expression, filter: self.filter };
-        let selection = (self.remove_filter || !selection.selects_all()).then_some(selection);
-        let on = (!on.is_empty()).then_some(on);
-        let route = self.route_to.map(|topic| DeadLetterRoute {
-            key: self.route_key,
-            ..DeadLetterRoute::new(RouteTarget::Topic(topic))
-        });
-        let patch = DeploymentPatch {
-            on,
-            from,
-            max_attempts,
-            backoff,
-            order,
-            rate: self.rate,
+        let changes_selection = self.remove_filter || !selection.selects_all();
+        let route = match self.route_to {
+            Some(topic) => {
+                let route = DeadLetterRoute::new(RouteTarget::Topic(topic));
+                Some(Update::Set(Box::new(DeadLetterRoute { key: self.route_key, ..route })))
+            }
+            None if self.remove_route => Some(Update::Clear),
+            None => None,
+        };
+
+        let mut patch = DeploymentPatch {
+            on: (!self.on.is_empty()).then_some(self.on),
+            selection: changes_selection.then_some(selection),
             on_failure: self.on_failure,
-            route: route
-                .map(|route| Update::Set(route.into()))
-                .or_else(|| self.remove_route.then_some(Update::Clear)),
-            ttl_ms: self.ttl.map(|limit| match limit {
-                RetentionLimit::Of(ms) => Update::Set(ms),
-                RetentionLimit::Unlimited => Update::Clear,
-            }),
-            max_priority: self.max_priority,
-            max_length: self
-                .max_length
-                .map(|max| (max != DeliverySpec::UNLIMITED).then_some(max.into()).into()),
-            overflow: self.overflow,
-            single_active_consumer: self.single_active_consumer,
-            expires_ms: self.expires.map(|ms| (ms > 0).then_some(ms).into()),
-            dlq,
-            selection,
+            dlq: self.dlq,
+            route,
             ..Default::default()
         };
-        DeployRequest::queue(queue, lease, patch)
+        self.delivery.copy_to(&mut patch);
+        self.settings.copy_to(&mut patch);
+        DeployRequest::queue(self.queue, None, patch)
     }
 }
 

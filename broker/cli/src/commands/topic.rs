@@ -7,6 +7,7 @@ mod webhook;
 
 use clap::Subcommand;
 use itertools::Itertools as _;
+use logmill_build::project::settings::TopicPolicySettings;
 use logmill_model::{
     LabelChange, PlacementRequest, Pointer, PolicyChange, TopicName, TopicPolicy, Update,
 };
@@ -18,7 +19,7 @@ use crate::quantity::{counted, format_bytes, format_time};
 use crate::{Output, Result, Session, usage};
 use kafka::KafkaFlags;
 use labels::LabelFlags;
-use policy::{Flags, show_policy};
+use policy::{policy_change, show_policy};
 use webhook::WebhookFlag;
 
 /// Create, list, alter and delete topics
@@ -37,7 +38,7 @@ pub(crate) enum Commands {
         #[arg(long, default_value_t = 1, value_name = "N")]
         partitions: u32,
         #[command(flatten)]
-        policy: Flags,
+        policy: TopicPolicySettings,
         #[command(flatten)]
         kafka: KafkaFlags,
         #[command(flatten)]
@@ -64,7 +65,7 @@ pub(crate) enum Commands {
         /// The topic
         topic: TopicName,
         #[command(flatten)]
-        policy: Flags,
+        policy: TopicPolicySettings,
         #[command(flatten)]
         kafka: KafkaFlags,
         /// Reset a Kafka topic setting to its default; repeatable
@@ -113,7 +114,8 @@ impl Commands {
     pub(crate) async fn run(self, session: &mut Session) -> Result<()> {
         match self {
             Self::Create { topic, partitions, policy, kafka, labels, shard_offset, no_spread } => {
-                let policy = TopicPolicy::default().changed(&policy.change()).map_err(usage)?;
+                let policy =
+                    TopicPolicy::default().changed(&policy_change(&policy)).map_err(usage)?;
                 let create = ops::TopicCreate {
                     topic,
                     partitions,
@@ -144,7 +146,7 @@ impl Commands {
                 webhook_secret,
                 webhook_key,
             } => {
-                let change = policy.change();
+                let change = policy_change(&policy);
                 let kafka_settings = kafka.change(remove_kafka_setting)?;
                 let labels = labels.change(remove_label)?;
                 let has_settings = change != PolicyChange::default()

@@ -4,10 +4,8 @@ pub(crate) mod header;
 
 use clap::{Args, Subcommand};
 use itertools::Itertools as _;
-use logmill_build::values::{parse_concurrency, parse_rate_limit, parse_webhook_order};
-use logmill_model::{
-    Backoff, DeploymentName, Order, Rate, RecordSelection, StartPosition, TopicName, Update, World,
-};
+use logmill_build::project::settings::{WebhookDeliverySettings, WebhookLimitSettings};
+use logmill_model::{Backoff, DeploymentName, RecordSelection, TopicName, World};
 use logmill_wire::{
     AlterWebhook, CreateWebhook, DeploymentDescription, Mode, WebhookHeader, WebhookSecret,
 };
@@ -17,7 +15,7 @@ use crate::commands::deployment::{describe, logs};
 use crate::commands::module::deploy::format_changes;
 use crate::confirm::ConfirmFlag;
 use crate::output::row;
-use crate::quantity::{format_time, parse_ms};
+use crate::quantity::format_time;
 use crate::{Result, Session, usage};
 
 /// Deliver records to HTTP endpoints
@@ -71,20 +69,6 @@ pub(crate) struct HeaderChanges {
     removed: Vec<String>,
 }
 
-/// The flags that limit the requests of a webhook.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct LimitFlags {
-    /// How often a request may start, including retries, e.g. 14/s or 100/m; unlimited at first
-    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
-    rate: Option<Update<Rate>>,
-    /// How many requests may await their response at once, 1 to 64; 64 at first. With a --timeout above 30s, at most 32 do
-    #[arg(long, value_name = "N", value_parser = parse_concurrency)]
-    concurrency: Option<Update<u32>>,
-    /// Time for a request and its response, at most 5m; 30s at first
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    timeout: Option<u64>,
-}
-
 impl HeaderChanges {
     fn read(self) -> Result<Vec<WebhookHeader>> {
         let mut headers = read_headers(&self.headers)?;
@@ -117,20 +101,10 @@ pub(crate) struct CreateArgs {
     /// Send only the records for which this expression is true, e.g. 'value.amount > 100'
     #[arg(long = "where", value_name = "CEL")]
     expression: Option<String>,
-    /// Start position: earliest, latest, an offset, @TIME or -DURATION [default: latest]
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    from: Option<StartPosition>,
-    /// Failed attempts before a record is dead-lettered [default: 16]
-    #[arg(long, value_name = "N")]
-    max_attempts: Option<u32>,
-    /// Delay before a retry [default: exp:1s..1h]
-    #[arg(long)]
-    backoff: Option<Backoff>,
-    /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default: key]
-    #[arg(long, value_parser = parse_webhook_order)]
-    order: Option<Order>,
     #[command(flatten)]
-    limits: LimitFlags,
+    delivery: WebhookDeliverySettings,
+    #[command(flatten)]
+    limits: WebhookLimitSettings,
     /// Allow a URL that resolves to a private, loopback or link-local address
     #[arg(long)]
     allow_private: bool,
@@ -172,7 +146,7 @@ pub(crate) struct AlterArgs {
     #[arg(long)]
     backoff: Option<Backoff>,
     #[command(flatten)]
-    limits: LimitFlags,
+    limits: WebhookLimitSettings,
     #[command(flatten)]
     confirm: ConfirmFlag,
 }
@@ -189,7 +163,7 @@ impl AlterArgs {
             backoff: self.backoff,
             rate: self.limits.rate,
             concurrency: self.limits.concurrency,
-            timeout_ms: self.limits.timeout,
+            timeout_ms: self.limits.timeout_ms,
             headers: self.changes.read()?,
             mode: Mode::default(),
         };
@@ -213,8 +187,8 @@ impl Commands {
         match self {
             Self::Create(args) => {
                 let headers = read_headers(&args.headers)?;
-                let CreateArgs { name, on, url, filter, from, max_attempts, .. } = args;
-                let CreateArgs { expression, backoff, order, allow_private, .. } = args;
+                let CreateArgs { name, on, url, filter, expression, allow_private, .. } = args;
+                let WebhookDeliverySettings { from, max_attempts, backoff, order } = args.delivery;
                 let request = CreateWebhook {
                     shard_offset: None,
                     name,
@@ -229,7 +203,7 @@ impl Commands {
                     order,
                     rate: args.limits.rate.and_then(Option::from),
                     concurrency: args.limits.concurrency.and_then(Option::from),
-                    timeout_ms: args.limits.timeout,
+                    timeout_ms: args.limits.timeout_ms,
                     headers,
                     owner: None,
                     paused: false,

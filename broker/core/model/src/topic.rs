@@ -247,12 +247,18 @@ impl TopicPolicy {
     /// # Errors
     /// [`Error::TopicPolicy`].
     pub fn changed(self, change: &PolicyChange) -> Result<Self, Error> {
+        self.changed_unchecked(change).check()
+    }
+
+    /// Applies a change. The result may have conflicting settings, which [`check`](Self::check) reports.
+    #[must_use]
+    pub fn changed_unchecked(self, change: &PolicyChange) -> Self {
         let limit =
             |change: Option<RetentionLimit>, before| change.map_or(before, RetentionLimit::value);
         let keeps_cleanup = change.compact.is_none()
             && change.retention_time_ms.is_none()
             && change.retention_bytes.is_none();
-        let changed = Self {
+        Self {
             retention_time_ms: limit(change.retention_time_ms, self.retention_time_ms),
             retention_bytes: limit(change.retention_bytes, self.retention_bytes),
             compact: change.compact.unwrap_or(self.compact),
@@ -272,8 +278,7 @@ impl TopicPolicy {
             kafka_cleanup: change
                 .kafka_cleanup
                 .or_else(|| self.kafka_cleanup.filter(|_| keeps_cleanup)),
-        };
-        changed.check()
+        }
     }
 
     /// A change that sets every field to this policy's value.
@@ -355,10 +360,11 @@ impl PolicyChange {
 macro_rules! optional {
     ($(#[$doc:meta])* $name:ident $none:ident) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
         #[serde(rename_all = "lowercase")]
         pub enum $name {
             /// None.
+            #[default]
             $none,
             /// This value.
             #[serde(untagged)]

@@ -1,12 +1,13 @@
 //! Converts declarations to the settings of a broker, and those settings back to declarations.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Exchange,
-    ExchangeRef, FailureAction, Grant, Header, ModuleLimits, OutputGrant, Quotas, Record,
-    RecordConditions, RecordSelection, Rights, RouteTarget, SnsSubscriber, SnsSubscription,
-    TokenName, TopicName, TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
+    ExchangeRef, Grant, Header, ModuleLimits, OutputGrant, Quotas, Record, RecordConditions,
+    RecordSelection, Rights, RouteTarget, SnsSubscriber, SnsSubscription, TokenName, TopicName,
+    TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
 };
 
 use super::tables::{
@@ -69,18 +70,7 @@ impl Topic {
         Self {
             name,
             partitions,
-            retention_time_ms: policy.retention_time_ms,
-            retention_bytes: policy.retention_bytes,
-            compact: policy.compact,
-            route_only: policy.route_only,
-            on_full: policy.on_full,
-            remove_processed: policy.remove_processed,
-            allow_discards: policy.allow_discards,
-            dedupe_window_ms: policy.dedupe_window_ms,
-            dedupe_scope: policy.dedupe_scope,
-            ttl_ms: policy.ttl_ms,
-            on_expired: policy.on_expired,
-            max_record_bytes: policy.max_record_bytes,
+            policy: TopicPolicy { kafka_cleanup: None, ..*policy },
             kafka_settings: None,
             labels: None,
             exchange: None,
@@ -90,135 +80,139 @@ impl Topic {
             webhook_key: None,
         }
     }
-
-    /// Its whole policy.
-    pub fn policy(&self) -> TopicPolicy {
-        TopicPolicy {
-            retention_time_ms: self.retention_time_ms,
-            retention_bytes: self.retention_bytes,
-            compact: self.compact,
-            route_only: self.route_only,
-            on_full: self.on_full,
-            remove_processed: self.remove_processed,
-            allow_discards: self.allow_discards,
-            dedupe_window_ms: self.dedupe_window_ms,
-            dedupe_scope: self.dedupe_scope,
-            ttl_ms: self.ttl_ms,
-            on_expired: self.on_expired,
-            max_record_bytes: self.max_record_bytes,
-            kafka_cleanup: None,
-        }
-    }
 }
 
 impl Queue {
-    /// Its settings, relative to the defaults of [`DeploymentSpec::new`].
+    /// Returns the queue's settings, as a patch of the defaults of [`DeploymentSpec::new`].
     pub fn patch(&self) -> DeploymentPatch {
-        let queue = self.clone();
-        let exchange = queue.route_exchange.map(|exchange| ExchangeRef::from(exchange).into());
-        let target = queue.route_to.map(RouteTarget::Topic).or(exchange);
-        let route = target.map(|target| DeadLetterRoute {
+        let selection =
+            RecordSelection { expression: self.expression.clone(), filter: self.filter.clone() };
+        let mut patch = DeploymentPatch {
+            on: Some(self.on.clone()),
+            selection: Some(selection),
+            on_failure: self.on_failure,
+            dlq: self.dlq.clone(),
+            route: self.route().map(|route| Update::Set(Box::new(route))),
+            ..DeploymentPatch::default()
+        };
+        self.delivery.copy_to(&mut patch);
+        self.settings.copy_to(&mut patch);
+        self.messages.copy_to(&mut patch);
+        patch.annotated(self.annotations.clone())
+    }
+
+    /// Returns the route for failed records that the `route_*` keys describe, if they name a target.
+    fn route(&self) -> Option<DeadLetterRoute> {
+        let target = match (&self.route_to, &self.route_exchange) {
+            (Some(topic), _) => RouteTarget::Topic(topic.clone()),
+            (None, Some(exchange)) => ExchangeRef::from(exchange.clone()).into(),
+            (None, None) => return None,
+        };
+        Some(DeadLetterRoute {
             target,
-            key: queue.route_key,
-            queue_alias: queue.route_alias,
-        });
-        DeploymentPatch {
-            on: Some(queue.on),
-            from: queue.from,
-            max_attempts: queue.max_attempts,
-            backoff: queue.backoff,
-            order: queue.order,
-            on_failure: queue.on_failure,
-            dlq: queue.dlq,
-            selection: Some(RecordSelection { expression: queue.expression, filter: queue.filter }),
-            route: route.map(|route| Update::Set(route.into())),
-            lease_ms: queue.lease_ms,
-            rate: queue.rate.map(Update::Set),
-            ttl_ms: queue.ttl_ms.map(Update::Set),
-            max_priority: queue.max_priority,
-            max_length: queue.max_length.map(Update::Set),
-            overflow: queue.overflow,
-            single_active_consumer: queue.single_active_consumer,
-            drop_expired: Some(queue.drop_expired),
-            unlimited_leases: Some(queue.unlimited_leases),
-            skip_discarded: Some(queue.skip_discarded),
-            expires_ms: queue.expires_ms.map(Update::Set),
-            delay_ms: Some(queue.delay_ms),
-            default_delay_ms: Some(queue.default_delay_ms),
-            policy: queue.policy.map(Update::Set),
-            max_message_bytes: queue.max_message_bytes,
-            dedupe_scope: Some(queue.dedupe_scope),
-            ..DeploymentPatch::default().annotated(queue.annotations)
+            key: self.route_key.clone(),
+            queue_alias: self.route_alias.clone(),
+        })
+    }
+
+    /// Declares a queue that exists on a broker.
+    fn exported(deployment: ExportedDeployment<'_>) -> Self {
+        let spec = deployment.spec;
+        let patch = deployment.patch();
+        let RecordSelection { expression, filter } = spec.selection();
+
+        let route = spec.dead_letter_route();
+        let (route_to, route_exchange) = match route.map(|route| route.target.clone()) {
+            None => (None, None),
+            Some(RouteTarget::Topic(topic)) => (Some(topic), None),
+            Some(RouteTarget::Exchange(exchange)) => (None, Some(exchange.into())),
+            Some(RouteTarget::QueueByKey { namespace }) => {
+                (None, Some(ExchangeRef::new(&namespace, "").into()))
+            }
+        };
+
+        Self {
+            name: deployment.name.clone(),
+            on: spec.on.clone(),
+            expression,
+            filter,
+            delivery: (&patch).into(),
+            settings: (&patch).into(),
+            messages: (&patch).into(),
+            on_failure: patch.on_failure,
+            dlq: patch.dlq,
+            route_to,
+            route_exchange,
+            route_key: route.and_then(|route| route.key.clone()),
+            route_alias: route.and_then(|route| route.queue_alias.clone()),
+            paused: deployment.paused_key(),
+            annotations: spec.annotations.clone(),
         }
     }
 }
 
 impl Binding {
-    /// All of its settings.
+    /// Returns all of the binding's settings, as a patch.
     pub fn patch(&self) -> DeploymentPatch {
-        let Self { on, out, pattern, headers, any, expression, unrouted, alternate, .. } =
-            self.clone();
-        DeploymentPatch {
-            on: Some(on),
-            out: Some(out.into_iter().map(|topic| OutputGrant { alias: None, topic }).collect()),
+        let mut conditions = RecordConditions::default();
+        self.conditions.copy_to(&mut conditions);
+
+        let out = self.out.iter().map(|topic| OutputGrant { alias: None, topic: topic.clone() });
+        let alternate = self.alternate.clone().map(Unrouted::Alternate);
+        let patch = DeploymentPatch {
+            on: Some(self.on.clone()),
+            out: Some(out.collect()),
             queue: self.queue.clone(),
             subscription: self.subscription.clone().map(|declared| Box::new(declared.into())),
-            unrouted: Some(alternate.map(Unrouted::Alternate).or(unrouted).unwrap_or_default()),
-            conditions: Some(RecordConditions {
-                key: self.key.clone(),
-                filter_policy: self.filter_policy.clone(),
-                filter_policy_scope: self.filter_policy_scope,
-                set_headers: self.set_headers.clone(),
-                pattern,
-                headers,
-                any,
-                expression,
-            }),
-            ..DeploymentPatch::default().annotated(self.annotations.clone())
-        }
+            unrouted: Some(alternate.or_else(|| self.unrouted.clone()).unwrap_or_default()),
+            conditions: Some(conditions),
+            ..DeploymentPatch::default()
+        };
+        patch.annotated(self.annotations.clone())
     }
 
-    /// Declares an exported binding.
-    fn from_spec(
-        name: DeploymentName,
-        spec: &DeploymentSpec,
-        conditions: &RecordConditions,
-        deploy: Deploy,
-    ) -> Self {
-        let Deploy { unrouted, alternate, paused, .. } = deploy;
-        let RecordConditions {
-            key,
-            pattern,
-            headers,
-            any,
-            expression,
-            filter_policy,
-            filter_policy_scope,
-            set_headers,
-        } = conditions.clone();
-        let out = spec.out.iter().map(|grant| grant.topic.clone()).collect();
+    /// Declares a binding that exists on a broker, and has these `conditions`.
+    fn exported(deployment: ExportedDeployment<'_>, conditions: &RecordConditions) -> Self {
+        let spec = deployment.spec;
         Self {
-            name,
+            name: deployment.name.clone(),
             on: spec.on.clone(),
-            out,
-            key,
-            pattern,
-            headers,
-            any,
-            expression,
-            filter_policy,
-            filter_policy_scope,
-            set_headers,
-            unrouted,
-            alternate,
-            paused,
-            queue: if let DeploymentKind::Binding { queue, .. } = &spec.kind {
-                queue.clone()
-            } else {
-                None
-            },
+            out: spec.out.iter().map(|grant| grant.topic.clone()).collect(),
+            conditions: conditions.into(),
+            unrouted: deployment.unrouted_key(),
+            alternate: deployment.alternate_key(),
+            paused: deployment.paused_key(),
+            queue: deployment.patch().queue,
             annotations: spec.annotations.clone(),
             subscription: spec.subscription().cloned().map(Into::into),
+        }
+    }
+}
+
+impl Webhook {
+    /// Declares a webhook that exists on a broker, and sends to `target`.
+    fn exported(deployment: ExportedDeployment<'_>, target: &WebhookSettings) -> Self {
+        let mut headers = Vec::new();
+        for (name, text) in target.headers.iter().cloned() {
+            headers.push((name, WebhookHeaderValue { text, secret: None }));
+        }
+        for header in &target.secret_headers {
+            let secret = Some((deployment.secret)(&header.name));
+            headers.push((header.name.clone(), WebhookHeaderValue { text: String::new(), secret }));
+        }
+
+        let patch = deployment.patch();
+        Self {
+            name: deployment.name.clone(),
+            on: deployment.spec.on.clone(),
+            url: target.url.clone(),
+            headers,
+            filter: target.filter.clone(),
+            expression: target.expression.clone(),
+            delivery: (&patch).into(),
+            limits: (&patch).into(),
+            allow_private: target.allow_private,
+            paused: deployment.paused_key(),
         }
     }
 }
@@ -289,97 +283,65 @@ impl ModuleDeclaration {
             expect: self.expect.as_ref().map(|expect| dir.join(&expect.file)),
         }
     }
+
+    /// Declares a module that exists on a broker. The declaration names a finished component, and no build.
+    fn exported(deployment: ExportedDeployment<'_>) -> Self {
+        Self {
+            name: deployment.name.clone(),
+            world: Some(deployment.spec.world()),
+            path: None,
+            entry: None,
+            build: None,
+            component: Some(deployment.component.to_owned()),
+            deploy: Deploy::exported(deployment),
+            expect: None,
+        }
+    }
 }
 
 impl Deploy {
-    /// The settings that it has. Configuration and secrets are sorted by name.
+    /// Returns the settings that the table has, as a patch. Configuration and secrets are sorted by name.
     pub fn patch(&self) -> DeploymentPatch {
         let deploy = self.clone();
-        DeploymentPatch {
+        let mut patch = DeploymentPatch {
             on: deploy.on,
             out: deploy.out,
             config: deploy.config.map(Vec::from_iter),
-            from: deploy.from,
-            max_attempts: deploy.max_attempts,
-            backoff: deploy.backoff,
-            order: deploy.order,
-            max_parked: deploy.max_parked,
-            dlq: deploy.dlq,
-            idempotency: deploy.idempotency,
-            idempotency_window_ms: deploy.idempotency_window_ms,
-            idempotency_scope: deploy.idempotency_scope,
-            state_history_ms: deploy.state_history_ms,
-            lanes: deploy.lanes,
-            event_time: deploy.event_time,
-            grace_ms: deploy.grace_ms,
-            idle_ms: deploy.idle_ms,
-            tables: deploy.tables,
-            misplaced_keys: deploy.misplaced_keys,
             unrouted: deploy.alternate.map(Unrouted::Alternate).or(deploy.unrouted),
             allow_http: deploy.allow_http,
             allow_private: deploy.allow_private,
             secrets: deploy.secrets.map(Vec::from_iter),
-            http_rate: deploy.http_rate.map(Update::Set),
-            http_concurrency: deploy.http_concurrency.map(Update::Set),
-            http_timeout_ms: deploy.http_timeout_ms,
-            http_max_attempts: deploy.http_max_attempts,
-            memory_bytes: deploy.memory_bytes,
-            deadline_ms: deploy.deadline_ms,
-            max_state_bytes: deploy.max_state_bytes,
             ..DeploymentPatch::default()
-        }
+        };
+        self.consumer.copy_to(&mut patch);
+        self.stream.copy_to(&mut patch);
+        self.http.copy_to(&mut patch);
+        self.limits.copy_to(&mut patch);
+        patch
     }
 
-    /// The settings that differ from the defaults.
-    fn from_spec(spec: &DeploymentSpec, default: &DeploymentSpec, limits: ModuleLimits) -> Self {
-        let specs = [Some(spec), Some(default)];
-        let delivery = [spec.delivery(), default.delivery()];
-        let consumer = [spec.consumer(), default.consumer()];
-        let stream = [spec.stream(), default.stream()];
-        let default_limits = ModuleLimits::default();
-        let limits = [Some(&limits), Some(&default_limits)];
+    /// Declares the settings of a module on a broker that differ from the defaults.
+    fn exported(deployment: ExportedDeployment<'_>) -> Self {
+        let mut patch = deployment.patch();
+        // The default number of lanes depends on the partitions that the sources had at the first deployment.
+        patch.lanes = deployment.spec.stream().map(|stream| stream.lanes);
+
         Self {
-            on: changed(specs, |spec| spec.on.clone()),
-            out: changed(specs, |spec| spec.out.clone()),
-            config: changed(specs, |spec| spec.config.iter().cloned().collect()),
-            from: changed(delivery, |delivery| delivery.from),
-            max_attempts: changed(delivery, |delivery| delivery.max_attempts),
-            backoff: changed(delivery, |delivery| delivery.backoff.clone()),
-            order: changed(delivery, |delivery| delivery.order),
-            max_parked: changed(delivery, |delivery| delivery.max_parked),
-            dlq: changed(specs, |spec| spec.dlq().cloned()).flatten(),
-            idempotency: changed(consumer, |consumer| consumer.idempotency.clone()),
-            idempotency_window_ms: changed(consumer, |consumer| consumer.idempotency_window_ms),
-            idempotency_scope: changed(consumer, |consumer| consumer.idempotency_scope),
-            state_history_ms: spec.consumer().and_then(|consumer| consumer.state_history_ms),
-            // Its default depends on the partitions that the sources had at first.
-            lanes: spec.stream().map(|stream| stream.lanes),
-            event_time: changed(stream, |stream| stream.event_time.clone()),
-            grace_ms: changed(stream, |stream| stream.grace_ms),
-            idle_ms: changed(stream, |stream| stream.idle_ms),
-            tables: changed(stream, |stream| stream.tables.clone()),
-            misplaced_keys: changed(stream, |stream| stream.misplaced_keys),
-            allow_http: changed(specs, |spec| spec.http().hosts.clone()),
-            allow_private: changed(specs, |spec| spec.http().allow_private),
-            secrets: changed(specs, |spec| spec.http().secrets.iter().cloned().collect()),
-            http_rate: spec.http_limits().rate,
-            http_concurrency: spec.http_limits().concurrency,
-            http_timeout_ms: spec.http_limits().timeout_ms,
-            http_max_attempts: spec.consumer().and_then(|consumer| consumer.http_max_attempts),
-            unrouted: spec.unrouted().filter(|policy| **policy == Unrouted::Refuse).cloned(),
-            alternate: spec.unrouted().and_then(Unrouted::alternate).cloned(),
-            memory_bytes: changed(limits, |limits| limits.memory_bytes),
-            deadline_ms: changed(limits, |limits| limits.deadline_ms),
-            max_state_bytes: changed(limits, |limits| limits.max_state_bytes),
-            paused: None,
+            consumer: (&patch).into(),
+            stream: (&patch).into(),
+            http: (&patch).into(),
+            limits: (&patch).into(),
+            on: patch.on,
+            out: patch.out,
+            config: patch.config.map(BTreeMap::from_iter),
+            allow_http: patch.allow_http,
+            allow_private: patch.allow_private,
+            secrets: patch.secrets.map(BTreeMap::from_iter),
+            unrouted: deployment.unrouted_key(),
+            alternate: deployment.alternate_key(),
+            paused: deployment.paused_key(),
         }
     }
-}
-
-/// A setting of the first, if it differs from that of the second.
-fn changed<S, T: PartialEq>(both: [Option<&S>; 2], setting: impl Fn(&S) -> T) -> Option<T> {
-    let [value, default] = both.map(|settings| settings.map(&setting));
-    if value == default { None } else { value }
 }
 
 /// A deployment on a broker, with placeholders for what cannot be read from there.
@@ -400,118 +362,46 @@ pub struct ExportedDeployment<'a> {
     pub secret: &'a dyn Fn(&str) -> SecretSource,
 }
 
-/// The headers of a webhook as they are declared. `secret` returns the source of a secret header.
-fn webhook_headers(
-    target: &WebhookSettings,
-    secret: &dyn Fn(&str) -> SecretSource,
-) -> impl Iterator<Item = (String, WebhookHeaderValue)> {
-    let plain = target.headers.iter().cloned();
-    let plain = plain.map(|(name, text)| (name, WebhookHeaderValue { text, secret: None }));
-    let secrets = target.secret_headers.iter().map(|header| {
-        let secret = Some(secret(&header.name));
-        (header.name.clone(), WebhookHeaderValue { text: String::new(), secret })
-    });
-    plain.chain(secrets)
+impl ExportedDeployment<'_> {
+    /// Returns the deployment's settings that differ from the defaults.
+    fn patch(&self) -> DeploymentPatch {
+        DeploymentPatch::from_spec(self.name, self.spec, self.limits)
+    }
+
+    /// Returns the value of the key `paused`. A running deployment omits the key, since `false` would undo a later pause.
+    fn paused_key(&self) -> Option<bool> {
+        self.paused.then_some(true)
+    }
+
+    /// Returns the value of the key `unrouted`. `keep` is the default, and an alternate topic has its own key.
+    fn unrouted_key(&self) -> Option<Unrouted> {
+        match self.spec.unrouted()? {
+            Unrouted::Refuse => Some(Unrouted::Refuse),
+            Unrouted::Keep | Unrouted::Alternate(_) => None,
+        }
+    }
+
+    /// Returns the value of the key `alternate`: the topic for records without a route, if there is one.
+    fn alternate_key(&self) -> Option<TopicName> {
+        self.spec.unrouted()?.alternate().cloned()
+    }
 }
 
 impl Declarations {
     /// Declares a module, queue, binding or webhook with the settings that differ from the defaults.
     pub fn add_deployment(&mut self, deployment: ExportedDeployment<'_>) {
-        let ExportedDeployment { name, spec, limits, component, secret, .. } = deployment;
-        let default = spec.defaults(name);
-        let paused = deployment.paused.then_some(true);
-        let deploy = Deploy { paused, ..Deploy::from_spec(spec, &default, limits) };
-        let RecordSelection { expression, filter } = spec.selection();
-        let name = name.clone();
-        let on = spec.on.clone();
-        match &spec.kind {
-            DeploymentKind::Queue(queue) => {
-                let Deploy { from, max_attempts, backoff, order, dlq, .. } = deploy;
-                let lease_ms = changed([Some(queue), default.queue()], |queue| queue.lease_ms);
-                let route = spec.dead_letter_route();
-                let (route_to, route_exchange) = match route.map(|route| route.target.clone()) {
-                    None => (None, None),
-                    Some(RouteTarget::Topic(topic)) => (Some(topic), None),
-                    Some(RouteTarget::Exchange(exchange)) => (None, Some(exchange.into())),
-                    Some(RouteTarget::QueueByKey { namespace }) => {
-                        (None, Some(ExchangeRef::new(&namespace, "").into()))
-                    }
-                };
-                let queue = Queue {
-                    name,
-                    on,
-                    expression,
-                    filter,
-                    from,
-                    lease_ms,
-                    rate: queue.rate,
-                    max_attempts,
-                    backoff,
-                    order,
-                    on_failure: spec.drops_failed().then_some(FailureAction::Drop),
-                    dlq,
-                    route_to,
-                    route_exchange,
-                    route_key: route.and_then(|route| route.key.clone()),
-                    route_alias: route.and_then(|route| route.queue_alias.clone()),
-                    ttl_ms: queue.ttl_ms,
-                    max_priority: Some(queue.max_priority).filter(|max| *max > 0),
-                    max_length: queue.max_length,
-                    overflow: changed([Some(queue), default.queue()], |queue| queue.overflow),
-                    single_active_consumer: queue.single_active_consumer.then_some(true),
-                    drop_expired: queue.drop_expired,
-                    unlimited_leases: queue.unlimited_leases,
-                    skip_discarded: queue.skip_discarded,
-                    expires_ms: queue.lifetime.expires_ms,
-                    paused,
-                    delay_ms: queue.delay_ms,
-                    default_delay_ms: queue.default_delay_ms,
-                    policy: queue.policy.clone(),
-                    max_message_bytes: queue.max_message_bytes,
-                    dedupe_scope: queue.dedupe_scope,
-                    annotations: spec.annotations.clone(),
-                };
-                self.queues.push(queue.into());
-            }
+        match &deployment.spec.kind {
+            DeploymentKind::Queue(_) => self.queues.push(Queue::exported(deployment).into()),
             DeploymentKind::Binding { conditions, .. } => {
-                let binding = Binding::from_spec(name, spec, conditions, deploy);
-                self.bindings.push(binding.into());
+                self.bindings.push(Binding::exported(deployment, conditions).into());
             }
-            DeploymentKind::Webhook { target, limits, .. } => {
-                let Deploy { from, max_attempts, backoff, order, .. } = deploy;
-                let webhook = Webhook {
-                    name,
-                    on,
-                    url: target.url.clone(),
-                    headers: webhook_headers(target, secret).collect(),
-                    filter,
-                    expression,
-                    from,
-                    max_attempts,
-                    backoff,
-                    order,
-                    rate: limits.rate,
-                    concurrency: limits.concurrency,
-                    timeout_ms: limits.timeout_ms,
-                    allow_private: target.allow_private,
-                    paused,
-                };
-                self.webhooks.push(webhook.into());
+            DeploymentKind::Webhook { target, .. } => {
+                self.webhooks.push(Webhook::exported(deployment, target).into());
             }
             DeploymentKind::Consumer(_)
             | DeploymentKind::Router { .. }
             | DeploymentKind::Filter => {
-                let module = ModuleDeclaration {
-                    name,
-                    world: Some(spec.world()),
-                    path: None,
-                    entry: None,
-                    build: None,
-                    component: Some(component.to_owned()),
-                    deploy,
-                    expect: None,
-                };
-                self.modules.push(module.into());
+                self.modules.push(ModuleDeclaration::exported(deployment).into());
             }
         }
     }

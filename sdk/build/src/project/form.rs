@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::marker::PhantomData;
 
 use derive_more::Deref;
+use logmill_model::{Update, is_default};
 use serde_json::{Value as Json, json};
-use toml_edit::{Item, Table, Value};
+use toml_edit::{Item, Value};
 
-use super::tree::{Content, Entry, Invalid, Location, Node};
+use super::tree::{Content, Invalid, Location, Node};
 use super::variables::Variables;
 
 /// The `$defs` of a JSON Schema.
@@ -39,123 +41,7 @@ macro_rules! or {
     ([$($given:tt)+] $($default:tt)+) => { $($given)+ };
 }
 
-/// Defines a public struct and its [`Form`]. A row is `"key" field: Type [as Form] [= default];`, and a key
-/// without a default is required. The comment of a row is its description in the schema.
-macro_rules! table {
-    (
-        $(#[doc = $doc:literal])+
-        $name:ident $(: $derive:ident)? $(checked by $conflict:path)? {$(
-            $(#[doc = $key_doc:literal])+
-            $key:literal $field:ident: $type:ty $(as $form:ty)? $(= $default:expr)?;
-        )+}
-    ) => {
-        $(#[doc = $doc])+
-        #[derive(Debug, Clone, PartialEq, Eq $(, $derive)?)]
-        pub struct $name {
-            $($(#[doc = $key_doc])+ pub $field: $type,)+
-        }
-
-        impl Form for $name {
-            type Value = Self;
-
-            fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
-                let read = |node: &Node| -> Result<Self, Invalid> {
-                    Ok(Self {$($field: form::read_key::<or!([$($form)?] $type)>(
-                        node, $key, or!([$(Some($default))?] None), variables,
-                    )?,)+})
-                };
-                $(form::check_conflict::<Self>(node, &read, $conflict)?;)?
-                read(node)
-            }
-
-            fn check(node: &Node) -> Result<(), Invalid> {
-                node.check_keys(&[$($key),+])?;
-                $(node.get($key).map_or(Ok(()), <or!([$($form)?] $type) as Form>::check)?;)+
-                Ok(())
-            }
-
-            fn write(value: &Self) -> toml_edit::Item {
-                let mut table = toml_edit::Table::new();
-                $(form::write_key::<or!([$($form)?] $type)>(
-                    &mut table, $key, &value.$field, or!([$(Some($default))?] None),
-                );)+
-                toml_edit::Item::Table(table)
-            }
-
-            fn schema(definitions: &mut form::Definitions) -> serde_json::Value {
-                let mut table = form::table_schema(concat!($($doc),+));
-                $(form::describe_key::<or!([$($form)?] $type)>(
-                    &mut table, $key, concat!($($key_doc),+), or!([$(Some($default))?] None), definitions,
-                );)+
-                definitions.insert(stringify!($name).to_owned(), table);
-                serde_json::json!({"$ref": concat!("#/$defs/", stringify!($name))})
-            }
-        }
-    };
-}
-
-pub(super) use {or, table};
-
-pub(super) fn read_key<F: Form>(
-    table: &Node,
-    key: &str,
-    default: Option<F::Value>,
-    variables: Variables<'_>,
-) -> Result<F::Value, Invalid> {
-    let Some(node) = table.get(key) else {
-        return default.ok_or_else(|| table.location.invalid(format!("missing key `{key}`")));
-    };
-    if default.is_none() && matches!(&node.content, Content::List(list) if list.is_empty()) {
-        return Err(node.location.invalid(format!("`{key}` must not be empty")));
-    }
-    F::read(node, variables)
-}
-
-pub(super) fn write_key<F: Form>(
-    table: &mut Table,
-    key: &str,
-    value: &F::Value,
-    default: Option<F::Value>,
-) {
-    if default.as_ref() != Some(value) {
-        table.insert(key, F::write(value));
-    }
-}
-
-/// Reports a conflict between the keys of a table, at the last key without which it disappears.
-pub(super) fn check_conflict<T>(
-    table: &Node,
-    read: &dyn Fn(&Node) -> Result<T, Invalid>,
-    conflict: fn(&T) -> Option<String>,
-) -> Result<(), Invalid> {
-    let Some(what) = conflict(&read(table)?) else { return Ok(()) };
-    let is_involved = |entry: &&Entry| {
-        let mut without = table.clone();
-        without.take(&[entry.key.as_str()]);
-        read(&without).is_ok_and(|value| conflict(&value).as_ref() != Some(&what))
-    };
-    let last = table.entries()?.iter().filter(is_involved).map(|entry| entry.location).max();
-    Err(last.unwrap_or(table.location).invalid(what))
-}
-
-/// The schema of a table to which no key was added yet.
-pub(super) fn table_schema(doc: &str) -> Json {
-    json!({"type": "object", "description": doc.trim(), "required": [], "additionalProperties": false})
-}
-
-pub(super) fn describe_key<F: Form>(
-    table: &mut Json,
-    key: &str,
-    doc: &str,
-    default: Option<F::Value>,
-    definitions: &mut Definitions,
-) {
-    table["properties"][key] = F::schema(definitions);
-    table["properties"][key]["description"] = doc.trim().into();
-    if let (None, Json::Array(required)) = (default, &mut table["required"]) {
-        required.push(key.into());
-    }
-}
+pub(super) use or;
 
 /// A declaration and the location of its name. Comparisons ignore the location.
 #[derive(Debug, Clone, Eq, Deref)]
@@ -213,6 +99,53 @@ impl<F: Form> Form for Option<F> {
 
     fn write(value: &Self::Value) -> Item {
         value.as_ref().map_or(Item::None, F::write)
+    }
+
+    fn schema(definitions: &mut Definitions) -> Json {
+        F::schema(definitions)
+    }
+}
+
+/// The form of an optional key for which the `Default` of its type means the same as a missing key. That value is
+/// read as `None`, and is not written.
+pub(super) struct OmitDefault<F>(PhantomData<F>);
+
+impl<F: Form<Value: Default>> Form for OmitDefault<F> {
+    type Value = Option<F::Value>;
+
+    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
+        let value = F::read(node, variables)?;
+        Ok(if is_default(&value) { None } else { Some(value) })
+    }
+
+    fn write(value: &Self::Value) -> Item {
+        match value {
+            Some(value) if !is_default(value) => F::write(value),
+            _ => Item::None,
+        }
+    }
+
+    fn schema(definitions: &mut Definitions) -> Json {
+        F::schema(definitions)
+    }
+}
+
+/// The form of an [`Update`] that sets a value of the form `F`. A project file clears a setting by omitting its
+/// key, so [`Update::Clear`] is neither read nor written.
+pub(super) struct Set<F>(PhantomData<F>);
+
+impl<F: Form> Form for Set<F> {
+    type Value = Update<F::Value>;
+
+    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
+        F::read(node, variables).map(Update::Set)
+    }
+
+    fn write(update: &Self::Value) -> Item {
+        match update {
+            Update::Set(value) => F::write(value),
+            Update::Clear => Item::None,
+        }
     }
 
     fn schema(definitions: &mut Definitions) -> Json {

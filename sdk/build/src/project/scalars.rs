@@ -11,8 +11,8 @@ use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
     ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, IdempotencyScope,
     KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Overflow,
-    Pointer, ProjectName, Rate, RetentionLimit, SnsSubscriber, StartPosition, TokenName, TopicName,
-    Unrouted, WebhookScheme, World, format_duration, limits,
+    Pointer, ProjectName, Rate, RecordSize, RetentionLimit, SnsSubscriber, StartPosition,
+    TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
@@ -102,15 +102,14 @@ scalars! {
     Size => u64, INTEGER, "a size such as 64MiB", parse_bytes, |bytes| format_size(*bytes);
     ByteRate => NonZeroU64, INTEGER, "a positive size such as 10MiB",
         values::parse_byte_rate, |bytes| format_size(bytes.get());
-    TimeLimit => Option<u64>, TEXT, "a duration such as 7d, or unlimited",
-        |text| values::parse_time_limit(text).map(RetentionLimit::value),
-        |ms| ms.map_or_else(|| "unlimited".to_owned(), format_duration);
-    SizeLimit => Option<u64>, INTEGER, "a size such as 1GiB, or unlimited",
-        |text| values::parse_size_limit(text).map(RetentionLimit::value),
-        |bytes| bytes.map_or_else(|| "unlimited".to_owned(), format_size);
-    Window => Option<u64>, TEXT, "a duration such as 5m, or off",
-        |text| values::parse_window(text).map(DedupeWindow::value),
-        |ms| ms.map_or_else(|| "off".to_owned(), format_duration);
+    TimeLimit => RetentionLimit, TEXT, "a duration such as 7d, or unlimited", values::parse_time_limit,
+        |limit| limit.value().map_or_else(|| "unlimited".to_owned(), format_duration);
+    SizeLimit => RetentionLimit, INTEGER, "a size such as 1GiB, or unlimited", values::parse_size_limit,
+        |limit| limit.value().map_or_else(|| "unlimited".to_owned(), format_size);
+    Window => DedupeWindow, TEXT, "a duration such as 5m, or off", values::parse_window,
+        |window| window.value().map_or_else(|| "off".to_owned(), format_duration);
+    MaxRecordSize => RecordSize, INTEGER, "a size such as 64MiB", |text| parse_bytes(text).map(RecordSize::Of),
+        |size| format_size(size.value().unwrap_or(limits::VALUE_BYTES_DEFAULT as u64));
     Idle => u64, TEXT, "a duration such as 1m, or never", values::parse_idle,
         |ms| if *ms == 0 { "never".to_owned() } else { format_duration(*ms) };
     WebhookKey => Option<Pointer>, TEXT, "a JSON pointer such as /id, or off",

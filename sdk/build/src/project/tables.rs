@@ -1,21 +1,29 @@
-//! The tables of a project file and their keys. The comments are also the descriptions in its JSON Schema.
+//! The tables of a project file, `logmill.toml`, and their keys.
+//!
+//! A row that starts with `..` includes a group of keys from [`settings`](super::settings), where most settings
+//! of deployments and topics are declared together with their flags. The doc comments of tables and keys are for
+//! users: they are the descriptions in the file's JSON Schema and in its reference. The macro
+//! [`table!`](keys::table) explains the syntax of a row.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    Backoff, CronName, DedupeScope, DeploymentName, EventTime, ExchangeKind, FailureAction,
-    FilterPolicyScope, Grant, Idempotency, IdempotencyScope, KafkaSettings, MisplacedKeys,
-    OnExpired, OnFull, Order, OutputGrant, Overflow, Pointer, Rate, SnsSubscriber, StartPosition,
-    TokenName, TopicName, Unrouted, WebhookScheme, World,
+    CronName, DeploymentName, ExchangeKind, FailureAction, Grant, KafkaSettings, OutputGrant,
+    Pointer, SnsSubscriber, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 
-use super::form::{self, Form, Located, or, table};
+use super::form::{Definitions, Form, Located, or};
+use super::keys::{self, Keys, table};
 use super::scalars::{
-    Binary, ByteRate, Command, ConfigValue, Count, Idle, Millis, ModuleSecret, Partitions,
-    PointerText, ProjectText, Size, SizeLimit, SubscriptionArn, TimeLimit, TopicText, WebhookKey,
-    WebhookOrder, WebhookSecret, Window,
+    Binary, ByteRate, Command, ConfigValue, Millis, ModuleSecret, Partitions, PointerText,
+    ProjectText, Size, SubscriptionArn, TopicText, WebhookKey, WebhookSecret,
+};
+use super::settings::{
+    BindingConditions, ConsumerSettings, HttpSettings, ModuleLimitSettings, QueueDeliverySettings,
+    QueueMessageSettings, QueueSettings, StreamSettings, WebhookDeliverySettings,
+    WebhookLimitSettings,
 };
 use super::tree::{Invalid, Node};
 use super::variables::Variables;
@@ -87,34 +95,9 @@ table! {
         "name" name: TopicName;
         /// The number of partitions, 1 to 4096. It can only grow. Default: `1`.
         "partitions" partitions: u32 as Partitions = 1;
-        /// Removes records that are older than this duration, such as `"7d"`. Default: `"unlimited"`.
-        "retention_time" retention_time_ms: Option<u64> as TimeLimit = None;
-        /// The maximum size of each partition, such as `"10GiB"`. Default: `"unlimited"`.
-        "retention_bytes" retention_bytes: Option<u64> as SizeLimit = None;
-        /// Whether to keep only the newest record of each key. Default: `false`.
-        "compact" compact: bool = false;
-        /// Whether records only pass the topic's routers and bindings, and are not stored in it. Default: `false`.
-        "route_only" route_only: bool = false;
-        /// The action when a partition reaches `retention_bytes`: `"drop-oldest"`, or `"reject"` new records.
-        /// Default: `"drop-oldest"`.
-        "on_full" on_full: OnFull = OnFull::default();
-        /// Whether to remove the records that all deployments and consumer groups of the topic have processed.
-        /// Default: `false`.
-        "remove_processed" remove_processed: bool = false;
-        /// Whether Redis clients that may write and read the topic can delete and trim its entries. Default: `false`.
-        "allow_discards" allow_discards: bool = false;
-        /// Stores records with the same `idempotency-key` header only once within this duration, such as
-        /// `"5m"`. Default: `"off"`.
-        "dedupe_window" dedupe_window_ms: Option<u64> as Window = None;
-        /// Which records the dedupe window compares: all of the `"topic"`, or those with the same record `"key"`.
-        /// Only `"key"` lets a cluster spread the topic. Default: `"topic"`.
-        "dedupe_scope" dedupe_scope: IdempotencyScope = IdempotencyScope::Topic;
-        /// Does not deliver records that are older than this duration, such as `"10m"`. Default: `"unlimited"`.
-        "ttl" ttl_ms: Option<u64> as TimeLimit = None;
-        /// The action for an expired record: `"drop"` or `"dead-letter"`. Default: `"drop"`.
-        "on_expired" on_expired: OnExpired = OnExpired::default();
-        /// The largest value of a record that producers may send, up to `"16MiB"`. Default: `"1MiB"`.
-        "max_record_size" max_record_bytes: Option<u64> as Option<Size> = None;
+        /// The policy of the topic, with the keys of [`TopicPolicySettings`](super::settings::TopicPolicySettings). Its
+        /// `kafka_cleanup` has no key, and is always `None`.
+        ..policy: TopicPolicy;
         /// Topic settings by Kafka's names, such as `{ "compression.type" = "zstd" }`, except for retention,
         /// compaction and the record size. Those that the table omits are reset. Default: the topic keeps its settings.
         "kafka_settings" kafka_settings: Option<KafkaSettings> = None;
@@ -153,19 +136,8 @@ table! {
         "where" expression: Option<String> = None;
         /// Delivers only the records that the filter module of this name selects. Default: all records.
         "filter" filter: Option<DeploymentName> = None;
-        /// The start position, which applies only when the queue is created: `"earliest"`, `"latest"`, an offset,
-        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"earliest"`.
-        "from" from: Option<StartPosition> = None;
-        /// The duration of a lease, `"1s"` to `"12h"`. Default: `"30s"`.
-        "lease" lease_ms: Option<u64> as Option<Millis> = None;
-        /// How often a record may be leased, over all workers, such as `"14/s"` or `"100/m"`. Default: no limit.
-        "rate" rate: Option<Rate> = None;
-        /// The number of failed attempts before a record is dead-lettered, or `"unlimited"`. Default: `5`.
-        "max_attempts" max_attempts: Option<u32> as Option<Count> = None;
-        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:100ms..30s"`.
-        "backoff" backoff: Option<Backoff> = None;
-        /// With `"key"`, only one record of each key is leased at a time, in order. Default: `"none"`.
-        "order" order: Option<Order> = None;
+        /// Where the queue starts, and how it leases and retries records.
+        ..delivery: QueueDeliverySettings;
         /// With `"drop"`, failed records are dropped and counted, and the queue has no dead-letter topic.
         /// Default: `"dead-letter"`.
         "on_failure" on_failure: Option<FailureAction> = None;
@@ -181,41 +153,12 @@ table! {
         "route_key" route_key: Option<String> = None;
         /// The name of the queue in the history of the routed records. Default: `name`.
         "route_alias" route_alias: Option<String> = None;
-        /// Expires records this long after their append, for this queue only, such as `"30s"`. Default: never.
-        "ttl" ttl_ms: Option<u64> as Option<Millis> = None;
-        /// Delivers the records with a higher priority first, from 0 up to this one, which is at most 255. Default: `0`,
-        /// which ignores priorities.
-        "max_priority" max_priority: Option<u8> = None;
-        /// The number of records that may wait in each partition. Default: no limit.
-        "max_length" max_length: Option<u64> = None;
-        /// At `max_length`, `"drop-head"` fails the first record, and `"reject-publish"` rejects new ones.
-        /// `"reject-publish-dlx"` also routes the rejected messages of AMQP clients. Default: `"drop-head"`.
-        "overflow" overflow: Option<Overflow> = None;
-        /// Whether only one worker at a time gets records. Default: `false`.
-        "single_active_consumer" single_active_consumer: Option<bool> = None;
-        /// Whether a queue with a route drops expired records, and routes only those that fail. Default: `false`.
-        "drop_expired" drop_expired: bool = false;
-        /// Whether a lease lasts until it is settled, as in a Redis consumer group, unless its worker asks for a duration.
-        /// Default: `false`.
-        "unlimited_leases" unlimited_leases: bool = false;
-        /// Whether it skips the records that clients have discarded from its topics. Default: `false`.
-        "skip_discarded" skip_discarded: bool = false;
-        /// Deletes the queue after this time without workers, at least `"1s"`. Default: never.
-        "expires" expires_ms: Option<u64> as Option<Millis> = None;
+        /// The general settings of the queue, such as expiry, priorities and its maximum length.
+        ..settings: QueueSettings;
         /// `true` pauses the queue, and `false` resumes it. Default: it starts running, and a later pause is kept.
         "paused" paused: Option<bool> = None;
-        /// Delivers each record no earlier than this long after its append, such as `"5s"`. Default: `"0s"`.
-        "delay" delay_ms: u64 as Millis = 0;
-        /// The delay of an SQS, SNS or AMQP message whose sender chooses none, like the `DelaySeconds` of a
-        /// standard SQS queue. Default: `"0s"`.
-        "default_delay" default_delay_ms: u64 as Millis = 0;
-        /// An SQS access policy in JSON, which selects the SNS topics that may send to the queue. Default: all.
-        "policy" policy: Option<String> = None;
-        /// The size of the largest SQS or SNS message that the queue accepts, `"1KiB"` to `"1MiB"`. Default: `"1MiB"`.
-        "max_message_size" max_message_bytes: Option<u64> as Option<Size> = None;
-        /// Whether the deduplication IDs of a FIFO queue apply to the whole `"queue"`, or to each `"key"`, which is
-        /// the message group. Default: `"queue"`.
-        "dedupe_scope" dedupe_scope: DedupeScope = DedupeScope::Queue;
+        /// The queue's delays, and its limits on SQS and SNS messages.
+        ..messages: QueueMessageSettings;
         /// The tags and other attributes that only SQS or AMQP clients see, as `logmill export` writes them.
         /// Default: none.
         "annotations" annotations: BTreeMap<String, String> = BTreeMap::new();
@@ -234,25 +177,8 @@ table! {
         /// The destination topics, such as `["orders.eu"]`. They are created if they are missing, except for
         /// AMQP exchanges and SNS topics.
         "out" out: Vec<TopicName>;
-        /// The exact key that a record must have, such as `"eu"`; `*` and `#` are ordinary characters. Default: any key.
-        "key" key: Option<String> = None;
-        /// A pattern for the dot-separated words of the key, such as `"*.eu.#"`: `*` matches one word, and `#` any
-        /// number. Default: any key.
-        "pattern" pattern: Option<String> = None;
-        /// Headers that a record must have, such as `{ region = "eu" }`. To repeat a name, write a list of pairs:
-        /// `[["region", "eu"], ["region", "uk"]]`. Default: none.
-        "headers" headers: Vec<(String, String)> = Vec::new();
-        /// Whether one of the `headers` is enough. Default: `false`.
-        "any" any: bool = false;
-        /// A CEL expression that must be true, such as `"value.amount > 100"`. Default: none.
-        "where" expression: Option<String> = None;
-        /// A filter policy of Amazon SNS that must accept the record, such as `'{"region": ["eu"]}'`. Default: none.
-        "filter_policy" filter_policy: Option<String> = None;
-        /// What `filter_policy` applies to: `"MessageAttributes"` (the headers) or `"MessageBody"` (the value).
-        /// Default: `"MessageAttributes"`.
-        "filter_policy_scope" filter_policy_scope: FilterPolicyScope = FilterPolicyScope::MessageAttributes;
-        /// Headers that are set on each copy, such as `{ via = "europe" }`. Default: none.
-        "set_headers" set_headers: Vec<(String, String)> = Vec::new();
+        /// The conditions under which the binding copies a record, and the headers that it sets on the copy.
+        ..conditions: BindingConditions;
         /// The policy for a record that matches no binding of its topic: `"keep"` it, or `"refuse"` its batch.
         /// Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;
@@ -332,22 +258,10 @@ table! {
         /// Sends only the records for which this CEL expression is true, such as `"value.amount > 100"`.
         /// Default: all records.
         "where" expression: Option<String> = None;
-        /// The start position, which applies only when the webhook is created: `"earliest"`, `"latest"`, an offset,
-        /// a time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Default: `"latest"`.
-        "from" from: Option<StartPosition> = None;
-        /// The number of failed attempts before a record is dead-lettered. Default: `16`.
-        "max_attempts" max_attempts: Option<u32> = None;
-        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Default: `"exp:1s..1h"`.
-        "backoff" backoff: Option<Backoff> = None;
-        /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Default: `"key"`.
-        "order" order: Option<Order> as Option<WebhookOrder> = None;
-        /// How often a request may start, including retries, such as `"14/s"` or `"100/m"`. Default: no limit.
-        "rate" rate: Option<Rate> = None;
-        /// How many requests may await their response at once, 1 to 64. With a `timeout` above `"30s"`, at most 32 do.
-        /// Default: `64`.
-        "concurrency" concurrency: Option<u32> = None;
-        /// The time for a request and its response, at most `"5m"`. Default: `"30s"`.
-        "timeout" timeout_ms: Option<u64> as Option<Millis> = None;
+        /// Where the webhook starts, and how it retries records.
+        ..delivery: WebhookDeliverySettings;
+        /// The limits on the webhook's requests.
+        ..limits: WebhookLimitSettings;
         /// Whether the URL may resolve to a private, loopback or link-local address. Default: `false`.
         "allow_private" allow_private: bool = false;
         /// `true` pauses the webhook, and `false` resumes it. Default: it starts running, and a later pause is kept.
@@ -444,52 +358,10 @@ table! {
         /// The output topics as `[ALIAS=]TOPIC`, such as `["alerts", "paid=orders.paid"]`. They are created if they
         /// are missing, except for AMQP exchanges and SNS topics. Not for filters. Default: none.
         "out" out: Option<Vec<OutputGrant>> = None;
-        /// The start position, which applies only to the first deployment: `"earliest"`, `"latest"`, an offset, a
-        /// time such as `"@2026-07-01T12:00:00Z"`, or a duration before now such as `"-15m"`. Consumers only.
-        /// Default: `"latest"`.
-        "from" from: Option<StartPosition> = None;
-        /// The number of failed attempts before a record is dead-lettered. Consumers only. Default: `5`.
-        "max_attempts" max_attempts: Option<u32> = None;
-        /// The delay before a retry, such as `"fixed:1s"` or `"list:1s,10s,1m"`. Consumers only.
-        /// Default: `"exp:100ms..30s"`.
-        "backoff" backoff: Option<Backoff> = None;
-        /// Whether a record that awaits a retry blocks its `"partition"` or only its `"key"`. Consumers only.
-        /// Default: `"partition"`, and `"key"` for a stream module.
-        "order" order: Option<Order> = None;
-        /// The maximum number of parked records per partition with `order = "key"`. Consumers only.
-        /// Default: `"unlimited"`.
-        "max_parked" max_parked: Option<u32> as Option<Count> = None;
-        /// The dead-letter topic. It is created if it is missing. Consumers only. Default: `"NAME.dlq"`.
-        "dlq" dlq: Option<TopicName> = None;
-        /// Skips records whose idempotency key was already handled. The key is in `"header:NAME"`, `"key"` or
-        /// `"json:/pointer"`. Consumers only. Default: `"none"`.
-        "idempotency" idempotency: Option<Idempotency> = None;
-        /// How long idempotency keys are kept, at most `"365d"`. Consumers only. Default: `"24h"`.
-        "idempotency_window" idempotency_window_ms: Option<u64> as Option<Millis> = None;
-        /// Which records share their idempotency keys: all (`"topic"`), or those with the same record `"key"`. Only
-        /// `"key"` lets a cluster spread the module. Consumers only. Default: `"topic"`.
-        "idempotency_scope" idempotency_scope: Option<IdempotencyScope> = None;
-        /// How long superseded values of the module's state are kept for replays, such as `"1d"`. Consumers only.
-        /// Default: the broker's state history.
-        "state_history" state_history_ms: Option<u64> as Option<Millis> = None;
-        /// The number of lanes, which must divide the partition count of every source and cannot change. Stream
-        /// modules only. Default: the greatest common divisor of these counts at the first deployment.
-        "lanes" lanes: Option<u32> as Option<Partitions> = None;
-        /// The source of a record's event time: `"create-time"`, `"header:NAME"`, `"json:/pointer"`, or `"upstream"`
-        /// for the watermarks of the stream modules that write the sources. Stream modules only. Default: `"none"`.
-        "event_time" event_time: Option<EventTime> = None;
-        /// How far a partition's watermark stays behind its highest event time, such as `"4s"`. Requires an
-        /// `event_time` other than `"upstream"`. Default: `"0s"`.
-        "grace" grace_ms: Option<u64> as Option<Millis> = None;
-        /// The time without new records after which a partition no longer holds the watermark, such as `"1m"`.
-        /// Requires an `event_time` other than `"upstream"`. Default: `"never"`.
-        "idle" idle_ms: Option<u64> as Option<Idle> = None;
-        /// The topics whose latest value per key the module may look up, such as `["rates"]`. They are created if
-        /// they are missing, except for AMQP exchanges and SNS topics. Stream modules only. Default: none.
-        "tables" tables: Option<Vec<TopicName>> = None;
-        /// The policy for a record whose key belongs to another lane: `"halt"` the lane, `"dead-letter"` the record,
-        /// or `"allow"` it. Stream modules only. Default: `"halt"`.
-        "misplaced_keys" misplaced_keys: Option<MisplacedKeys> = None;
+        /// Where a consumer starts, how it retries and deduplicates records, and how long it keeps old state.
+        ..consumer: ConsumerSettings;
+        /// The settings that only a stream module has.
+        ..stream: StreamSettings;
         /// The hosts that the module may send HTTP requests to, such as `["api.example.com", "127.0.0.1:8080"]`.
         /// A host without a port grants only ports 80 and 443. Consumers only. Default: none.
         "allow_http" allow_http: Option<Vec<String>> = None;
@@ -499,28 +371,16 @@ table! {
         /// Secrets for the headers of HTTP requests, such as `{ token = "env:API_TOKEN" }`: `env:VARIABLE` or
         /// `file:PATH` on the broker's machine, with mode 600. Consumers only. Default: none.
         "secrets" secrets: Option<BTreeMap<String, String>> as Option<BTreeMap<String, ModuleSecret>> = None;
-        /// How often an HTTP request may start, over all hosts and including retries, such as `"100/m"`. Consumers only.
-        /// Default: no limit.
-        "http_rate" http_rate: Option<Rate> = None;
-        /// How many HTTP requests may await their response at once, 1 to 64. With an `http_timeout` above `"30s"`, at
-        /// most 32 do. Consumers only. Default: 64 for each host.
-        "http_concurrency" http_concurrency: Option<u32> = None;
-        /// The time for an HTTP request and its response, at most `"5m"`. Consumers only. Default: `"30s"`.
-        "http_timeout" http_timeout_ms: Option<u64> as Option<Millis> = None;
-        /// The number of failed attempts before an HTTP request is given up. Consumers only. Default: `16`.
-        "http_max_attempts" http_max_attempts: Option<u32> = None;
+        /// The limits on the HTTP requests of a consumer.
+        ..http: HttpSettings;
         /// The policy for a record without a route: `"keep"` it, or `"refuse"` its batch. Routers only.
         /// Default: `"keep"`.
         "unrouted" unrouted: Option<Unrouted> = None;
         /// The topic for records without a route and records that the router fails on, instead of `unrouted`.
         /// Routers only. Default: none.
         "alternate" alternate: Option<TopicName> = None;
-        /// The memory limit per instance. Default: `"64MiB"`.
-        "memory" memory_bytes: Option<u64> as Option<Size> = None;
-        /// The time limit per call. Default: `"1s"`.
-        "deadline" deadline_ms: Option<u64> as Option<Millis> = None;
-        /// The limit on module state per lane. A lane halts when it is reached. Consumers only. Default: `"8GiB"`.
-        "max_state" max_state_bytes: Option<u64> as Option<Size> = None;
+        /// The limits on the module's memory, time and state.
+        ..limits: ModuleLimitSettings;
         /// `true` pauses the deployment, and with `false`, `logmill apply` resumes it. Default: it starts running,
         /// and a later pause is kept.
         "paused" paused: Option<bool> = None;
@@ -541,7 +401,7 @@ table! {
 
 impl Topic {
     fn conflict(&self) -> Option<String> {
-        self.policy().check().err().map(|error| error.to_string())
+        self.policy.check().err().map(|error| error.to_string())
     }
 }
 
@@ -569,7 +429,7 @@ const TWO_POLICIES: &str = "`unrouted` cannot be combined with `alternate`; choo
 
 impl Binding {
     fn conflict(&self) -> Option<String> {
-        if self.any && self.headers.is_empty() {
+        if self.conditions.any && self.conditions.headers.is_empty() {
             return Some(
                 "`any` has no effect without `headers`; add them, or remove it".to_owned(),
             );

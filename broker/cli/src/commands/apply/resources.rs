@@ -169,7 +169,7 @@ impl Desired {
             add(Kind::Module, each.name.as_str(), each.location, converted)?;
         }
         for each in &declared.queues {
-            let request = DeployRequest::queue(each.name.clone(), each.lease_ms, each.patch());
+            let request = DeployRequest::queue(each.name.clone(), None, each.patch());
             let converted = deployment(request, each.paused, None);
             add(Kind::Queue, each.name.as_str(), each.location, Ok(converted))?;
         }
@@ -200,7 +200,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
     let request = TopicSpec {
         topic: topic.name.clone(),
         partitions: topic.partitions,
-        policy: topic.policy(),
+        policy: topic.policy,
         exchange: topic.exchange.clone().map(Into::into),
         kafka_settings: topic
             .kafka_settings
@@ -262,13 +262,13 @@ fn webhook(dir: &Path, webhook: &file::Webhook) -> Result<Converted> {
         filter: webhook.filter,
         expression: webhook.expression,
         allow_private: webhook.allow_private,
-        from: webhook.from,
-        max_attempts: webhook.max_attempts,
-        backoff: webhook.backoff,
-        order: webhook.order,
-        rate: webhook.rate,
-        concurrency: webhook.concurrency,
-        timeout_ms: webhook.timeout_ms,
+        from: webhook.delivery.from,
+        max_attempts: webhook.delivery.max_attempts,
+        backoff: webhook.delivery.backoff,
+        order: webhook.delivery.order,
+        rate: webhook.limits.rate.and_then(Option::from),
+        concurrency: webhook.limits.concurrency.and_then(Option::from),
+        timeout_ms: webhook.limits.timeout_ms,
         paused: webhook.paused == Some(true),
         shard_offset: None,
         owner: None,

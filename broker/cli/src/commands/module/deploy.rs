@@ -248,7 +248,7 @@ async fn request(
     // afterward.
     if module.deploy.from.is_some() {
         match admin.deployment(request.name.clone()).await {
-            Ok(_) => request.patch.from = flags.from,
+            Ok(_) => request.patch.from = flags.consumer.from,
             Err(Error::Rejected { code: ErrorCode::UnknownDeployment, .. }) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,104 +1,16 @@
-//! The flags of a topic's policy, and its text form.
+//! The change of a topic's policy that flags describe, and the text form of a policy.
 
-use logmill_build::values::{parse_record_size, parse_size_limit, parse_time_limit, parse_window};
-use logmill_model::{
-    DedupeWindow, IdempotencyScope, OnExpired, OnFull, PolicyChange, RecordSize, RetentionLimit,
-    TopicPolicy,
-};
+use logmill_build::project::settings::TopicPolicySettings;
+use logmill_model::{IdempotencyScope, PolicyChange, TopicPolicy};
 
 use crate::quantity::{format_bytes, format_duration};
 use crate::{Output, Result};
 
-/// Topic policy flags. `None` means that the flag was not given.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Flags {
-    /// Remove records older than this, e.g. 7d; or `unlimited`
-    #[arg(long, value_name = "D", value_parser = parse_time_limit, allow_hyphen_values = true)]
-    retention_time: Option<RetentionLimit>,
-    /// Maximum size of each partition, e.g. 1GiB; or `unlimited`
-    #[arg(long, value_name = "B", value_parser = parse_size_limit, allow_hyphen_values = true)]
-    retention_bytes: Option<RetentionLimit>,
-    /// Keep only the newest record of each key; `--compact=false` turns it off
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
-    compact: Option<bool>,
-    /// Pass records to the topic's routers and bindings without storing them; `--route-only=false`
-    /// turns it off
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
-    route_only: Option<bool>,
-    /// When a partition reaches retention-bytes: drop-oldest, or reject new records
-    #[arg(long, value_name = "drop-oldest|reject")]
-    on_full: Option<OnFull>,
-    /// Remove records once all deployments and groups of the topic have processed them;
-    /// `--remove-processed=false` turns it off
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
-    remove_processed: Option<bool>,
-    /// Let Redis clients that may write and read the topic delete and trim its entries; `--allow-discards=false`
-    /// turns it off
-    #[arg(
-        long,
-        value_name = "true|false",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "true"
-    )]
-    allow_discards: Option<bool>,
-    /// Store records with the same idempotency-key header only once within this time, e.g. 5m; or
-    /// `off`
-    #[arg(long, value_name = "D", value_parser = parse_window, allow_hyphen_values = true)]
-    dedupe_window: Option<DedupeWindow>,
-    /// Which records the dedupe window compares: all, or those with the same record key, which lets a
-    /// cluster spread the topic
-    #[arg(long, value_name = "topic|key")]
-    dedupe_scope: Option<IdempotencyScope>,
-    /// Do not deliver records older than this to modules, e.g. 10m; or `unlimited`
-    #[arg(long, value_name = "D", value_parser = parse_time_limit, allow_hyphen_values = true)]
-    ttl: Option<RetentionLimit>,
-    /// Action for records older than the TTL: drop or dead-letter
-    #[arg(long, value_name = "drop|dead-letter")]
-    on_expired: Option<OnExpired>,
-    /// Largest value of a record that producers may send, up to 16MiB; or `default`, which is 1MiB
-    #[arg(long, value_name = "B", value_parser = parse_record_size, allow_hyphen_values = true)]
-    max_record_size: Option<RecordSize>,
-}
-
-impl Flags {
-    /// The change that the flags describe.
-    pub(super) fn change(self) -> PolicyChange {
-        let Self { retention_time, retention_bytes, compact, on_full, dedupe_window, .. } = self;
-        PolicyChange {
-            retention_time_ms: retention_time,
-            retention_bytes,
-            compact,
-            route_only: self.route_only,
-            on_full,
-            remove_processed: self.remove_processed,
-            allow_discards: self.allow_discards,
-            dedupe_window_ms: dedupe_window,
-            dedupe_scope: self.dedupe_scope,
-            ttl_ms: self.ttl,
-            on_expired: self.on_expired,
-            max_record_bytes: self.max_record_size,
-            kafka_cleanup: None,
-        }
-    }
+/// Returns the change of a topic's policy that the flags describe.
+pub(super) fn policy_change(flags: &TopicPolicySettings) -> PolicyChange {
+    let mut change = PolicyChange::default();
+    flags.copy_to(&mut change);
+    change
 }
 
 /// Prints a policy, one setting per line.
@@ -140,11 +52,13 @@ pub(super) fn show_policy(output: &mut Output, policy: &TopicPolicy) -> Result<(
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::{DedupeWindow, OnExpired, OnFull, RecordSize, RetentionLimit};
+
     use super::*;
     use crate::test_args::parse;
 
     fn change(line: &str) -> Result<PolicyChange, String> {
-        Ok(parse::<Flags>(line)?.change())
+        Ok(policy_change(&parse::<TopicPolicySettings>(line)?))
     }
 
     #[test]

@@ -134,11 +134,19 @@ macro_rules! settings {
                 all.flatten().filter(|name| *name != "from").map(str::to_owned).collect()
             }
 
+            /// Returns the settings of the table whose values in `places` differ from those in `defaults`.
+            fn differences(places: &mut Places<'_>, defaults: &mut Places<'_>) -> Self {
+                Self {
+                    $($name: difference(places.$name(), defaults.$name()),)*
+                    ..Self::default()
+                }
+            }
+
             fn write(&self, places: &mut Places<'_>) -> Result<(), InapplicableSetting> {
                 let world = places.spec.world();
                 $(if let Some(value) = &self.$name {
                     let place = places.$name().ok_or(InapplicableSetting::Flag($flag, world))?;
-                    assign(place, value);
+                    *place = Clone::clone(value).into_stored();
                 })*
                 Ok(())
             }
@@ -146,8 +154,58 @@ macro_rules! settings {
     };
 }
 
-fn assign<T: Clone, P: From<T>>(place: &mut P, value: &T) {
-    *place = P::from(value.clone());
+/// Returns the value that a patch needs to change a setting from `default` to `stored`. Returns `None` if they are
+/// equal, or if the deployment does not have the setting.
+fn difference<T, S>(stored: Option<&mut S>, default: Option<&mut S>) -> Option<T>
+where
+    T: StoredAs<S>,
+    S: Clone + PartialEq,
+{
+    if stored == default {
+        return None;
+    }
+    T::from_stored(stored?.clone())
+}
+
+/// Converts between the value of a setting in a patch and the type `S` that stores it in a deployment.
+trait StoredAs<S>: Sized {
+    fn into_stored(self) -> S;
+
+    /// Returns the value that sets `stored`, or `None` if a patch cannot express it.
+    fn from_stored(stored: S) -> Option<Self>;
+}
+
+/// A setting that always has a value.
+impl<T> StoredAs<T> for T {
+    fn into_stored(self) -> T {
+        self
+    }
+
+    fn from_stored(stored: T) -> Option<Self> {
+        Some(stored)
+    }
+}
+
+/// An optional setting that a patch can set, but not remove.
+impl<T> StoredAs<Option<T>> for T {
+    fn into_stored(self) -> Option<T> {
+        Some(self)
+    }
+
+    fn from_stored(stored: Option<T>) -> Option<Self> {
+        stored
+    }
+}
+
+/// An optional setting that a patch can set and remove.
+impl<T> StoredAs<Option<T>> for Update<T> {
+    fn into_stored(self) -> Option<T> {
+        self.into()
+    }
+
+    fn from_stored(stored: Option<T>) -> Option<Self> {
+        Some(stored.into())
+    }
 }
 
 settings! {
@@ -275,6 +333,23 @@ settings! {
 }
 
 impl DeploymentPatch {
+    /// Returns the patch that turns the [defaults](DeploymentSpec::defaults) of the deployment `name` into `spec` and
+    /// `limits`. Settings that have their default value are `None`.
+    pub fn from_spec(
+        name: &DeploymentName,
+        spec: &DeploymentSpec,
+        mut limits: ModuleLimits,
+    ) -> Self {
+        let mut places = Places { spec: &mut spec.clone(), limits: &mut limits };
+        let mut defaults =
+            Places { spec: &mut spec.defaults(name), limits: &mut ModuleLimits::default() };
+
+        let mut patch = Self::differences(&mut places, &mut defaults);
+        patch.on_failure = spec.drops_failed().then_some(FailureAction::Drop);
+        patch.route = spec.dead_letter_route().map(|route| Update::Set(Box::new(route.clone())));
+        patch.annotated(spec.annotations.clone())
+    }
+
     /// Writes the settings that it has to those of deployment `name`.
     ///
     /// # Errors
@@ -440,6 +515,23 @@ mod tests {
         assert_eq!(spec.consumer().unwrap().state_history_ms, Some(7));
         DeploymentPatch::reset(&patch.names(), &name, &mut spec, &mut limits);
         assert_eq!(spec, DeploymentSpec::new_stream(&name, 4));
+    }
+
+    #[test]
+    fn the_patch_of_a_spec_has_the_settings_that_differ_from_the_defaults() {
+        let name = "d".parse().unwrap();
+        let patch = DeploymentPatch {
+            on_failure: Some(FailureAction::Drop),
+            max_priority: Some(9),
+            ttl_ms: Some(Update::Set(5)),
+            max_message_bytes: Some(2048),
+            ..DeploymentPatch::default()
+        };
+        let with_a_default = DeploymentPatch { lease_ms: Some(30_000), ..patch.clone() };
+        let mut spec = DeploymentSpec::new(&name, World::Queue);
+        let mut limits = ModuleLimits::default();
+        with_a_default.apply(&name, &mut spec, &mut limits).unwrap();
+        assert_eq!(DeploymentPatch::from_spec(&name, &spec, limits), patch);
     }
 
     #[test]

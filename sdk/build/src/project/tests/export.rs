@@ -67,7 +67,7 @@ fn any_text_and_bytes_are_read_back() {
         cron.headers = vec![(text.into(), text.into()), (text.into(), vec![0xff])];
         all.modules[0].declaration.deploy.config = Some([(text.into(), text.into())].into());
         all.tokens[0].declaration.max_deployments = Some(u64::MAX);
-        all.topics[1].declaration.retention_bytes = Some(u64::MAX - 1);
+        all.topics[1].declaration.policy.retention_bytes = Some(u64::MAX - 1);
         assert_eq!(declared(&all.to_toml()), all, "{text:?}");
     }
 }
@@ -82,7 +82,7 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
     }
     assert_eq!(deployments(&declared(&exported.to_toml())), deployments(&all));
     for topic in &all.topics {
-        let exported = Topic::new(topic.name.clone(), topic.partitions, &topic.policy());
+        let exported = Topic::new(topic.name.clone(), topic.partitions, &topic.policy);
         assert_eq!(
             exported,
             Topic {
@@ -142,7 +142,7 @@ max_attempts = 5
 #[test]
 fn a_route_only_topic_is_exported() {
     let mut all = declared("[[topic]]\nname = 't'\nroute_only = true");
-    let policy = all.topics[0].policy();
+    let policy = all.topics[0].policy;
     assert!(policy.route_only);
     all.topics[0].declaration = Topic::new("t".parse().unwrap(), 1, &policy);
     assert!(all.to_toml().contains("route_only = true"));

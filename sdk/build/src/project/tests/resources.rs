@@ -20,7 +20,7 @@ fn a_topic_has_a_whole_policy() {
         ..TopicPolicy::default()
     };
     assert_eq!(
-        (topic.partitions, topic.policy(), topic.shard_offset, topic.spread),
+        (topic.partitions, topic.policy, topic.shard_offset, topic.spread),
         (4, policy, Some(2), Some(false))
     );
     let secret = (WebhookScheme::Stripe, SecretSource::Variable("STRIPE".into()));
@@ -29,7 +29,7 @@ fn a_topic_has_a_whole_policy() {
 
     let minimal = declared("[[topic]]\nname = 't'");
     let topic = &minimal.topics[0];
-    assert_eq!((topic.partitions, topic.policy()), (1, TopicPolicy::default()));
+    assert_eq!((topic.partitions, topic.policy), (1, TopicPolicy::default()));
     let explicit = "[[topic]]\nname = 't'\nttl = 'unlimited'\nretention_bytes = 'unlimited'\n\
                     dedupe_window = 'off'\nwebhook_secret = 'off'";
     assert_eq!(declared(explicit), minimal);
@@ -39,7 +39,7 @@ fn a_topic_has_a_whole_policy() {
 fn resources_become_the_types_of_the_model() {
     let all = declared(EVERYTHING);
     assert_eq!(all.queues[0].patch().lease_ms, Some(60_000));
-    assert_eq!(all.bindings[0].headers.len(), 2);
+    assert_eq!(all.bindings[0].conditions.headers.len(), 2);
     assert_eq!(
         all.bindings[1].patch().unrouted,
         Some(Unrouted::Alternate("rest".parse().unwrap()))

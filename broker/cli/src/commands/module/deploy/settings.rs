@@ -1,17 +1,17 @@
 //! The flags of `module deploy`, merged with the project file.
 
 use logmill_build::project::Module;
-use logmill_build::values::{
-    parse_concurrency, parse_count, parse_idle, parse_rate_limit, parse_unrouted,
+use logmill_build::project::settings::{
+    ConsumerSettings, HttpSettings, ModuleLimitSettings, StreamSettings,
 };
+use logmill_build::values::parse_unrouted;
 use logmill_model::{
-    Backoff, DeploymentName, DeploymentPatch, EventTime, Idempotency, IdempotencyScope,
-    InapplicableSetting, MisplacedKeys, ModuleDigest, ModuleLimits, Order, OutputGrant, Rate,
-    StartPosition, TopicName, Unrouted, Update, World,
+    DeploymentName, DeploymentPatch, InapplicableSetting, ModuleDigest, ModuleLimits, OutputGrant,
+    TopicName, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
-use crate::quantity::{parse_assignment, parse_bytes, parse_ms};
+use crate::quantity::{parse_assignment, parse_ms};
 use crate::{Result, usage};
 
 /// The flags that set a deployment's settings.
@@ -33,66 +33,10 @@ pub(crate) struct Flags {
     /// Remove a module configuration value, keeping the others
     #[arg(long, value_name = "K", allow_hyphen_values = true)]
     remove_config: Vec<String>,
-    /// Start position of a new deployment: earliest, latest, an offset, @TIME or -DURATION, e.g.
-    /// @2026-07-01T12:00:00Z or -15m [default: latest]. Consumers only
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
-    pub(super) from: Option<StartPosition>,
-    /// Failed attempts before a record is dead-lettered. Consumers only
-    #[arg(long, value_name = "N")]
-    max_attempts: Option<u32>,
-    /// Delay before a retry: fixed:D, exp:D..D or list:D,D,… Consumers only
-    #[arg(long, value_name = "BACKOFF")]
-    backoff: Option<Backoff>,
-    /// Ordering scope: a record awaiting retry blocks its partition, or only its key [default:
-    /// partition; key for a stream module]. Consumers only
-    #[arg(long, value_name = "partition|key")]
-    order: Option<Order>,
-    /// Maximum parked records per partition with --order key, or unlimited [default: unlimited].
-    /// Consumers only
-    #[arg(long, value_name = "N", value_parser = parse_count)]
-    max_parked: Option<u32>,
-    /// Dead-letter topic [default: NAME.dlq]; created if missing, with one partition. Consumers
-    /// only
-    #[arg(long, value_name = "TOPIC")]
-    dlq: Option<TopicName>,
-    /// Skip records whose idempotency key was already handled; the key is in header:NAME, key or
-    /// json:/pointer. Consumers only
-    #[arg(long, value_name = "WHERE")]
-    idempotency: Option<Idempotency>,
-    /// How long idempotency keys are kept, e.g. 24h; at most 365d. Consumers only
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    idempotency_window: Option<u64>,
-    /// Which records share their idempotency keys: all, or those with the same record key, which
-    /// lets a cluster spread the module. Consumers only [default: topic]
-    #[arg(long, value_name = "topic|key")]
-    idempotency_scope: Option<IdempotencyScope>,
-    /// How long superseded values of module state are kept for replays, e.g. 1d [default: the
-    /// broker's]. Consumers only
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    state_history: Option<u64>,
-    /// Number of lanes; it must divide the partition count of every source, and cannot change
-    /// [default: the greatest common divisor of these counts]. Stream modules only
-    #[arg(long, value_name = "N")]
-    lanes: Option<u32>,
-    /// Source of a record's event time: create-time, header:NAME, json:/pointer, upstream or none
-    /// [default: none]. Stream modules only
-    #[arg(long, value_name = "WHERE")]
-    event_time: Option<EventTime>,
-    /// How far a partition's watermark stays behind its highest event time, e.g. 4s [default: 0s].
-    /// Requires an --event-time other than upstream
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    grace: Option<u64>,
-    /// Time without new records after which a partition no longer holds the watermark, e.g. 1m
-    /// [default: never]. Requires an --event-time other than upstream
-    #[arg(long, value_name = "D|never", value_parser = parse_idle)]
-    idle: Option<u64>,
-    /// Topic whose latest value per key the module may look up; may be repeated; created if missing.
-    /// Stream modules only
-    #[arg(long, value_name = "TOPIC")]
-    table: Vec<TopicName>,
-    /// Policy for a record whose key belongs to another lane [default: halt]. Stream modules only
-    #[arg(long, value_name = "halt|dead-letter|allow")]
-    misplaced_keys: Option<MisplacedKeys>,
+    #[command(flatten)]
+    pub(super) consumer: ConsumerSettings,
+    #[command(flatten)]
+    stream: StreamSettings,
     /// Host that the module may send HTTP requests to, by default on ports 80 and 443 only; may be repeated. Consumers only
     #[arg(long, value_name = "HOST[:PORT]")]
     allow_http: Vec<String>,
@@ -103,29 +47,10 @@ pub(crate) struct Flags {
     /// read when the version starts. Consumers only
     #[arg(long, value_name = "K=env:V|file:P", value_parser = parse_assignment)]
     secret: Vec<(String, String)>,
-    /// How often an HTTP request may start, over all hosts and including retries, e.g. 100/m [default: unlimited].
-    /// Consumers only
-    #[arg(long, value_name = "RATE|unlimited", value_parser = parse_rate_limit)]
-    http_rate: Option<Update<Rate>>,
-    /// How many HTTP requests may await their response at once, 1 to 64; unlimited leaves the broker's limit of 64 for
-    /// each host [default: unlimited]. With an --http-timeout above 30s, at most 32 do. Consumers only
-    #[arg(long, value_name = "N|unlimited", value_parser = parse_concurrency)]
-    http_concurrency: Option<Update<u32>>,
-    /// Time for an HTTP request and its response, at most 5m [default: 30s]. Consumers only
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    http_timeout: Option<u64>,
-    /// Failed attempts before an HTTP request is given up [default: 16]. Consumers only
-    #[arg(long, value_name = "N")]
-    http_max_attempts: Option<u32>,
-    /// Memory limit per instance, e.g. 64MiB; it grows with inputs from 512 KiB
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    memory: Option<u64>,
-    /// Time limit per call, e.g. 1s; it grows with inputs from 512 KiB
-    #[arg(long, value_name = "D", value_parser = parse_ms)]
-    deadline: Option<u64>,
-    /// Module state limit per lane, e.g. 64MiB; a lane halts when it is reached. Consumers only
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    max_state: Option<u64>,
+    #[command(flatten)]
+    http: HttpSettings,
+    #[command(flatten)]
+    limits: ModuleLimitSettings,
     /// Deploy in the paused state
     #[arg(long)]
     paused: bool,
@@ -188,39 +113,20 @@ impl Flags {
     fn patch(&self) -> Result<DeploymentPatch> {
         let flags = self.clone();
         let topic = |name: &String| name.parse().map_err(|why| usage(format!("--on: {why}")));
-        Ok(DeploymentPatch {
+        let mut patch = DeploymentPatch {
             on: given(flags.on.iter().map(topic).collect::<Result<_>>()?),
             out: given(flags.out),
-            config: None,
-            from: flags.from,
-            max_attempts: flags.max_attempts,
-            backoff: flags.backoff,
-            order: flags.order,
-            max_parked: flags.max_parked,
-            dlq: flags.dlq,
-            idempotency: flags.idempotency,
-            idempotency_window_ms: flags.idempotency_window,
-            idempotency_scope: flags.idempotency_scope,
-            state_history_ms: flags.state_history,
-            lanes: flags.lanes,
-            event_time: flags.event_time,
-            grace_ms: flags.grace,
-            idle_ms: flags.idle,
-            tables: given(flags.table),
-            misplaced_keys: flags.misplaced_keys,
             unrouted: flags.unrouted.or_else(|| flags.alternate.map(Unrouted::Alternate)),
             allow_http: given(flags.allow_http),
             allow_private: flags.allow_private.then_some(true),
             secrets: given(flags.secret),
-            http_rate: flags.http_rate,
-            http_concurrency: flags.http_concurrency,
-            http_timeout_ms: flags.http_timeout,
-            http_max_attempts: flags.http_max_attempts,
-            memory_bytes: flags.memory,
-            deadline_ms: flags.deadline,
-            max_state_bytes: flags.max_state,
             ..DeploymentPatch::default()
-        })
+        };
+        self.consumer.copy_to(&mut patch);
+        self.stream.copy_to(&mut patch);
+        self.http.copy_to(&mut patch);
+        self.limits.copy_to(&mut patch);
+        Ok(patch)
     }
 }
 
@@ -230,6 +136,8 @@ fn given<T>(values: Vec<T>) -> Option<Vec<T>> {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::{Backoff, Idempotency, Order, StartPosition};
+
     use super::*;
     use crate::Failure;
     use crate::test_args::parse;
