@@ -11,22 +11,24 @@ mod keys;
 mod scalars;
 pub mod settings;
 
+mod syntax;
 mod tables;
-mod tree;
 mod variables;
 
 use std::path::{Path, PathBuf};
 
 use crate::{DeploymentPatch, EntryPoint, Error, World};
+use file::ProjectFile;
+use syntax::{FileText, Invalid};
 
 pub use convert::ExportedDeployment;
 pub use file::json_schema;
 pub use form::Located;
+pub use syntax::Location;
 pub use tables::{
     Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, Expect, Input,
     ModuleDeclaration, Queue, Subscription, Test, Token, Topic, Webhook,
 };
-pub use tree::Location;
 pub use variables::Variables;
 
 /// The name of the project file.
@@ -106,10 +108,11 @@ impl Project {
     /// # Errors
     /// Those of `load`, and [`Error::UnknownEnvironment`].
     pub fn load_environment(dir: &Path, environment: &str) -> Result<Self, Error> {
-        let mut root = file::select(&read(dir)?, dir, environment)?;
-        root.take(&["project"]);
-        let has_other_resources = !root.take(&file::KINDS[1..]).is_empty();
-        let modules = file::declare(&root, &variable).map_err(|invalid| invalid.in_project(dir))?;
+        let text = read(dir)?;
+        let mut file = ProjectFile::select(&text, dir, environment)?;
+        file.remove(&["project"]);
+        let has_other_resources = file.remove(&file::KINDS[1..]);
+        let modules = file.declare(&variable)?;
         Ok(Self { has_other_resources, ..Self::new(dir, &modules) })
     }
 
@@ -157,8 +160,7 @@ impl Declarations {
         environment: &str,
         variables: Variables<'_>,
     ) -> Result<Self, Error> {
-        let root = file::select(text, dir, environment)?;
-        file::declare(&root, variables).map_err(|invalid| invalid.in_project(dir))
+        ProjectFile::select(text, dir, environment)?.declare(variables)
     }
 }
 
@@ -171,10 +173,9 @@ fn read(dir: &Path) -> Result<String, Error> {
     let bytes = std::fs::read(&path).map_err(failed)?;
     let first = logmill_model::strip_bom(&bytes).ok().and_then(|text| text.utf8_chunks().next());
     if let Some(chunk) = first.filter(|chunk| !chunk.invalid().is_empty()) {
-        let lines = chunk.valid().split('\n');
-        let column = lines.clone().next_back().unwrap_or_default().chars().count() + 1;
-        let location = Location { line: lines.count(), column };
-        return Err(location.invalid("invalid UTF-8; save the file as UTF-8").in_project(dir));
+        let message = "invalid UTF-8; save the file as UTF-8".to_owned();
+        let invalid = Invalid { offset: chunk.valid().len(), message };
+        return Err(FileText::new(chunk.valid()).report(invalid, dir));
     }
     logmill_model::decode_text(bytes).map_err(failed)
 }

@@ -9,22 +9,34 @@ use logmill_model::{Update, is_default};
 use serde_json::{Value as Json, json};
 use toml_edit::{Item, Value};
 
-use super::tree::{Content, Invalid, Location, Node};
+use super::syntax::{FileText, Invalid, Location, Node, as_list, as_table, has_variables};
 use super::variables::Variables;
 
 /// The `$defs` of a JSON Schema.
 pub(super) type Definitions = serde_json::Map<String, Json>;
+
+/// The inputs that reading a value from a project file needs, other than the value itself.
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
+    /// The text of the file that the value was parsed from.
+    pub(super) file: &'a FileText<'a>,
+    /// Looks up the value for a `${VARIABLE}` in a string.
+    pub(super) variables: Variables<'a>,
+}
 
 /// A way to write a value. Most types are their own form; a `u64` has one for each unit.
 pub(super) trait Form {
     type Value: PartialEq;
 
     /// Reads a value that has passed [`check`](Self::check).
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid>;
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid>;
 
     /// Finds unknown keys, and the invalid values that do not depend on variables.
-    fn check(node: &Node) -> Result<(), Invalid> {
-        if node.has_variables() { Ok(()) } else { Self::read(node, &|_| None).map(drop) }
+    fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        if !has_variables(node) {
+            Self::read(node, Context { file, variables: &|_| None })?;
+        }
+        Ok(())
     }
 
     fn write(value: &Self::Value) -> Item;
@@ -68,13 +80,14 @@ impl<T> From<T> for Located<T> {
 impl<F: Form> Form for Located<F> {
     type Value = Located<F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        let location = node.get("name").unwrap_or(node).location;
-        Ok(Located { location, declaration: F::read(node, variables)? })
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        let name = node.get_ref().get("name").unwrap_or(node);
+        let location = context.file.locate(name.span().start);
+        Ok(Located { location, declaration: F::read(node, context)? })
     }
 
-    fn check(node: &Node) -> Result<(), Invalid> {
-        F::check(node)
+    fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        F::check(node, file)
     }
 
     fn write(located: &Self::Value) -> Item {
@@ -89,12 +102,12 @@ impl<F: Form> Form for Located<F> {
 impl<F: Form> Form for Option<F> {
     type Value = Option<F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        F::read(node, variables).map(Some)
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        F::read(node, context).map(Some)
     }
 
-    fn check(node: &Node) -> Result<(), Invalid> {
-        F::check(node)
+    fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        F::check(node, file)
     }
 
     fn write(value: &Self::Value) -> Item {
@@ -113,8 +126,8 @@ pub(super) struct OmitDefault<F>(PhantomData<F>);
 impl<F: Form<Value: Default>> Form for OmitDefault<F> {
     type Value = Option<F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        let value = F::read(node, variables)?;
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        let value = F::read(node, context)?;
         Ok(if is_default(&value) { None } else { Some(value) })
     }
 
@@ -137,8 +150,8 @@ pub(super) struct Set<F>(PhantomData<F>);
 impl<F: Form> Form for Set<F> {
     type Value = Update<F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        F::read(node, variables).map(Update::Set)
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        F::read(node, context).map(Update::Set)
     }
 
     fn write(update: &Self::Value) -> Item {
@@ -156,12 +169,12 @@ impl<F: Form> Form for Set<F> {
 impl<F: Form> Form for Vec<F> {
     type Value = Vec<F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        node.elements()?.iter().map(|element| F::read(element, variables)).collect()
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        as_list(node)?.iter().map(|element| F::read(element, context)).collect()
     }
 
-    fn check(node: &Node) -> Result<(), Invalid> {
-        node.elements()?.iter().try_for_each(F::check)
+    fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        as_list(node)?.iter().try_for_each(|element| F::check(element, file))
     }
 
     fn write(values: &Self::Value) -> Item {
@@ -182,8 +195,8 @@ impl<F: Form> Form for Vec<F> {
 impl<F: Form> Form for BTreeMap<String, F> {
     type Value = BTreeMap<String, F::Value>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        read_entries::<F>(node, variables).map(BTreeMap::from_iter)
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        read_entries::<F>(node, context).map(BTreeMap::from_iter)
     }
 
     fn write(values: &Self::Value) -> Item {
@@ -199,15 +212,15 @@ impl<F: Form> Form for BTreeMap<String, F> {
 impl<F: Form> Form for Vec<(String, F)> {
     type Value = Vec<(String, F::Value)>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-        let Content::List(pairs) = &node.content else {
-            return read_entries::<F>(node, variables);
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+        let Ok(pairs) = as_list(node) else {
+            return read_entries::<F>(node, context);
         };
-        let read_pair = |pair: &Node| -> Result<(String, F::Value), Invalid> {
-            let Ok([name, value]) = pair.elements() else {
-                return Err(pair.location.invalid("expected [NAME, VALUE]"));
+        let read_pair = |pair: &Node<'_>| -> Result<(String, F::Value), Invalid> {
+            let Ok([name, value]) = as_list(pair) else {
+                return Err(Invalid::at(pair, "expected [NAME, VALUE]"));
             };
-            Ok((String::read(name, variables)?, F::read(value, variables)?))
+            Ok((String::read(name, context)?, F::read(value, context)?))
         };
         pairs.iter().map(read_pair).collect()
     }
@@ -233,11 +246,14 @@ impl<F: Form> Form for Vec<(String, F)> {
 }
 
 fn read_entries<F: Form>(
-    table: &Node,
-    variables: Variables<'_>,
+    table: &Node<'_>,
+    context: Context<'_>,
 ) -> Result<Vec<(String, F::Value)>, Invalid> {
-    let entries = table.entries()?.iter();
-    entries.map(|entry| Ok((entry.key.clone(), F::read(&entry.node, variables)?))).collect()
+    let mut entries = Vec::new();
+    for (key, node) in as_table(table)? {
+        entries.push((key.get_ref().to_string(), F::read(node, context)?));
+    }
+    Ok(entries)
 }
 
 pub(super) fn inline_table<K: Display>(entries: impl IntoIterator<Item = (K, Item)>) -> Item {

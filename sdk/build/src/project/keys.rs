@@ -10,9 +10,8 @@ use std::marker::PhantomData;
 use serde_json::{Value as Json, json};
 use toml_edit::Table;
 
-use super::form::{Definitions, Form};
-use super::tree::{Content, Entry, Invalid, Node};
-use super::variables::Variables;
+use super::form::{Context, Definitions, Form};
+use super::syntax::{FileText, Invalid, Node, as_list, as_table, as_table_mut};
 
 /// A struct whose fields are keys of a TOML table. The table may have other keys too.
 pub(super) trait Keys: Sized {
@@ -20,10 +19,10 @@ pub(super) trait Keys: Sized {
     fn key_names() -> Vec<&'static str>;
 
     /// Applies [`Form::check`] to the value of each key that `table` has.
-    fn check_values(table: &Node) -> Result<(), Invalid>;
+    fn check_values(table: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid>;
 
     /// Reads the struct from `table`. A missing key gets its default, or is an error if it has none.
-    fn read_keys(table: &Node, variables: Variables<'_>) -> Result<Self, Invalid>;
+    fn read_keys(table: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid>;
 
     /// Adds the fields that differ from their defaults to `table`.
     fn write_keys(&self, table: &mut Table);
@@ -46,24 +45,24 @@ impl<F: Form> Key<F> {
         vec![self.name]
     }
 
-    pub(super) fn check(self, table: &Node) -> Result<(), Invalid> {
-        match table.get(self.name) {
-            Some(node) => F::check(node),
+    pub(super) fn check(self, table: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        match table.get_ref().get(self.name) {
+            Some(node) => F::check(node, file),
             None => Ok(()),
         }
     }
 
-    pub(super) fn read(self, table: &Node, variables: Variables<'_>) -> Result<F::Value, Invalid> {
+    pub(super) fn read(self, table: &Node<'_>, context: Context<'_>) -> Result<F::Value, Invalid> {
         let Self { name, default, .. } = self;
-        let Some(node) = table.get(name) else {
-            return default.ok_or_else(|| table.location.invalid(format!("missing key `{name}`")));
+        let Some(node) = table.get_ref().get(name) else {
+            return default.ok_or_else(|| Invalid::at(table, format!("missing key `{name}`")));
         };
 
         let is_required = default.is_none();
-        if is_required && matches!(&node.content, Content::List(list) if list.is_empty()) {
-            return Err(node.location.invalid(format!("`{name}` must not be empty")));
+        if is_required && as_list(node).is_ok_and(|list| list.is_empty()) {
+            return Err(Invalid::at(node, format!("`{name}` must not be empty")));
         }
-        F::read(node, variables)
+        F::read(node, context)
     }
 
     pub(super) fn write(self, value: &F::Value, table: &mut Table) {
@@ -99,12 +98,12 @@ impl<G: Keys> Group<G> {
         G::key_names()
     }
 
-    pub(super) fn check(self, table: &Node) -> Result<(), Invalid> {
-        G::check_values(table)
+    pub(super) fn check(self, table: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        G::check_values(table, file)
     }
 
-    pub(super) fn read(self, table: &Node, variables: Variables<'_>) -> Result<G, Invalid> {
-        G::read_keys(table, variables)
+    pub(super) fn read(self, table: &Node<'_>, context: Context<'_>) -> Result<G, Invalid> {
+        G::read_keys(table, context)
     }
 
     pub(super) fn write(self, group: &G, table: &mut Table) {
@@ -148,14 +147,14 @@ macro_rules! table {
         impl Form for $name {
             type Value = Self;
 
-            fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
-                $(keys::check_conflict::<Self>(node, variables, $conflict)?;)?
-                Self::read_keys(node, variables)
+            fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid> {
+                $(keys::check_conflict::<Self>(node, context, $conflict)?;)?
+                Self::read_keys(node, context)
             }
 
-            fn check(node: &Node) -> Result<(), Invalid> {
-                node.check_keys(&Self::key_names())?;
-                Self::check_values(node)
+            fn check(node: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+                check_keys(node, &Self::key_names())?;
+                Self::check_values(node, file)
             }
 
             fn write(value: &Self) -> toml_edit::Item {
@@ -241,13 +240,13 @@ macro_rules! implement_keys {
                 [$($row.names()),+].concat()
             }
 
-            fn check_values(table: &Node) -> Result<(), Invalid> {
-                $($row.check(table)?;)+
+            fn check_values(table: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+                $($row.check(table, file)?;)+
                 Ok(())
             }
 
-            fn read_keys(table: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
-                Ok(Self { $($field: $row.read(table, variables)?,)+ })
+            fn read_keys(table: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid> {
+                Ok(Self { $($field: $row.read(table, context)?,)+ })
             }
 
             fn write_keys(&self, table: &mut toml_edit::Table) {
@@ -267,20 +266,23 @@ pub(super) use {implement_keys, row, setting_group, table};
 ///
 /// The error points at the last key in the file whose removal resolves the conflict, or else at the table.
 pub(super) fn check_conflict<T: Keys>(
-    table: &Node,
-    variables: Variables<'_>,
+    table: &Node<'_>,
+    context: Context<'_>,
     conflict: fn(&T) -> Option<String>,
 ) -> Result<(), Invalid> {
-    let Some(message) = conflict(&T::read_keys(table, variables)?) else { return Ok(()) };
+    let Some(message) = conflict(&T::read_keys(table, context)?) else { return Ok(()) };
 
-    let is_involved = |entry: &&Entry| {
-        let mut without = table.clone();
-        without.take(&[entry.key.as_str()]);
-        T::read_keys(&without, variables)
-            .is_ok_and(|rest| conflict(&rest).as_ref() != Some(&message))
-    };
-    let last = table.entries()?.iter().filter(is_involved).map(|entry| entry.location).max();
-    Err(last.unwrap_or(table.location).invalid(message))
+    let mut involved = Vec::new();
+    for key in as_table(table)?.keys() {
+        let mut without_key = table.clone();
+        as_table_mut(&mut without_key)?.remove(key);
+        let rest = T::read_keys(&without_key, context);
+        if rest.is_ok_and(|rest| conflict(&rest).as_ref() != Some(&message)) {
+            involved.push(key.span().start);
+        }
+    }
+    let offset = involved.into_iter().max().unwrap_or_else(|| table.span().start);
+    Err(Invalid { offset, message })
 }
 
 /// Adds the JSON Schema of the table `T` to `definitions` under `name`, and returns a `$ref` to it.

@@ -1,5 +1,6 @@
 //! The forms of single values. They use the parsers of the command's flags.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::num::NonZeroU64;
@@ -17,9 +18,9 @@ use logmill_model::{
 use serde_json::{Value as Json, json};
 use toml_edit::Item;
 
-use super::form::{Definitions, Form, inline_table, or};
-use super::tree::{Content, Entry, Invalid, Node};
-use super::variables::{Variables, escape, substitute};
+use super::form::{Context, Definitions, Form, inline_table, or};
+use super::syntax::{Invalid, Node, as_table, check_keys, has_variables};
+use super::variables::{escape, substitute};
 use crate::values::{self, SecretSource, WebhookHeaderValue};
 use crate::{EntryPoint, format_size, parse_bytes, parse_ms};
 
@@ -40,8 +41,8 @@ macro_rules! scalars {
         impl Form for $form {
             type Value = or!([$($value)?] Self);
 
-            fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
-                read_scalar::<Self::Value, _>(node, variables, $types, $expected, or!([$($parse)?] str::parse))
+            fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
+                read_scalar::<Self::Value, _>(node, context, $types, $expected, or!([$($parse)?] str::parse))
             }
 
             fn write(value: &Self::Value) -> Item {
@@ -124,10 +125,10 @@ pub(super) enum WebhookSecret {}
 impl Form for WebhookSecret {
     type Value = Option<(WebhookScheme, SecretSource)>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self::Value, Invalid> {
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self::Value, Invalid> {
         let expected = "SCHEME:env:VARIABLE, SCHEME:file:PATH or off";
         let source = |secret: Self::Value| Some(secret?.1);
-        read_with_source(node, variables, expected, values::parse_webhook_secret, source)
+        read_with_source(node, context, expected, values::parse_webhook_secret, source)
     }
 
     fn write(secret: &Self::Value) -> Item {
@@ -139,24 +140,28 @@ impl Form for WebhookSecret {
 impl Form for KafkaSettings {
     type Value = Self;
 
-    fn read(table: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
+    fn read(table: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid> {
         let mut settings = Self::default();
-        for Entry { key, location, node } in table.entries()? {
-            if node.entries().is_ok() {
+        for (spanned_key, node) in as_table(table)? {
+            let key: &str = spanned_key.get_ref();
+            if node.get_ref().is_table() {
                 let what = "put the name of a Kafka setting in quotes, as in \"segment.ms\"";
-                return Err(location.invalid(what));
+                return Err(Invalid::at(spanned_key, what));
             }
-            let change = |value: Option<String>| KafkaChange::from([(key.clone(), value)]);
+            let change = |value: Option<String>| KafkaChange::from([(key.to_owned(), value)]);
             // Checks only the name.
-            settings.changed(&change(None)).map_err(|error| location.invalid(error))?;
-            let value = ConfigValue::read(node, variables)?;
+            settings.changed(&change(None)).map_err(|error| Invalid::at(spanned_key, error))?;
+            let value = ConfigValue::read(node, context)?;
             settings = settings.changed(&change(Some(value))).map_err(|error| {
                 // The error quotes the value, and a variable may hold a secret.
-                node.location.invalid(if node.has_variables() {
-                    format!("invalid value of {key} after its variables are replaced")
-                } else {
-                    error.to_string()
-                })
+                Invalid::at(
+                    node,
+                    if has_variables(node) {
+                        format!("invalid value of {key} after its variables are replaced")
+                    } else {
+                        error.to_string()
+                    },
+                )
             })?;
         }
         Ok(settings)
@@ -177,9 +182,9 @@ pub(super) enum ModuleSecret {}
 impl Form for ModuleSecret {
     type Value = String;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<String, Invalid> {
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<String, Invalid> {
         let source = |text: String| SecretSource::parse(&text).ok()?;
-        read_with_source(node, variables, "env:VARIABLE or file:PATH", str::parse, source)
+        read_with_source(node, context, "env:VARIABLE or file:PATH", str::parse, source)
     }
 
     fn write(text: &String) -> Item {
@@ -190,9 +195,9 @@ impl Form for ModuleSecret {
 impl Form for WebhookHeaderValue {
     type Value = Self;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid> {
         let expected = "text, which may end with env:VARIABLE or file:PATH";
-        read_with_source(node, variables, expected, str::parse, |value: Self| value.secret)
+        read_with_source(node, context, expected, str::parse, |value: Self| value.secret)
     }
 
     fn write(value: &Self) -> Item {
@@ -203,48 +208,59 @@ impl Form for WebhookHeaderValue {
 /// Reads a value that may name the `source` of a secret. Only the file itself may say whether and where
 /// there is one: a variable may hold untrusted text.
 fn read_with_source<T: Clone, E: Display>(
-    node: &Node,
-    variables: Variables<'_>,
+    node: &Node<'_>,
+    context: Context<'_>,
     expected: &str,
     parse: fn(&str) -> Result<T, E>,
     source: fn(T) -> Option<SecretSource>,
 ) -> Result<T, Invalid> {
-    let value = read_scalar(node, variables, TEXT, expected, parse)?;
-    let literal = read_scalar(node, &|_| Some("X".to_owned()), TEXT, expected, parse);
+    let value = read_scalar(node, context, TEXT, expected, parse)?;
+    let placeholders = Context { variables: &|_| Some("X".to_owned()), ..context };
+    let literal = read_scalar(node, placeholders, TEXT, expected, parse);
     let kind = |value: T| source(value).as_ref().map(std::mem::discriminant);
     if literal.ok().and_then(kind) != kind(value.clone()) {
         let what = "a variable changes the source of a secret; write env: or file: in the file";
-        return Err(node.location.invalid(what));
+        return Err(Invalid::at(node, what));
     }
     Ok(value)
 }
 
 fn read_scalar<T, E: Display>(
-    node: &Node,
-    variables: Variables<'_>,
+    node: &Node<'_>,
+    context: Context<'_>,
     types: &[&str],
     expected: &str,
     parse: fn(&str) -> Result<T, E>,
 ) -> Result<T, Invalid> {
-    let written = written(node, types, expected)?;
-    let text = substitute(written, variables).map_err(|error| node.location.invalid(error))?;
+    let written = written(node, context, types, expected)?;
+    let text = substitute(&written, context.variables).map_err(|error| Invalid::at(node, error))?;
     parse(&text).map_err(|error| {
         // Parsers quote their input, and a variable may hold a secret.
-        node.location.invalid(if node.has_variables() {
-            format!("invalid value after its variables are replaced; expected {expected}")
-        } else {
-            error.to_string()
-        })
+        Invalid::at(
+            node,
+            if has_variables(node) {
+                format!("invalid value after its variables are replaced; expected {expected}")
+            } else {
+                error.to_string()
+            },
+        )
     })
 }
 
-fn written<'a>(node: &'a Node, types: &[&str], expected: &str) -> Result<&'a str, Invalid> {
-    match &node.content {
-        Content::Scalar(kind, text) if types.contains(kind) => Ok(text),
-        Content::Scalar(..) if types == TEXT => {
-            Err(node.location.invalid(format!("expected {expected}, in quotes")))
+/// Returns the text of a single value, with its variables not yet replaced. The value must have one of the JSON
+/// Schema `types`; `expected` describes it in the error.
+fn written<'a>(
+    node: &'a Node<'_>,
+    context: Context<'_>,
+    types: &[&str],
+    expected: &str,
+) -> Result<Cow<'a, str>, Invalid> {
+    match context.file.scalar(node) {
+        Some(scalar) if types.contains(&scalar.json_type) => Ok(scalar.text),
+        Some(_) if types == TEXT => {
+            Err(Invalid::at(node, format!("expected {expected}, in quotes")))
         }
-        _ => Err(node.location.invalid(format!("expected {expected}"))),
+        _ => Err(Invalid::at(node, format!("expected {expected}"))),
     }
 }
 
@@ -287,8 +303,8 @@ pub(super) enum Command {}
 impl Form for Command {
     type Value = String;
 
-    fn read(node: &Node, _: Variables<'_>) -> Result<String, Invalid> {
-        written(node, TEXT, "a command").map(str::to_owned)
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<String, Invalid> {
+        written(node, context, TEXT, "a command").map(Cow::into_owned)
     }
 
     fn write(command: &String) -> Item {
@@ -302,14 +318,14 @@ pub(super) enum Binary {}
 impl Form for Binary {
     type Value = Vec<u8>;
 
-    fn read(node: &Node, variables: Variables<'_>) -> Result<Vec<u8>, Invalid> {
-        let Some(encoded) = node.get("base64") else {
+    fn read(node: &Node<'_>, context: Context<'_>) -> Result<Vec<u8>, Invalid> {
+        let Some(encoded) = node.get_ref().get("base64") else {
             let expected = "text or { base64 = \"…\" }";
-            return read_scalar(node, variables, TEXT, expected, str::parse::<String>)
+            return read_scalar(node, context, TEXT, expected, str::parse::<String>)
                 .map(String::into_bytes);
         };
-        node.check_keys(&["base64"])?;
-        read_scalar(encoded, variables, TEXT, "base64", |text| {
+        check_keys(node, &["base64"])?;
+        read_scalar(encoded, context, TEXT, "base64", |text| {
             BASE64_STANDARD.decode(text).map_err(|_| "invalid base64")
         })
     }

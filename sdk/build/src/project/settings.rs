@@ -16,14 +16,13 @@ use logmill_model::{
     RecordConditions, RecordSize, RetentionLimit, StartPosition, TopicName, TopicPolicy, Update,
 };
 
-use super::form::{Definitions, OmitDefault, Set, or};
+use super::form::{Context, Definitions, OmitDefault, Set, or};
 use super::keys::{self, Keys, setting_group};
 use super::scalars::{
     Count, Idle, MaxRecordSize, Millis, Partitions, Size, SizeLimit, TimeLimit, WebhookOrder,
     Window,
 };
-use super::tree::{Invalid, Node};
-use super::variables::Variables;
+use super::syntax::{FileText, Invalid, Node};
 #[cfg(feature = "clap")]
 use crate::values;
 
@@ -603,13 +602,13 @@ impl Keys for TopicPolicy {
         TopicPolicySettings::key_names()
     }
 
-    fn check_values(table: &Node) -> Result<(), Invalid> {
-        TopicPolicySettings::check_values(table)
+    fn check_values(table: &Node<'_>, file: &FileText<'_>) -> Result<(), Invalid> {
+        TopicPolicySettings::check_values(table, file)
     }
 
-    fn read_keys(table: &Node, variables: Variables<'_>) -> Result<Self, Invalid> {
+    fn read_keys(table: &Node<'_>, context: Context<'_>) -> Result<Self, Invalid> {
         let mut change = PolicyChange::default();
-        TopicPolicySettings::read_keys(table, variables)?.copy_to(&mut change);
+        TopicPolicySettings::read_keys(table, context)?.copy_to(&mut change);
         // The topic's table checks the policy, so that it can point at the key that causes a conflict.
         Ok(Self::default().changed_unchecked(&change))
     }

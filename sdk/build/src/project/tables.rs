@@ -14,7 +14,7 @@ use logmill_model::{
     Pointer, SnsSubscriber, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 
-use super::form::{Definitions, Form, Located, or};
+use super::form::{Context, Definitions, Form, Located, or};
 use super::keys::{self, Keys, table};
 use super::scalars::{
     Binary, ByteRate, Command, ConfigValue, Millis, ModuleSecret, Partitions, PointerText,
@@ -25,8 +25,7 @@ use super::settings::{
     QueueMessageSettings, QueueSettings, StreamSettings, WebhookDeliverySettings,
     WebhookLimitSettings,
 };
-use super::tree::{Invalid, Node};
-use super::variables::Variables;
+use super::syntax::{FileText, Invalid, Node, check_keys};
 use crate::EntryPoint;
 use crate::values::{SecretSource, WebhookHeaderValue};
 
