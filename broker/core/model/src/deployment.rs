@@ -1,4 +1,8 @@
-//! A deployment's settings, limits, state and counts.
+//! The settings, limits, desired state and record counts of a deployment.
+//!
+//! A *deployment* is a named, versioned handler of records: a module (a consumer, router or
+//! filter), a queue, a binding or a webhook. A *lane* is one deployment on one partition.
+//! [`DeploymentSpec`] holds the settings of one version, and [`DeploymentPatch`] changes them.
 
 mod patch;
 mod queue;
@@ -23,15 +27,17 @@ pub use route::{DeadLetterRoute, OnFailure, RouteTarget};
 pub use spec::{Annotations, ConsumerSpec, DeliverySpec, DeploymentKind, DeploymentSpec};
 
 named_enum! {
-    /// Which records are blocked by a record awaiting retry.
+    /// The ordering scope of a deployment: which later records wait while a failed record awaits
+    /// its retry.
     #[derive(Default)]
     Order as "order" {
-        /// All later records of its partition.
+        /// A record that awaits a retry blocks all later records of its partition.
         #[default]
         Partition = "partition",
-        /// Later records with its key. A record without a key blocks nothing.
+        /// A record that awaits a retry blocks the later records with its key. A record without a
+        /// key blocks nothing.
         Key = "key",
-        /// Nothing. Queues only.
+        /// A record that awaits a retry blocks no other record. Only queues allow this.
         None = "none",
     }
 }
@@ -40,10 +46,11 @@ named_enum! {
     /// What happens to a record that is rejected, or whose last attempt fails.
     #[derive(Default)]
     FailureAction as "action" {
-        /// It is written to the dead-letter topic.
+        /// The record is written to the deployment's dead-letter topic.
         #[default]
         DeadLetter = "dead-letter",
-        /// It is dropped and counted, and there is no dead-letter topic. Queues only.
+        /// The record is dropped and counted, and the deployment has no dead-letter topic. Only
+        /// queues allow this.
         Drop = "drop",
     }
 }
@@ -51,10 +58,10 @@ named_enum! {
 /// A topic that a module may write to, and the module's name for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputGrant {
-    /// The module's name for it; None for the topic's own name.
+    /// The name that the module uses for the topic, or `None` if it uses the topic's own name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alias: Option<String>,
-    /// The topic.
+    /// The topic that the module may write to.
     pub topic: TopicName,
 }
 
@@ -74,44 +81,45 @@ impl FromStr for OutputGrant {
 }
 
 impl OutputGrant {
-    /// The name that the module uses.
+    /// Returns the name that the module uses for the topic: the alias, or else the topic's own
+    /// name.
     pub fn name(&self) -> &str {
         self.alias.as_deref().unwrap_or(self.topic.as_str())
     }
 }
 
-/// Limits on a deployment's instances.
+/// The resource limits of a deployment's WebAssembly module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModuleLimits {
-    /// Linear memory and tables of one instance, in bytes.
+    /// The maximum size of the linear memory and tables of one module instance, in bytes.
     pub memory_bytes: u64,
-    /// Time limit per call, in milliseconds.
+    /// The time limit for one call of the module, in milliseconds.
     pub deadline_ms: u64,
-    /// Module state of one lane, in bytes: its keys, their values, and 128 for each. A lane halts before
-    /// it exceeds this. Consumers only.
+    /// The maximum size of a consumer's module state in one lane, in bytes. Each entry counts as
+    /// its key, its value and 128 more bytes. A lane halts instead of exceeding the limit.
     pub max_state_bytes: u64,
 }
 
 impl Default for ModuleLimits {
-    /// 64 MiB of memory, one second, and 8 GiB of state.
+    /// Allows 64 MiB of memory, one second per call, and 8 GiB of state per lane.
     fn default() -> Self {
         Self { memory_bytes: 64 << 20, deadline_ms: 1000, max_state_bytes: 8 << 30 }
     }
 }
 
-/// Changes of [`ModuleLimits`]; None keeps a limit.
+/// A change of [`ModuleLimits`]. A field that is `None` keeps the current limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LimitsChange {
-    /// See [`ModuleLimits::memory_bytes`].
+    /// The new memory limit of a module instance, in bytes.
     pub memory_bytes: Option<u64>,
-    /// See [`ModuleLimits::deadline_ms`].
+    /// The new time limit for one call of the module, in milliseconds.
     pub deadline_ms: Option<u64>,
-    /// See [`ModuleLimits::max_state_bytes`].
+    /// The new limit on the module state of one lane, in bytes.
     pub max_state_bytes: Option<u64>,
 }
 
 impl ModuleLimits {
-    /// The limits after a change.
+    /// Returns these limits with `change` applied.
     #[must_use]
     pub fn changed(self, change: LimitsChange) -> Self {
         Self {
@@ -139,7 +147,7 @@ pub enum Unrouted {
 }
 
 impl Unrouted {
-    /// The topic for records without a route.
+    /// Returns the topic that receives the records without a route, if the policy names one.
     pub fn alternate(&self) -> Option<&TopicName> {
         match self {
             Self::Alternate(topic) => Some(topic),
@@ -152,19 +160,21 @@ impl Unrouted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "state")]
 pub enum DesiredState {
-    /// It runs.
+    /// The deployment should process records.
     Running,
-    /// Halted until it is resumed.
+    /// The deployment is stopped until it is resumed.
     Paused {
-        /// The reason.
+        /// Why the deployment was paused, as shown to operators.
         reason: String,
     },
-    /// Halted until the reset of a stream module, which takes several commits, is complete.
+    /// The deployment is a stream module whose reset, which takes several commits, is not complete.
+    /// It must not run until then.
     Resetting,
 }
 
 impl DesiredState {
-    /// Why it does not run; None if it does.
+    /// Returns why the deployment should not run, as a message for operators, or `None` if it
+    /// should run.
     #[must_use]
     pub fn pause_reason(&self) -> Option<&str> {
         match self {
@@ -179,21 +189,23 @@ impl DesiredState {
 
 /// How long a failed record waits for its next attempt.
 ///
-/// Text: `fixed:1s`, `exp:100ms..30s` (doubling, with jitter), `list:1s,10s,1m` (the last one
-/// repeats). Units are `ms`, `s`, `m`, `h`, `d`. It is stored and displayed in `ms`; `{:#}`
-/// displays each wait in the longest unit that is exact.
+/// The text form is `fixed:1s`, `exp:100ms..30s` or `list:1s,10s,1m`, with the units `ms`, `s`,
+/// `m`, `h` and `d`. A backoff is stored and displayed in `ms`; `{:#}` displays each wait in the
+/// longest unit that is exact.
 #[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr)]
 pub enum Backoff {
-    /// A constant wait, in ms.
+    /// The same wait before every retry, in milliseconds.
     Fixed(u64),
-    /// A wait that doubles, in ms, plus or minus up to 10 percent.
+    /// A wait that doubles with each failed attempt, with a jitter of up to 10 percent in either
+    /// direction.
     Exponential {
-        /// The first wait.
+        /// The wait before the first retry, in milliseconds.
         first_ms: u64,
-        /// The longest wait.
+        /// The wait at which doubling stops, in milliseconds. Jitter is added afterward.
         max_ms: u64,
     },
-    /// These waits in order, in ms; the last one repeats. Never empty.
+    /// The waits before successive retries, in milliseconds. The last one repeats. The list is
+    /// never empty.
     List(Vec<u64>),
 }
 
@@ -204,11 +216,14 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Longest wait: seven days.
+    /// The longest wait that a backoff may specify, in milliseconds: seven days.
     pub const MS_MAX: u64 = 7 * 24 * 3_600_000;
 
-    /// The wait after the `failed`-th failed attempt (from 1), in ms. `jitter` is any number; the
-    /// same number returns the same wait.
+    /// Returns how many milliseconds a record waits after its attempt number `failed`, counting
+    /// from 1.
+    ///
+    /// `jitter` is an arbitrary number that varies an exponential wait. The same number gives the
+    /// same wait.
     pub fn wait_ms(&self, failed: u32, jitter: u64) -> u64 {
         match self {
             Self::Fixed(ms) => *ms,
@@ -232,6 +247,7 @@ impl FromStr for Backoff {
     fn from_str(text: &str) -> Result<Self, Error> {
         let bad = || Error::Backoff(text.to_owned());
         let ms = |text: &str| parse_duration(text).filter(|ms| *ms <= Self::MS_MAX).ok_or_else(bad);
+
         match text.split_once(':').ok_or_else(bad)? {
             ("fixed", wait) => Ok(Self::Fixed(ms(wait)?)),
             ("exp", range) => {
@@ -269,50 +285,55 @@ impl fmt::Display for Backoff {
     }
 }
 
-/// Record counts of a lane, or of all lanes of a deployment. They are stored in the lane's cursor
-/// record.
+/// The counters of records and attempts of one lane, or their sums over all lanes of a deployment.
+/// A lane stores its counters with its cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counts {
-    /// Records handled with `done`.
+    /// The number of records that were processed successfully.
     pub done: u64,
-    /// Records written as their outputs.
+    /// The number of output records that were written for the processed records.
     pub outputs: u64,
-    /// Failed attempts that will be retried.
+    /// The number of failed attempts for which a retry was scheduled.
     pub retried: u64,
-    /// Records dead-lettered.
+    /// The number of records that became dead letters.
     pub dead_lettered: u64,
-    /// Records dropped.
+    /// The number of records that were dropped.
     pub dropped: u64,
-    /// Records skipped because their idempotency key was already claimed.
+    /// The number of records that were skipped because their idempotency key had already been
+    /// processed.
     pub duplicates: u64,
-    /// Attempts for which the module returned an error.
+    /// The number of attempts for which the module returned an error.
     pub errors: u64,
-    /// Attempts that trapped, were in progress at a crash, or violated a rule: they exceeded a limit other than
-    /// the deadline, used something that is not granted, or had an invalid output.
+    /// The number of attempts in which the module trapped, was running when the broker crashed, or
+    /// violated a rule: it exceeded a limit other than the deadline, used something that it was not
+    /// granted, or returned an invalid output.
     pub trapped: u64,
-    /// Attempts that exceeded the deadline.
+    /// The number of attempts in which the module exceeded its deadline.
     pub timed_out: u64,
-    /// Offsets that retention removed before they were handled. A module counts them when an operator skips them.
+    /// The number of offsets that retention removed before the lane handled them. A module's lane
+    /// counts them when an operator skips them.
     pub lost: u64,
-    /// Records dropped because their TTL expired.
+    /// The number of records that were dropped because their TTL expired.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired: u64,
-    /// Calls that a module has made with `http.fetch`. The broker's retries of a call do not count.
+    /// The number of HTTP calls that the module has made with `http.fetch`. The broker's retries of
+    /// a call do not count.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub calls: u64,
-    /// Calls that have ended without a response.
+    /// The number of the module's HTTP calls that ended without a response.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub failed_calls: u64,
 }
 
 impl Counts {
-    /// The number of records that are done or dropped.
+    /// Returns the number of records that were processed successfully or dropped.
     #[must_use]
     pub fn handled(&self) -> u64 {
         self.done + self.dropped
     }
 
-    /// The number of records that have a final outcome.
+    /// Returns the number of records that have a final outcome: done, dropped, dead-lettered or
+    /// skipped as a duplicate.
     #[must_use]
     pub fn settled(&self) -> u64 {
         self.done + self.dropped + self.dead_lettered + self.duplicates

@@ -1,4 +1,10 @@
-//! Topic policies: how long records are kept, and what happens when a partition is full.
+//! Topic policies: how long a topic keeps records, what happens when a partition is full, and when
+//! the topic itself is deleted.
+//!
+//! A *route-only* topic stores no records: its routers and bindings copy them to other topics. A
+//! *dedupe window* is the time within which a topic stores only one record per idempotency key. A
+//! *client's queue* is a queue that an AMQP or SQS client declared; it reads a topic that has its
+//! name.
 
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -6,16 +12,18 @@ use serde_with::skip_serializing_none;
 use crate::limits::{VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
 use crate::{DeploymentId, Error, IdempotencyScope, named_enum};
 
-/// How long a route-only topic keeps the empty batches that stand for its records, in ms.
+/// How long a route-only topic keeps the empty batches that stand for its records, in milliseconds.
 const ROUTE_ONLY_RETENTION_MS: u64 = 60_000;
 
-/// A topic's policy. The default keeps everything.
+/// The settings that decide which records a topic stores, and for how long. The default keeps
+/// everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopicPolicy {
-    /// Removes records that were appended longer ago than this, in ms. None: no limit.
+    /// How long after its append a record is removed, in milliseconds, or `None` for no limit.
     pub retention_time_ms: Option<u64>,
-    /// The minimum size that each partition retains, in bytes of its batches. None: no limit.
+    /// The size limit of each partition, in bytes of its batches, or `None` for no limit. Retention
+    /// keeps at least this much.
     pub retention_bytes: Option<u64>,
     /// Whether to keep only the newest record of each key.
     pub compact: bool,
@@ -29,54 +37,65 @@ pub struct TopicPolicy {
     /// processed. A topic without such readers keeps its records.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub remove_processed: bool,
-    /// Whether producers may discard records. Only readers that opt in skip them, and they are removed once no
-    /// earlier record is left and all readers have processed them.
+    /// Whether producers may mark records as discarded, as Redis clients do to delete entries. Only
+    /// readers that opt in skip such a record. It is removed once no earlier record is left and all
+    /// readers have processed it.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub allow_discards: bool,
-    /// Does not store a record if one with the same idempotency key was appended less than this
-    /// long ago, in ms. None: no deduplication.
+    /// The dedupe window in milliseconds, or `None` for no deduplication. A record is not stored if
+    /// one with the same idempotency key was appended less than this long ago.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedupe_window_ms: Option<u64>,
     /// Which records the dedupe window compares.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub dedupe_scope: IdempotencyScope,
-    /// How long after their append records can be handled, in ms. None: no limit.
+    /// How long after its append a record may still be delivered to a deployment, in milliseconds,
+    /// or `None` for no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// The policy for a record that expires before a consumer has handled it.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub on_expired: OnExpired,
-    /// The largest value of a record that producers may send, in bytes, up to 16 MiB. None: 1 MiB. It does not
-    /// apply to outputs, copies, dead letters and other records that the broker has already accepted.
+    /// The maximum size of a record's value that producers may send, in bytes, up to 16 MiB. `None`
+    /// means 1 MiB. The limit does not apply to outputs, copies, dead letters and other records
+    /// that the broker has already accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_record_bytes: Option<u64>,
-    /// How a Kafka client configured compaction. It has no effect on the log.
+    /// The `cleanup.policy` that a Kafka client configured, so that it can be reported back. It has
+    /// no effect on the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
 
-/// When the broker deletes a topic without a request for that. It never does while anything else uses the topic.
+/// When the broker deletes a topic by itself. It never does so while another resource uses the
+/// topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicLifetime {
-    /// Never, unless it is an [auto-delete](crate::Exchange::auto_delete) exchange.
+    /// The topic is deleted only on request, unless it is an
+    /// [auto-delete](crate::Exchange::auto_delete) exchange.
     #[default]
     Independent,
-    /// With the deployment that has created it: a queue that has a lifetime, or a part of an HTTP subscription.
+    /// The topic is deleted with the deployment that created it: a queue with a limited lifetime,
+    /// or a part of an SNS subscription over HTTP.
     OwnedBy(DeploymentId),
-    /// With the client's queue of its name, which has created it or taken it over.
+    /// The topic is deleted with the client's queue of the same name, which created it or took it
+    /// over.
     Queue,
-    /// With the last subscription to it. It has outlived or precedes a client's queue of its name, and the next one
-    /// may take it over.
+    /// The topic belongs to a client's queue that no longer exists, or does not exist yet. It is
+    /// deleted with the last SNS subscription to it, and the next queue of that name may take it
+    /// over.
     Vacant,
-    /// With the last deployment that refers to it, if it is empty.
+    /// The topic is deleted with the last deployment that refers to it, if it is empty then.
     WhileReferenced,
-    /// With the last deployment that uses it. A client has deleted it, but its subscriptions keep their messages.
+    /// A client has deleted the topic, but its subscriptions still need their messages. It is
+    /// deleted with the last deployment that uses it.
     Draining,
 }
 
 impl TopicLifetime {
-    /// Whether the topic exists for a client's queue of its name, which may be missing.
+    /// Returns whether the topic exists for the client's queue of the same name, even if that queue
+    /// is missing.
     pub fn is_for_queue(self) -> bool {
         matches!(self, Self::Queue | Self::Vacant)
     }
@@ -86,31 +105,32 @@ impl TopicLifetime {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KafkaCleanup {
-    /// `compact`: the limits are stored and reported, but apply only once `delete` is added.
+    /// The policy is `compact`. Retention limits are stored and reported, but apply only once
+    /// `delete` is added.
     Compact {
-        /// `retention.ms`; None is unlimited.
+        /// The stored `retention.ms`, or `None` for no limit.
         inactive_time_ms: Option<u64>,
-        /// `retention.bytes`; None is unlimited.
+        /// The stored `retention.bytes`, or `None` for no limit.
         inactive_bytes: Option<u64>,
     },
-    /// `compact,delete`: limits apply as soon as they are set.
+    /// The policy is `compact,delete`, so retention limits apply as soon as they are set.
     CompactAndDelete,
 }
 
 named_enum! {
-    /// The policy for expired records.
+    /// What a consumer does with a record whose TTL has expired.
     #[derive(Default)]
     OnExpired as "on-expired" {
-        /// It is dropped, and counted.
+        /// The expired record is dropped and counted.
         #[default]
         Drop = "drop",
-        /// It becomes a dead letter.
+        /// The expired record is written to the dead-letter topic.
         DeadLetter = "dead-letter",
     }
 }
 
 named_enum! {
-    /// The policy for full partitions.
+    /// What a topic does when a partition reaches its size limit.
     #[derive(Default)]
     OnFull {
         /// Remove the oldest records.
@@ -126,56 +146,65 @@ impl std::str::FromStr for OnFull {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         crate::find_by_name("on-full", &Self::ALL, Self::as_str, text)
-            .map_err(|error| policy(error.to_string()))
+            .map_err(|error| policy_error(error.to_string()))
     }
 }
 
 impl TopicPolicy {
-    /// The policy of an AMQP exchange. As in RabbitMQ, it accepts messages of 16 MiB.
+    /// Returns the policy of a topic that serves as an AMQP exchange: it stores nothing and, as in
+    /// RabbitMQ, accepts messages of 16 MiB.
     pub fn for_exchange() -> Self {
         Self { route_only: true, max_record_bytes: Some(VALUE_BYTES_MAX as u64), ..Self::default() }
     }
 
-    /// Whether this is the default, which keeps everything.
+    /// Returns whether this is the default policy, which keeps everything.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The age at which retention removes a batch, in ms; None if it never does.
+    /// Returns the age at which retention removes a batch, in milliseconds, or `None` if age does
+    /// not matter.
     pub fn removed_after_ms(&self) -> Option<u64> {
         if self.route_only { Some(ROUTE_ONLY_RETENTION_MS) } else { self.retention_time_ms }
     }
 
-    /// Whether the progress of its readers decides which records it keeps.
+    /// Returns whether the progress of the topic's readers decides which records the topic keeps.
     pub fn follows_readers(&self) -> bool {
         self.remove_processed || self.allow_discards
     }
 
-    /// Whether it has a dedupe window for the whole topic, which one shard must then store.
+    /// Returns whether the topic deduplicates across all of its records. One shard must then store
+    /// the whole topic.
     pub fn dedupes_topic_wide(&self) -> bool {
         self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Topic
     }
 
-    /// Whether it has a dedupe window for each record key.
+    /// Returns whether the topic deduplicates only among records with the same record key.
     pub fn dedupes_per_key(&self) -> bool {
         self.dedupe_window_ms.is_some() && self.dedupe_scope == IdempotencyScope::Key
     }
 
-    /// The size at which a partition rejects new records; None if it never does.
+    /// Returns the size in bytes at which a partition rejects new records, or `None` if it never
+    /// does.
     pub fn full_at_bytes(&self) -> Option<u64> {
-        self.retention_bytes.filter(|_| self.on_full == OnFull::Reject)
+        match self.on_full {
+            OnFull::Reject => self.retention_bytes,
+            OnFull::DropOldest => None,
+        }
     }
 
-    /// The largest value of a record that producers may send, in bytes.
+    /// Returns the maximum size of a record's value that producers may send, in bytes.
     pub fn value_bytes_max(&self) -> usize {
-        let bytes = |bytes| usize::try_from(bytes).unwrap_or(VALUE_BYTES_MAX);
-        self.max_record_bytes.map_or(VALUE_BYTES_DEFAULT, bytes)
+        match self.max_record_bytes {
+            Some(bytes) => usize::try_from(bytes).unwrap_or(VALUE_BYTES_MAX),
+            None => VALUE_BYTES_DEFAULT,
+        }
     }
 
-    /// Returns the policy if its settings are compatible.
+    /// Returns the policy unchanged if its values are in range and do not conflict.
     ///
     /// # Errors
-    /// [`Error::TopicPolicy`] names the conflict.
+    /// [`Error::TopicPolicy`], with a message about the first problem.
     pub fn check(self) -> Result<Self, Error> {
         let what = match self {
             Self { retention_time_ms: Some(0), .. } | Self { retention_bytes: Some(0), .. } => {
@@ -219,7 +248,7 @@ impl TopicPolicy {
             Self { max_record_bytes: Some(bytes), .. }
                 if !(1..=VALUE_BYTES_MAX as u64).contains(&bytes) =>
             {
-                return Err(policy(format!(
+                return Err(policy_error(format!(
                     "max-record-size must be between 1 and {VALUE_BYTES_MAX} bytes (16 MiB), got {bytes}"
                 )));
             }
@@ -239,25 +268,28 @@ impl TopicPolicy {
             }
             _ => return Ok(self),
         };
-        Err(policy(what))
+        Err(policy_error(what))
     }
 
-    /// Applies a change, and checks the result.
+    /// Returns this policy with `change` applied.
     ///
     /// # Errors
-    /// [`Error::TopicPolicy`].
+    /// [`Error::TopicPolicy`] if the result does not pass [`check`](Self::check).
     pub fn changed(self, change: &PolicyChange) -> Result<Self, Error> {
         self.changed_unchecked(change).check()
     }
 
-    /// Applies a change. The result may have conflicting settings, which [`check`](Self::check) reports.
+    /// Returns this policy with `change` applied. The result may have conflicting settings, which
+    /// [`check`](Self::check) reports.
     #[must_use]
     pub fn changed_unchecked(self, change: &PolicyChange) -> Self {
         let limit =
             |change: Option<RetentionLimit>, before| change.map_or(before, RetentionLimit::value);
-        let keeps_cleanup = change.compact.is_none()
-            && change.retention_time_ms.is_none()
-            && change.retention_bytes.is_none();
+        let changes_cleanup = change.compact.is_some()
+            || change.retention_time_ms.is_some()
+            || change.retention_bytes.is_some();
+        let kept_cleanup = if changes_cleanup { None } else { self.kafka_cleanup };
+
         Self {
             retention_time_ms: limit(change.retention_time_ms, self.retention_time_ms),
             retention_bytes: limit(change.retention_bytes, self.retention_bytes),
@@ -275,13 +307,11 @@ impl TopicPolicy {
             max_record_bytes: change
                 .max_record_bytes
                 .map_or(self.max_record_bytes, RecordSize::value),
-            kafka_cleanup: change
-                .kafka_cleanup
-                .or_else(|| self.kafka_cleanup.filter(|_| keeps_cleanup)),
+            kafka_cleanup: change.kafka_cleanup.or(kept_cleanup),
         }
     }
 
-    /// A change that sets every field to this policy's value.
+    /// Returns a change that sets every setting to its value in this policy.
     pub fn as_change(self) -> PolicyChange {
         let limit =
             |limit: Option<u64>| limit.map_or(RetentionLimit::Unlimited, RetentionLimit::Of);
@@ -307,45 +337,46 @@ impl TopicPolicy {
     }
 }
 
-fn policy(what: impl Into<String>) -> Error {
+fn policy_error(what: impl Into<String>) -> Error {
     Error::TopicPolicy(what.into())
 }
 
-/// Changes of a policy; None leaves a setting unchanged.
+/// A change of a [`TopicPolicy`]. A field that is `None` keeps the current setting.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PolicyChange {
-    /// See [`TopicPolicy::retention_time_ms`].
+    /// The new age at which records are removed, in milliseconds.
     pub retention_time_ms: Option<RetentionLimit>,
-    /// See [`TopicPolicy::retention_bytes`].
+    /// The new size limit of each partition, in bytes.
     pub retention_bytes: Option<RetentionLimit>,
-    /// See [`TopicPolicy::compact`].
+    /// Whether the topic is to keep only the newest record of each key.
     pub compact: Option<bool>,
-    /// See [`TopicPolicy::route_only`].
+    /// Whether the topic is to pass records to its routers and bindings without storing them.
     pub route_only: Option<bool>,
-    /// See [`TopicPolicy::on_full`].
+    /// The new policy for a partition that reaches its size limit.
     pub on_full: Option<OnFull>,
-    /// See [`TopicPolicy::remove_processed`].
+    /// Whether the topic is to remove the records that all of its readers have processed.
     pub remove_processed: Option<bool>,
-    /// See [`TopicPolicy::allow_discards`].
+    /// Whether producers are to be allowed to [discard](TopicPolicy::allow_discards) records.
     pub allow_discards: Option<bool>,
-    /// See [`TopicPolicy::dedupe_window_ms`].
+    /// The new dedupe window, in milliseconds.
     pub dedupe_window_ms: Option<DedupeWindow>,
-    /// See [`TopicPolicy::dedupe_scope`].
+    /// Which records the dedupe window is to compare.
     pub dedupe_scope: Option<IdempotencyScope>,
-    /// See [`TopicPolicy::ttl_ms`].
+    /// The new time after its append for which a record may be delivered, in milliseconds.
     pub ttl_ms: Option<RetentionLimit>,
-    /// See [`TopicPolicy::on_expired`].
+    /// The new policy for a record whose TTL has expired.
     pub on_expired: Option<OnExpired>,
-    /// See [`TopicPolicy::max_record_bytes`].
+    /// The new maximum size of a record's value, in bytes.
     pub max_record_bytes: Option<RecordSize>,
-    /// See [`TopicPolicy::kafka_cleanup`]. Without it, a change of compaction or retention clears that.
+    /// The new [`TopicPolicy::kafka_cleanup`]. If this is `None`, a change of compaction or of a
+    /// retention limit clears the stored value.
     pub kafka_cleanup: Option<KafkaCleanup>,
 }
 
 impl PolicyChange {
-    /// Whether it has a setting that decides which records a topic keeps.
+    /// Returns whether the change includes a setting that decides which records the topic keeps.
     pub fn sets_retention(&self) -> bool {
         self.retention_time_ms.is_some()
             || self.retention_bytes.is_some()
@@ -356,23 +387,24 @@ impl PolicyChange {
     }
 }
 
-/// Defines a setting that is a number, or a word for none.
+/// Defines an enum for a setting that is either a number or a keyword that stands for no number.
+/// The variant `$none` is serialized as its lowercase name, and the variant `Of` as a bare number.
 macro_rules! optional {
     ($(#[$doc:meta])* $name:ident $none:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
         #[serde(rename_all = "lowercase")]
         pub enum $name {
-            /// None.
+            /// The setting has no number. This is the default.
             #[default]
             $none,
-            /// This value.
+            /// The setting has this number of milliseconds or bytes.
             #[serde(untagged)]
             Of(u64),
         }
 
         impl $name {
-            /// The number, if any.
+            /// Returns the number, or `None` if the setting has none.
             pub fn value(self) -> Option<u64> {
                 match self {
                     Self::$none => None,
@@ -384,15 +416,15 @@ macro_rules! optional {
 }
 
 optional! {
-    /// A window in ms, or none: a number, or the text `off`.
+    /// The length of a dedupe window in milliseconds, or `off`.
     DedupeWindow Off
 }
 optional! {
-    /// A limit, or none: a number, or the text `unlimited`.
+    /// A limit in milliseconds or bytes, or `unlimited`.
     RetentionLimit Unlimited
 }
 optional! {
-    /// A size in bytes, or none: a number, or the text `default`.
+    /// The maximum size of a record's value in bytes, or `default`.
     RecordSize Default
 }
 

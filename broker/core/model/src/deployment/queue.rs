@@ -1,4 +1,8 @@
-//! The settings of a queue.
+//! The settings of a work queue.
+//!
+//! A queue *leases* each record of its source topics to one worker at a time, which then *settles*
+//! the lease, for example by acknowledging the record. A worker gets records by *polling*, or over
+//! a *session*, which stays open on its connection.
 
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -8,70 +12,80 @@ use crate::{
     format_duration, named_enum,
 };
 
-/// The settings that only a queue has.
+/// The settings of a work queue, apart from those that all deployments have.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueSpec {
-    /// How records are retried, and what happens to those that fail.
+    /// Where the queue starts, how it retries records, and what happens to the records that fail.
     #[serde(flatten)]
     pub delivery: DeliverySpec,
-    /// The default lease duration, in milliseconds.
+    /// How long a lease lasts if the worker requests no duration, in milliseconds.
     pub lease_ms: u64,
-    /// How often a record may be leased, including retries, over all workers. `None` is no limit. In a cluster, each shard of
-    /// the queue gets an equal part.
+    /// The maximum rate at which the queue leases records to all of its workers, including retries,
+    /// or `None` for no limit. In a cluster, each shard of the queue gets an equal part.
     pub rate: Option<Rate>,
-    /// The records to deliver.
+    /// Selects the records that the queue delivers. The queue drops the others.
     #[serde(flatten)]
     pub selection: RecordSelection,
-    /// How long after their append records expire, in milliseconds. With 0, only a session that is already open
-    /// can get them.
+    /// How long after its append a record expires for this queue, in milliseconds, or `None` if the
+    /// queue sets no limit. With 0, a record can go only to a session that is already open.
     pub ttl_ms: Option<u64>,
-    /// How long after its append any record is first delivered, in milliseconds.
+    /// How long the queue waits after the append of any record before it first delivers it, in
+    /// milliseconds.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub delay_ms: u64,
-    /// The delay of a message whose sender chooses none, in milliseconds. SQS applies it before the append, and the
-    /// queue applies it to the messages of SNS and AMQP.
+    /// The delay of a message whose sender specifies none, in milliseconds. The SQS gateway applies
+    /// it before the append, and the queue applies it to SNS and AMQP messages.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub default_delay_ms: u64,
-    /// The highest [priority](crate::Record::priority) that it distinguishes. With 0, it ignores priorities.
+    /// The highest [priority](crate::Record::priority) that the queue distinguishes. With 0, the
+    /// queue ignores priorities.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub max_priority: u8,
-    /// How many records may wait in each partition. Leased ones do not count.
+    /// The maximum number of records that may wait in each partition, or `None` for no limit.
+    /// Leased records do not count.
     pub max_length: Option<u64>,
-    /// What happens at that length.
+    /// What the queue does when a partition reaches [`max_length`](Self::max_length).
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub overflow: Overflow,
     /// Whether only one worker at a time gets records: the oldest session that consumes, or else one poll.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub single_active_consumer: bool,
-    /// Whether expired records are dropped although it has a route for failed ones.
+    /// Whether the queue drops expired records even though it has a [route](crate::DeadLetterRoute)
+    /// for failed records.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub drop_expired: bool,
-    /// Whether a lease lasts until it is settled, unless its worker asks for a duration. It survives disconnects and
-    /// restarts, and any worker may acknowledge it or take it over by its offset. If retention removes its record, that is lost.
+    /// Whether a lease lasts until it is settled, unless the worker requests a duration.
+    ///
+    /// Such a lease survives disconnects and restarts, and any worker may acknowledge it or take it
+    /// over by its offset. If retention removes the leased record, the record is lost.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unlimited_leases: bool,
-    /// Whether it skips the [discarded](crate::TopicPolicy::allow_discards) records of its topics.
+    /// Whether the queue skips the records that clients have
+    /// [discarded](crate::TopicPolicy::allow_discards) from its topics.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub skip_discarded: bool,
-    /// When the broker deletes it.
+    /// The conditions under which the broker deletes the queue.
     #[serde(flatten)]
     pub lifetime: QueueLifetime,
-    /// The JSON of a [`QueuePolicy`](crate::QueuePolicy), as it was written. To the SNS topics that it does not
-    /// allow, the queue counts as missing.
+    /// The SQS access policy, as the JSON text that the client wrote, or `None` to accept messages
+    /// from all SNS topics. An SNS topic that the policy does not allow treats the queue as
+    /// missing.
     pub policy: Option<String>,
-    /// The size of the largest SQS or SNS message that it accepts, in bytes.
+    /// The size of the largest SQS or SNS message that the queue accepts, in bytes, or `None` for 1
+    /// MiB.
     pub max_message_bytes: Option<u64>,
-    /// The messages among which a deduplication ID is unique.
+    /// The messages of an SQS FIFO queue among which a deduplication ID must be unique.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub dedupe_scope: DedupeScope,
-    /// When the previous queue on its topic was deleted. It drops the delayed messages of that one. Only the broker
-    /// sets this.
+    /// When an earlier queue on the same topic was deleted, if there was one. This queue drops the
+    /// delayed messages that were sent to the earlier one. Only the broker sets this field.
     pub predecessor_deleted_ts: Option<Timestamp>,
 }
 
 impl QueueSpec {
-    /// Its lease and the optional settings that it has, as names and texts for people.
+    /// Returns the lease duration and the settings that differ from their defaults, as the labels
+    /// and texts that `logmill queue describe` shows.
     pub fn summary(&self) -> impl Iterator<Item = (&'static str, String)> {
         let delay = |ms: u64| (ms > 0).then(|| format_duration(ms));
         let yes = |is_set: bool| is_set.then(|| "yes".to_owned());
@@ -102,17 +116,26 @@ impl QueueSpec {
         all.into_iter().filter_map(|(name, text)| Some((name, text?)))
     }
 
-    /// The length beyond which it gives up its first records.
+    /// Returns the length beyond which a partition fails its first waiting records, or `None` if
+    /// the queue is unbounded or rejects new records instead.
     pub fn drops_beyond(&self) -> Option<u64> {
-        self.max_length.filter(|_| self.overflow == Overflow::DropHead)
+        match self.overflow {
+            Overflow::DropHead => self.max_length,
+            Overflow::RejectPublish | Overflow::RejectPublishDlx => None,
+        }
     }
 
-    /// The length at which its topics reject records.
+    /// Returns the length at which a partition of the queue's topics rejects new records, or `None`
+    /// if the queue is unbounded or fails its first records instead.
     pub fn rejects_at(&self) -> Option<u64> {
-        self.max_length.filter(|_| self.overflow != Overflow::DropHead)
+        match self.overflow {
+            Overflow::DropHead => None,
+            Overflow::RejectPublish | Overflow::RejectPublishDlx => self.max_length,
+        }
     }
 
-    /// The defaults, given those of a consumer.
+    /// Returns the default settings of a queue. `delivery` holds the defaults of a consumer, of
+    /// which a queue changes the start position and the ordering.
     pub(super) fn new(delivery: DeliverySpec) -> Self {
         Self {
             delivery: DeliverySpec {
@@ -143,27 +166,29 @@ impl QueueSpec {
 }
 
 named_enum! {
-    /// The messages of a FIFO queue among which a deduplication ID is unique.
+    /// The messages of an SQS FIFO queue among which a deduplication ID must be unique.
     #[derive(Default)]
     DedupeScope as "dedupe scope" {
-        /// All of them.
+        /// A deduplication ID is unique among all messages of the queue.
         #[default]
         Queue = "queue",
-        /// Those with the same key, which is their message group.
+        /// A deduplication ID is unique among the messages with the same record key, which is their
+        /// SQS message group.
         Key = "key",
     }
 }
 
 named_enum! {
-    /// What a queue does at its maximum length. The modes are those of RabbitMQ's `x-overflow`.
+    /// What a queue does at its maximum length. The modes match RabbitMQ's `x-overflow`.
     #[derive(Default)]
     Overflow as "overflow" {
-        /// The record that it would deliver next fails with the reason `overflow`.
+        /// The record that the queue would deliver next fails with the reason `overflow`.
         #[default]
         DropHead = "drop-head",
         /// New records are rejected.
         RejectPublish = "reject-publish",
-        /// The same, and its route gets those that their producer does not send again.
+        /// New records are rejected, and the queue's dead-letter route gets the rejected records
+        /// that their producer does not send again.
         RejectPublishDlx = "reject-publish-dlx",
     }
 }
@@ -172,25 +197,30 @@ named_enum! {
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueueLifetime {
-    /// The connection with this ID, to which it is exclusive, has closed.
+    /// The ID of the connection to which the queue is exclusive, if any. The queue is deleted when
+    /// that connection closes.
     pub owner_connection: Option<u64>,
-    /// It has had a session, and has none left.
+    /// Whether the queue is deleted when its last session ends. A queue that never had a session
+    /// stays.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub auto_delete: bool,
-    /// Whether the sessions that it loses in a restart or failover do not count for `auto_delete`.
+    /// Whether the queue stays, despite `auto_delete`, when it loses its sessions in a restart or
+    /// failover.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub survives_restart: bool,
-    /// It has had no session or poll for this many milliseconds.
+    /// How long the queue may have no session or poll before it is deleted, in milliseconds, or
+    /// `None` for no limit.
     pub expires_ms: Option<u64>,
 }
 
 impl QueueLifetime {
-    /// Whether it has any condition.
+    /// Returns whether the broker may delete the queue by itself, under any of these conditions.
     pub fn is_limited(self) -> bool {
         self.is_temporary() || self.expires_ms.is_some()
     }
 
-    /// Whether the queue ends with a connection.
+    /// Returns whether the queue's lifetime depends on connections: it is exclusive to one, or is
+    /// deleted after its last session.
     pub fn is_temporary(self) -> bool {
         self.owner_connection.is_some() || self.auto_delete
     }

@@ -1,4 +1,8 @@
-//! What happens to the records that fail.
+//! What a deployment does with records that fail: dead-letter them, route them or drop them.
+//!
+//! A *route* is Logmill's equivalent of RabbitMQ's dead-letter exchange: a queue publishes its
+//! failed records again, as ordinary records. Each carries a [`DeathHistory`](crate::DeathHistory)
+//! that lists the queues in which it failed.
 
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -9,32 +13,35 @@ use crate::{ExchangeRef, ForeignName, TopicName};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "on_failure", rename_all = "kebab-case")]
 pub enum OnFailure {
-    /// It becomes a dead letter.
+    /// The record is written to a dead-letter topic.
     DeadLetter {
-        /// The dead-letter topic.
+        /// The topic that receives the dead letters.
         dlq: TopicName,
     },
-    /// It is published again. Queues only.
+    /// The record is published again along a route. Only queues allow this.
     Route {
-        /// Where it goes.
+        /// The destination of the failed records.
         route: Box<DeadLetterRoute>,
     },
-    /// It is dropped and counted. Queues only.
+    /// The record is dropped and counted. Only queues allow this.
     Drop,
 }
 
-/// A queue's route for rejected, expired and exhausted records: RabbitMQ's dead-letter exchange.
+/// A queue's route for records that are rejected, expire or run out of attempts, like RabbitMQ's
+/// dead-letter exchange.
 ///
-/// They become ordinary records with a [`DeathHistory`](crate::DeathHistory), which limits the size of these texts.
+/// The routed records are ordinary records with a [`DeathHistory`](crate::DeathHistory). The
+/// history contains the names and keys of this route, and so limits their size.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeadLetterRoute {
-    /// Where they go. While that does not exist, they are dropped.
+    /// The destination of the failed records. While it does not exist, the records are dropped.
     pub target: RouteTarget,
-    /// Replaces their key.
+    /// The key that routed records get, or `None` if they keep their own.
     pub key: Option<String>,
-    /// The name of the queue in their history. `None` for that of its deployment.
+    /// The name under which the queue appears in the death history of routed records, or `None` for
+    /// the name of its deployment.
     pub queue_alias: Option<String>,
 }
 
@@ -42,19 +49,22 @@ pub struct DeadLetterRoute {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RouteTarget {
-    /// A topic, with its bindings.
+    /// Records are appended to this topic, and pass through its bindings.
     Topic(TopicName),
-    /// An exchange. A record stays in its queue while that is a topic which the reference does not allow.
+    /// Records are published to an AMQP exchange. They stay in their queue while the exchange's
+    /// name resolves to a topic that the reference does not allow.
     Exchange(ExchangeRef),
-    /// The topic of the [`ForeignName::Queue`] that the record's key names.
+    /// Each record goes to the topic of the [`ForeignName::Queue`] that its key names, as with
+    /// AMQP's default exchange.
     QueueByKey {
-        /// The namespace of the queue.
+        /// The namespace in which the queue's name is looked up, such as an AMQP virtual host.
         namespace: String,
     },
 }
 
 impl From<ExchangeRef> for RouteTarget {
-    /// The exchange `""` is the default exchange.
+    /// Converts the default exchange, whose name is empty, to [`RouteTarget::QueueByKey`], and any
+    /// other to [`RouteTarget::Exchange`].
     fn from(exchange: ExchangeRef) -> Self {
         if exchange.name.is_empty() && exchange.only.is_none() {
             Self::QueueByKey { namespace: exchange.namespace }
@@ -65,12 +75,13 @@ impl From<ExchangeRef> for RouteTarget {
 }
 
 impl DeadLetterRoute {
-    /// A route that keeps keys, and has no alias.
+    /// Creates a route to `target` that keeps the keys of records, and gives the queue no alias.
     pub fn new(target: RouteTarget) -> Self {
         Self { target, key: None, queue_alias: None }
     }
 
-    /// The route of an AMQP queue with `x-dead-letter-exchange` and `x-dead-letter-routing-key`.
+    /// Creates the route of the AMQP queue `queue` from its arguments `x-dead-letter-exchange` and
+    /// `x-dead-letter-routing-key`.
     pub fn for_exchange(namespace: &str, queue: &str, exchange: &str, key: Option<&str>) -> Self {
         Self {
             target: ExchangeRef::new(namespace, exchange).into(),
@@ -79,12 +90,13 @@ impl DeadLetterRoute {
         }
     }
 
-    /// Its target, if that is an exchange.
+    /// Returns the route's target if it is an exchange.
     pub fn exchange(&self) -> Option<&ExchangeRef> {
         if let RouteTarget::Exchange(exchange) = &self.target { Some(exchange) } else { None }
     }
 
-    /// All topics that it may lead to. Empty if the keys of records choose them.
+    /// Returns all topics that the route may lead to. The result is empty if the key of each record
+    /// chooses its topic.
     pub fn topics(&self) -> Vec<TopicName> {
         match self.exchange() {
             Some(exchange) => exchange.topics().collect(),
@@ -92,8 +104,11 @@ impl DeadLetterRoute {
         }
     }
 
-    /// The topic for a failed record with this key; `None` if it names no queue. Without a key, the result is the topic
-    /// of all records, if they have the same. For an exchange, it is only the first one that it may resolve to.
+    /// Returns the topic for a failed record with this key, or `None` if the target is a queue and
+    /// the key names none.
+    ///
+    /// With `key` as `None`, the result is the topic that all records go to, if there is one. For
+    /// an exchange, the result is only the first topic that its name may resolve to.
     pub fn topic(&self, key: Option<&[u8]>) -> Option<TopicName> {
         match &self.target {
             RouteTarget::Topic(topic) => Some(topic.clone()),
@@ -105,7 +120,7 @@ impl DeadLetterRoute {
         }
     }
 
-    /// The name of the target in a history.
+    /// Returns the name under which the target appears as the exchange in a death history.
     pub fn target_name(&self) -> &str {
         match &self.target {
             RouteTarget::Topic(topic) => topic.as_str(),
@@ -115,7 +130,7 @@ impl DeadLetterRoute {
     }
 }
 
-/// Its destination, for people.
+/// Describes the route's destination, for messages to users.
 impl std::fmt::Display for DeadLetterRoute {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.exchange(), self.topic(None)) {
