@@ -8,8 +8,8 @@ use logmill_model::limits::{
 };
 use logmill_model::{HttpCall, HttpLimits};
 
-/// Instances that are cached between calls. Each uses about four of the process's 65,530 memory mappings, and
-/// 4 GiB of its 128 TiB of addresses.
+/// Instances that are cached between calls. Each uses about four of the process's 65,530 memory
+/// mappings, and 4 GiB of its 128 TiB of addresses.
 pub(crate) const INSTANCES_MAX: u64 = 4096;
 /// Cached instances use at most 1/N of the machine's memory.
 pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
@@ -17,10 +17,11 @@ pub(crate) const INSTANCES_MEMORY_PART: u64 = 4;
 pub(crate) const LOADED_MODULES_MAX: u64 = 4096;
 /// Their code uses at most 1/N of the machine's memory.
 pub(crate) const CODE_MEMORY_PART: u64 = 4;
-/// Running jobs share 1/N of the machine's memory for the growth of their instances: those of consumers, and
-/// those of routers and filters.
+/// Running jobs share 1/N of the machine's memory for the growth of their instances: those of
+/// consumers, and those of routers and filters.
 pub(crate) const GROWTH_MEMORY_PARTS: [u64; 2] = [4, 8];
-/// Half of that is reserved for jobs that grow by at most this many bytes, which is the default limit.
+/// Half of that is reserved for jobs that grow by at most this many bytes, which is the default
+/// limit.
 pub(crate) const GROWTH_ORDINARY_BYTES: u64 = 64 << 20;
 /// The growth for which a job never waits, in bytes. The number of workers bounds the total.
 pub(crate) const GROWTH_FREE_BYTES: u64 = 4 << 20;
@@ -30,27 +31,35 @@ pub(crate) const QUEUE_ABANDONED_AFTER_MS: u64 = 60_000;
 pub(crate) const QUEUE_STEP_MAX: usize = 2000;
 /// New records that a queue scans per receive. Those whose key is leased elsewhere are parked.
 pub(crate) const QUEUE_SCAN_MAX: usize = 2000;
-/// To complete a key run, a queue parks records of other keys only while fewer are parked or leased.
+/// To complete a key run, a queue parks records of other keys only while fewer are parked or
+/// leased.
 pub(crate) const QUEUE_PASSED_OVER_MAX: u64 = 1000;
-/// The new records that precede a retry at [`BehindNext`](crate::queues::RetryPosition::BehindNext).
+/// The new records that precede a retry at
+/// [`BehindNext`](crate::queues::RetryPosition::BehindNext).
 pub(crate) const QUEUE_RECORDS_BEFORE_RETRY_MAX: u64 = 100;
 /// The key runs of new records that may precede a retry, if they were waiting before it was due.
 pub(crate) const QUEUE_RUNS_BEFORE_RETRY_MAX: u32 = 10;
-/// Minimum and maximum time between two checks of a backlog for expired and removed records, in
+/// The minimum time between two sweeps of a queue's backlog for expired and removed records, in
 /// milliseconds.
-pub(crate) const QUEUE_SWEEP_MS: (u64, u64) = (50, 1000);
+pub(crate) const QUEUE_SWEEP_MS_MIN: u64 = 50;
+/// The maximum time between two sweeps of a queue's backlog while the lane has work left, in
+/// milliseconds.
+pub(crate) const QUEUE_SWEEP_MS_MAX: u64 = 1000;
 /// Records that one such check reads to learn when they expire, in bytes. One batch may exceed it.
 pub const QUEUE_SWEEP_BYTES: usize = 4 << 20;
-/// How long dispatch waits for the next request of a session that has received records and has credit left.
+/// How long dispatch waits for the next request of a session that has received records and has
+/// credit left.
 pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
-/// Spans that a queue's lane keeps open for leased records. Beyond that, those of the oldest records are dropped.
+/// Spans that a queue's lane keeps open for leased records. Beyond that, those of the oldest
+/// records are dropped.
 pub(crate) const QUEUE_SPANS_MAX: usize = 16_384;
-/// The signatures of SNS messages that a shard remembers, at about 450 bytes each. A subscriber that is further behind
-/// than the others has its messages signed again.
+/// The signatures of SNS messages that a shard remembers, at about 450 bytes each. A subscriber
+/// that is further behind than the others has its messages signed again.
 pub(crate) const SNS_SIGNATURES_MAX: usize = 32_768;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
-/// How long a failed record that its route cannot take stays in its queue until it is due again, in milliseconds.
+/// How long a failed record that its route cannot take stays in its queue until it is due again, in
+/// milliseconds.
 pub(crate) const QUEUE_UNROUTABLE_MS: u64 = 60_000;
 /// Dead letters of a queue that may wait for its next commit, in bytes.
 pub(crate) const QUEUE_WRITES_BYTES: usize = 2 << 20;
@@ -68,29 +77,31 @@ pub(crate) const SENDING_KIB_MAX: u32 = 64 << 10;
 pub(crate) const SENDER_KIB_MAX: u32 = SENDING_KIB_MAX / 8;
 /// How long a probe of a host may go without a result before another is sent, in milliseconds.
 pub(crate) const PROBE_MS_MAX: u64 = HttpLimits::TIMEOUT_MS_DEFAULT;
-/// A request's timeout grows by one second for each multiple of this in its body, so a link of 1 Mbit/s suffices
-/// for any record. A lower rate would let slow receivers hold the senders' shared memory and permits for longer.
+/// A request's timeout grows by one second for each multiple of this in its body, so a link of 1
+/// Mbit/s suffices for any record. A lower rate would let slow receivers hold the senders' shared
+/// memory and permits for longer.
 pub(crate) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 /// Bytes of a response that are read to explain a failure.
 pub(crate) const RESPONSE_QUOTED_BYTES_MAX: usize = 1024;
 /// Initial and maximum backoff for a module's failed request, in milliseconds.
 pub(crate) const REQUEST_BACKOFF_MS: (u64, u64) = (1_000, 3_600_000);
-/// A sender's lease lasts for the timeout of a request and this many milliseconds, in which the request waits for the permits
-/// of its host and uploads its body.
+/// A sender's lease lasts for the timeout of a request and this many milliseconds, in which the
+/// request waits for the permits of its host and uploads its body.
 pub(crate) const SEND_LEASE_MARGIN_MS: u64 = 570_000;
 /// Consecutive failures that open a host's circuit breaker.
 pub(crate) const BREAKER_FAILURES: u32 = 5;
 /// Initial and maximum time that the circuit breaker stays open, in milliseconds.
 pub(crate) const BREAKER_MS: std::ops::RangeInclusive<u64> = 1_000..=60_000;
-/// Initial wait of an untried record after a probe that its own record may have failed, in milliseconds.
+/// Initial wait of an untried record after a probe that its own record may have failed, in
+/// milliseconds.
 pub(crate) const BREAKER_UNTRIED_MS: u64 = 250;
 /// That wait doubles each time that this many untried records have failed as probes.
 pub(crate) const BREAKER_UNTRIED_PROBES: u32 = 16;
 
 /// Records that a lane handles before it commits: its decisions have to fit a batch.
 pub const RUN_RECORDS_MAX: usize = 16_384;
-/// Results of claims, positions of dead letters and details of outputs that a lane records before it commits, for
-/// the same reason.
+/// Results of claims, positions of dead letters and details of outputs that a lane records before
+/// it commits, for the same reason.
 pub(crate) const RUN_DETAILS_MAX: usize = 8192;
 /// Results of claims that are recorded for one call. Replays recompute further ones.
 pub(crate) const CLAIMS_RECORDED_MAX: usize = 1024;
@@ -100,7 +111,8 @@ pub(crate) const IN_FLIGHT_RECORDS_MAX: usize = 256;
 pub(crate) const COMMITS_AHEAD_MAX: usize = 4;
 /// Parked records that a lane fetches in one run.
 pub(crate) const DUE_RECORDS_MAX: usize = 1024;
-/// Batches that a lane reads for them. Each is a read of its own, which the next run may have to repeat.
+/// Batches that a lane reads for them. Each is a read of its own, which the next run may have to
+/// repeat.
 pub(crate) const DUE_BATCHES_MAX: usize = 64;
 /// Redrive requests that wait for a lane.
 pub(crate) const REDRIVES_MAX: usize = 4;
@@ -131,30 +143,35 @@ pub(crate) const STATE_TABLE_IDLE_BYTES: usize = 256 << 10;
 pub(crate) const SCAN_PAGE_BYTES: usize = 1 << 20;
 /// Bytes of the index by due time that a lane keeps in memory for each clock.
 pub(crate) const DUE_WINDOW_BYTES: usize = 1 << 20;
-/// Bytes of due entries that one run sets aside behind parked records, and that a replay does to find those of one key.
+/// Bytes of due entries that one run sets aside behind parked records, and that a replay does to
+/// find those of one key.
 pub(crate) const DUE_HELD_BYTES: usize = 4 << 20;
 /// Timers in a row that may each set the next to a time that has already passed.
 pub(crate) const TIMER_DEPTH_MAX: u32 = 65_536;
-/// Such timers are not counted if, at their interval, they would reach the clock within this many steps.
+/// Such timers are not counted if, at their interval, they would reach the clock within this many
+/// steps.
 pub(crate) const TIMER_CATCH_UP_MAX: u64 = 1 << 24;
 /// An event time that is further ahead of its append time moves no watermark, in milliseconds.
 pub(crate) const EVENT_TIME_AHEAD_MS: u64 = 60_000;
-/// The least time between two looks at the watermarks of other lanes, which may change with each of their commits.
+/// The least time between two looks at the watermarks of other lanes, which may change with each of
+/// their commits.
 pub const WATERMARK_DELAY: Duration = Duration::from_millis(100);
 /// The least time between two copies of table records, unless a record needs them.
 pub const TABLE_DELAY: Duration = Duration::from_secs(1);
-/// The least step in which an idle lane commits its watermark for lanes that wait for it, in milliseconds.
+/// The least step in which an idle lane commits its watermark for lanes that wait for it, in
+/// milliseconds.
 pub(crate) const IDLE_WATERMARK_STEP_MS: u64 = 1000;
 /// Keys that one call may claim, in bytes, with 64 for each.
 pub const CLAIMS_CALL_BYTES_MAX: usize = 1 << 20;
 /// Requests that may wait for one deployment to process a record.
 pub(crate) const STATE_WAITERS_MAX: usize = 1024;
 
-/// The most bytes and appends of a commit whose copies are not deferred. The rest of the commit is left for its
-/// table, the headers of its batches, cursors and decisions.
+/// The most bytes and appends of a commit whose copies are not deferred. The rest of the commit is
+/// left for its table, the headers of its batches, cursors and decisions.
 pub(crate) const ATOMIC_BYTES_MAX: usize = COMMIT_BYTES - (1 << 20);
 pub(crate) const ATOMIC_APPENDS_MAX: usize = logmill_model::limits::APPENDS_MAX - 96;
-/// Copies after which a commit takes those of no further record. Each may need 50 bytes until it is sequenced.
+/// Copies after which a commit takes those of no further record. Each may need 50 bytes until it is
+/// sequenced.
 pub(crate) const COPIES_MAX: usize = 1 << 21;
 /// CPU time after which the routers, or the bindings, begin no further record of a batch.
 pub(crate) const ROUTE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -202,22 +219,26 @@ pub const LANE_RETRY_WAIT: Duration = Duration::from_millis(500);
 pub(crate) const CALLING_RECORDS_MAX: usize = 1000;
 /// A lane that has reached that limit reads new records again once only this many wait.
 pub(crate) const CALLING_RECORDS_RESUME: usize = 750;
-/// How much a lane with waiting calls reads of its sources at once, in bytes. It could not use a full read.
+/// How much a lane with waiting calls reads of its sources at once, in bytes. It could not use a
+/// full read.
 pub(crate) const CALLING_READ_BYTES_MAX: usize = READ_BYTES_MAX / 16;
-/// The results of calls that may wait for the lanes of one deployment, in bytes. Beyond that, only the first call of
-/// each partition is sent.
+/// The results of calls that may wait for the lanes of one deployment, in bytes. Beyond that, only
+/// the first call of each partition is sent.
 pub(crate) const CALL_RESULTS_BYTES_MAX: usize = 32 << 20;
 /// The large responses that the calls of one deployment read at once.
 pub(crate) const CALL_LARGE_BODIES_MAX: usize = 4;
 /// The due calls among which a sender looks for the best probe of a host that is down.
 pub(crate) const CALL_PROBE_CANDIDATES_MAX: usize = 256;
-/// The longest `retry-after` that a call obeys, in milliseconds. Its key or its partition waits meanwhile.
+/// The longest `retry-after` that a call obeys, in milliseconds. Its key or its partition waits
+/// meanwhile.
 pub(crate) const CALL_RETRY_AFTER_MS_MAX: u64 = 3_600_000;
 /// How much of a call's method and URL is kept for operators, in bytes.
 pub(crate) const CALL_LINE_BYTES_MAX: usize = 200;
-/// How long an idle lane keeps obsolete call histories, in case a later run can delete them without a commit of its own.
+/// How long an idle lane keeps obsolete call histories, in case a later run can delete them without
+/// a commit of its own.
 pub(crate) const OBSOLETE_HISTORIES_DELAY: Duration = Duration::from_secs(1);
-/// The obsolete call histories that one run deletes. It exceeds the records that one run can finish, so deletion keeps up.
+/// The obsolete call histories that one run deletes. It exceeds the records that one run can
+/// finish, so deletion keeps up.
 pub(crate) const OBSOLETE_HISTORIES_PER_RUN: usize = DUE_RECORDS_MAX + 1;
 /// The least time between two searches for the call histories of closed dead letters.
 pub(crate) const CALL_SWEEP_EVERY: Duration = Duration::from_secs(60);

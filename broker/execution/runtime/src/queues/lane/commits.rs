@@ -1,128 +1,101 @@
-//! The commits of a queue's lane, and the replies to its workers.
+//! Commits the changes of a [`QueueLane`], and replies to its workers once a commit is durable or
+//! rejected.
+//!
+//! Methods that return [`ControlFlow`] break when the broker shuts down.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use logmill_model::{CommitClass, Timestamp};
+use logmill_model::CommitClass;
 use logmill_state::Commit;
 use logmill_state::commit::CommitPart;
 use logmill_state::delivery::AttemptResult;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::QueueLane;
+use super::failures::DeadLetters;
+use super::replies::Replies;
 use crate::lanes::pipeline::{Completion, LaneCommit};
-use crate::limits::LANE_RETRY_WAIT;
-use crate::queues::{Leased, LesseeKind, SettleOutcome};
+use crate::queues::{Leased, LesseeKind};
 use crate::rules::wait::WaitReason;
 
-/// The replies that wait for a commit.
-#[derive(Default)]
-pub(crate) struct Replies {
+/// The data that a queue's lane needs to handle the outcome of a commit that it has proposed.
+pub(super) struct InFlightCommit {
+    replies: Replies,
     has_dead_letters: bool,
-    /// Whether the commit is part of a joint one, whose rejection says nothing about the queue.
+    /// Whether the commit is part of a joint commit, whose rejection does not indicate a problem
+    /// with the queue.
     is_joint: bool,
-    pub(super) leased: Vec<(oneshot::Sender<Leased>, Leased)>,
-    pub(super) skipped: Vec<(oneshot::Sender<u64>, u64)>,
-    pub(super) answered: Vec<(oneshot::Sender<Vec<SettleOutcome>>, Vec<SettleOutcome>)>,
-}
-
-impl Replies {
-    /// Moves the replies that report a change to those of a commit in flight.
-    fn defer_changes(&mut self, commit: &mut Self) {
-        let leased = self.leased.extract_if(.., |(_, leased)| !leased.records.is_empty());
-        commit.leased.extend(leased);
-        commit.skipped.append(&mut self.skipped);
-        let answered =
-            self.answered.extract_if(.., |(_, outcomes)| outcomes.contains(&SettleOutcome::Done));
-        commit.answered.extend(answered);
-    }
-
-    /// Replies to the workers. Returns the leases that have expired or whose worker is gone.
-    fn reply(self, now: Timestamp) -> Vec<Leased> {
-        for (reply, outcomes) in self.answered {
-            // A disconnected worker may retry, and then finds that the lease is gone.
-            let _ = reply.send(outcomes);
-        }
-        for (reply, skipped) in self.skipped {
-            let _ = reply.send(skipped);
-        }
-        let unsent = self.leased.into_iter().filter_map(|(reply, leased)| {
-            let is_late = !leased.records.is_empty() && leased.until <= now;
-            if is_late { Some(leased) } else { reply.send(leased).err() }
-        });
-        unsent.filter(|leased| !leased.records.is_empty()).collect()
-    }
-
-    /// Fails all replies. Workers waiting for records see their channel close.
-    pub(super) fn fail(self, why: &WaitReason) {
-        for (reply, outcomes) in self.answered {
-            let failed = |outcome| match outcome {
-                SettleOutcome::Done => SettleOutcome::Failed(why.clone()),
-                other => other,
-            };
-            let _ = reply.send(outcomes.into_iter().map(failed).collect());
-        }
-    }
 }
 
 impl QueueLane {
-    /// Proposes the changes since the last commit. Breaks at shutdown.
+    /// Proposes the changes since the last commit, without waiting until they are durable.
     pub(super) async fn commit(&mut self) -> ControlFlow<()> {
         self.commit_to(None).await
     }
 
-    /// As [`commit`](Self::commit), or else sends the changes to a `joint` commit.
+    /// Proposes the changes since the last commit. If `joint` is set, sends them there instead, as
+    /// a part of a commit that several writers share.
     pub(super) async fn commit_to(
         &mut self,
         joint: Option<oneshot::Sender<CommitPart>>,
     ) -> ControlFlow<()> {
-        // A sender's leases need no commit until one is settled: a restart redelivers them anyway.
-        if !std::mem::take(&mut self.must_commit)
+        let has_skipped = self.reader.take_has_skipped();
+        let must_commit = std::mem::take(&mut self.must_commit) || has_skipped;
+        let has_dead_letters = self.failures.has_writes();
+        // The HTTP sender's leases need no commit until one is settled: a restart redelivers their
+        // records anyway.
+        if !must_commit
             && self.leasing.lessee == LesseeKind::Sender
-            && self.next_commit.answered.is_empty()
-            && self.writes.batches() == 0
-            && self.decisions.is_none()
+            && self.replies.settled.is_empty()
+            && !has_dead_letters
+            && !self.attempts.has_decisions()
             && !self.driver.delivery.is_commit_full()
         {
             return Continue(());
         }
-        let mut next = std::mem::take(&mut self.next_commit);
-        if !self.driver.delivery.has_changes() && self.writes.batches() == 0 {
+
+        let mut replies = std::mem::take(&mut self.replies);
+        if !self.driver.delivery.has_changes() && !has_dead_letters {
             // A commit in the middle of a request has taken its changes, but not its reply.
             if let Some(newest) = self.commits.newest_mut() {
-                next.defer_changes(newest);
+                replies.defer_changes(&mut newest.replies);
             }
-            next.reply(self.driver.db.clock.now());
+            replies.send(self.driver.db.clock.now());
             return Continue(());
         }
+
         let changes = self.driver.delivery.commit();
-        changes.parked().for_each(|offset| self.expiries.note_parked(offset));
-        let dead_letters = std::mem::take(&mut self.writes);
-        let has_dead_letters = dead_letters.batches() > 0;
+        changes.parked().for_each(|offset| self.expiry.index.note_parked(offset));
+        let DeadLetters { appends, unrouted } = self.failures.take_dead_letters(&self.driver.db);
         let class = if has_dead_letters { CommitClass::Produce } else { CommitClass::Progress };
-        let appends = dead_letters.into_appends(&self.driver.db.schedule_ids);
-        let appends = appends.map(|append| self.tie_to_destination(append)).collect();
-        let commit = Commit { appends, class, ..Commit::default() };
-        let settles = !next.answered.is_empty();
-        let is_awaited = settles || !next.leased.is_empty();
+
+        let settles = !replies.settled.is_empty();
+        let is_awaited = settles || !replies.leased.is_empty();
         // Not after a lease, which hides the records that are ordered behind it.
         if settles {
-            self.commits.set_backlog(self.has_available());
+            self.commits.set_backlog(self.order.has_available(&self.driver));
         }
-        let replies = Replies { has_dead_letters, is_joint: joint.is_some(), ..next };
-        let decisions = self.decisions.take();
-        let cursors = vec![(self.driver.id, changes)];
-        let unrouted = std::mem::take(&mut self.unrouted);
-        let contents =
-            LaneCommit { commit, cursors, decisions, unrouted, joint, ..LaneCommit::default() };
-        self.commits.propose(contents, replies).await.map_or(Break(()), Continue)?;
+
+        let in_flight = InFlightCommit { replies, has_dead_letters, is_joint: joint.is_some() };
+        let contents = LaneCommit {
+            commit: Commit { appends, class, ..Commit::default() },
+            cursors: vec![(self.driver.id, changes)],
+            decisions: self.attempts.take_decisions(),
+            unrouted,
+            joint,
+            ..LaneCommit::default()
+        };
+        if self.commits.propose(contents, in_flight).await.is_err() {
+            return Break(());
+        }
         if is_awaited {
             self.commits.report_backlog();
         }
         Continue(())
     }
 
-    /// Commits in the middle of a step that changes many parked or leased records. Breaks at shutdown.
+    /// Commits in the middle of a request if the changes of parked and leased records fill a
+    /// commit.
     pub(super) async fn commit_if_changes_fill(&mut self) -> ControlFlow<()> {
         if self.driver.delivery.is_commit_full() {
             Box::pin(self.commit()).await?;
@@ -131,48 +104,59 @@ impl QueueLane {
         Continue(())
     }
 
-    /// Handles the outcome of the first commit in flight. Breaks at shutdown.
-    pub(super) async fn next_outcome(&mut self) -> ControlFlow<()> {
-        match self.commits.next().await {
-            None => Continue(()),
-            Some(Completion::Committed(first, _)) => {
-                if first.has_dead_letters && !self.driver.status.get().is_corrupt {
-                    // Its destinations accept records again.
-                    self.driver.status.set_waiting(None);
-                }
-                let unsent = first.reply(self.driver.db.clock.now());
-                unsent.into_iter().for_each(|leased| self.release(leased));
-                Continue(())
-            }
-            Some(Completion::Rejected { rejection, first, later }) => {
-                self.driver.reload();
-                let next = std::mem::take(&mut self.next_commit);
-                let why = WaitReason::from(self.driver.db.views.to_error(rejection));
-                if first.has_dead_letters {
-                    self.driver.status.report(Some(why.clone()));
-                    self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
-                } else if !first.is_joint {
-                    self.pause_for(why.clone());
-                }
-                self.discard_changes();
-                for replies in [first].into_iter().chain(later).chain([next]) {
-                    replies.fail(&why);
-                }
-                Continue(())
-            }
-            Some(Completion::Stopped) => Break(()),
+    /// Commits in the middle of a request if the dead letters fill a commit.
+    pub(super) async fn commit_if_dead_letters_fill(&mut self) {
+        if self.failures.fills_commit(self.commits.fan_out()) {
+            // At shutdown, the lane stops after this step.
+            let _ = self.commit().await;
         }
     }
 
-    /// Waits for all outcomes. Breaks at shutdown.
-    pub(super) async fn outcomes(&mut self) -> ControlFlow<()> {
-        while !self.commits.is_empty() {
-            self.next_outcome().await?;
+    /// Waits for the oldest commit in flight, if there is one, and sends its replies. If the commit
+    /// was rejected, reloads the durable state and fails the replies of all later changes as well.
+    pub(super) async fn finish_commit(&mut self) -> ControlFlow<()> {
+        match self.commits.next().await {
+            None => {}
+            Some(Completion::Committed(commit, _)) => {
+                if commit.has_dead_letters && !self.driver.status.get().is_corrupt {
+                    // The destinations of dead letters accept records again.
+                    self.driver.status.set_waiting(None);
+                }
+                for unsent in commit.replies.send(self.driver.db.clock.now()) {
+                    self.release(unsent);
+                }
+            }
+            Some(Completion::Rejected { rejection, first, later }) => {
+                self.driver.reload();
+                let why = WaitReason::from(self.driver.db.views.to_error(rejection));
+                if first.has_dead_letters {
+                    self.failures.block(&self.driver, why.clone());
+                } else if !first.is_joint {
+                    self.reader.pause.begin(&self.driver.status, why.clone());
+                }
+                self.discard_changes();
+
+                first.replies.fail(&why);
+                for commit in later {
+                    commit.replies.fail(&why);
+                }
+                std::mem::take(&mut self.replies).fail(&why);
+            }
+            Some(Completion::Stopped) => return Break(()),
         }
         Continue(())
     }
 
-    /// Releases records that reached no worker, without counting an attempt.
+    /// Waits for all commits in flight, and sends their replies.
+    pub(super) async fn finish_commits(&mut self) -> ControlFlow<()> {
+        while !self.commits.is_empty() {
+            self.finish_commit().await?;
+        }
+        Continue(())
+    }
+
+    /// Returns the records of a lease that reached no worker to the queue, without counting an
+    /// attempt.
     pub(super) fn release(&mut self, Leased { id, records, .. }: Leased) {
         for record in records {
             self.driver.delivery.settle_leased(id, record.offset, AttemptResult::Released);

@@ -1,59 +1,139 @@
 //! Dispatches records round-robin to the sessions that wait for them.
 //!
-//! A session cannot request more records while its last lease is being committed. If it has credit left,
-//! dispatch pauses briefly for its next request. Otherwise another session would get the rest of a burst.
+//! A *session* is a connected worker, and has at most one *request* for records waiting at a lane.
+//! The *rotation* is the order in which the waiting requests get records. A session that gets a
+//! record moves to its end.
+//!
+//! A session cannot request more records while its last lease is being committed. If that lease did
+//! not fill its request, its next request is *expected*, and dispatch pauses briefly for it.
+//! Otherwise another session would get the rest of a burst.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::ControlFlow::Continue;
 
-use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_state::internal::Lessee;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{QueueLane, lease};
+use super::draft::LeaseDraft;
 use crate::limits::QUEUE_DISPATCH_WAIT;
 use crate::queues::{Leased, Receive};
 
-/// The open sessions that have waited at a lane. There may be thousands, so no record or request scans them.
+/// The open sessions that have waited at a lane. There may be thousands, so no record or request
+/// scans them.
 #[derive(Default)]
 pub(super) struct Dispatcher {
+    /// All known sessions, by ID.
     waiters: BTreeMap<u64, Waiter>,
-    /// The sessions that have a request, by position. The first one gets the next record.
+    /// The IDs of the sessions that have a request, by position. The first one gets the next
+    /// record.
     rotation: BTreeMap<u64, u64>,
-    /// The same sessions, by when their request times out.
+    /// The IDs of the sessions that have a request, ordered by when the request times out.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// The sessions without a request, by until when dispatch waits for their next one.
+    /// The IDs of the sessions without a request, ordered by when dispatch stops expecting their
+    /// next one.
     expected: BTreeSet<(Instant, u64)>,
+    /// The highest position in the rotation that has been assigned.
     last_position: u64,
 }
 
+/// The state of one session in a [`Dispatcher`].
 struct Waiter {
-    /// Its position in the rotation.
+    /// The session's position in the rotation, which it keeps between requests.
     position: u64,
+    /// The session's waiting request, if it has one.
     wanted: Option<Receive>,
-    /// When its request times out. Without a request, until when dispatch waits for the next one.
+    /// When the request times out. Without a request, when dispatch stops expecting the next one.
     until: Instant,
 }
 
-/// The records that one round of dispatch assigns to a session.
-struct Assignment {
-    session: u64,
+/// A session's request, and the records that one round of dispatch has leased for it.
+pub(super) struct Assignment {
+    pub(super) session: u64,
+    pub(super) wanted: Receive,
+    pub(super) draft: LeaseDraft,
+    /// The session's position in the rotation.
     position: u64,
-    wanted: Receive,
+    /// When the request times out.
     until: Instant,
-    leased: Leased,
-    bytes: usize,
+    /// Whether the request can take no further record.
     is_full: bool,
 }
 
+/// One round of dispatch, in which the waiting requests take turns to get one record each.
+#[derive(Default)]
+pub(super) struct Round {
+    /// The requests that this round has taken from the dispatcher. Each must be handed back to it.
+    pub(super) assignments: Vec<Assignment>,
+    /// The indexes of the assignments that have a record and room for more, in the order of their
+    /// next turns.
+    with_room: VecDeque<usize>,
+    /// The index of the assignment that gets the next record; `None` between two turns.
+    turn: Option<usize>,
+}
+
+impl Round {
+    /// Returns the assignment that gets the next record, which stays the same until its turn is
+    /// ended. Returns `None` if no request has room.
+    pub(super) fn current_turn(&mut self, dispatcher: &mut Dispatcher) -> Option<&mut Assignment> {
+        if self.turn.is_none() {
+            // Each request gets a record before any gets a second one.
+            self.turn = match dispatcher.take_request(Instant::now()) {
+                Some(assignment) => {
+                    self.assignments.push(assignment);
+                    Some(self.assignments.len() - 1)
+                }
+                None => self.with_room.pop_front(),
+            };
+        }
+        Some(&mut self.assignments[self.turn?])
+    }
+
+    /// Ends the current turn after its session got a record, and moves the session to the end of
+    /// the rotation.
+    pub(super) fn end_turn(&mut self, dispatcher: &mut Dispatcher) {
+        let Some(index) = self.turn.take() else { return };
+        let assignment = &mut self.assignments[index];
+        assignment.position = dispatcher.next_position();
+        assignment.is_full = assignment.draft.is_full(&assignment.wanted);
+        if !assignment.is_full {
+            self.with_room.push_back(index);
+        }
+    }
+
+    /// Ends the current turn because the next record exceeds its request's byte limit. The request
+    /// gets no further turn.
+    pub(super) fn end_turn_as_full(&mut self) {
+        if let Some(index) = self.turn.take() {
+            self.assignments[index].is_full = true;
+        }
+    }
+}
+
 impl Dispatcher {
-    /// Registers the request of a session. Its earlier request, if any, was canceled.
+    /// Registers a session's request, which times out at `until`. Its earlier request, if any, was
+    /// canceled.
     pub(super) fn register(&mut self, session: u64, wanted: Receive, until: Instant) {
         let position = match self.remove(session) {
             Some(waiter) => waiter.position,
             None => self.next_position(),
         };
         self.insert(session, Waiter { position, wanted: Some(wanted), until });
+    }
+
+    /// Takes back an assignment that got no records. Its request keeps waiting.
+    pub(super) fn keep_waiting(&mut self, assignment: Assignment) {
+        let Assignment { session, position, wanted, until, .. } = assignment;
+        self.insert(session, Waiter { position, wanted: Some(wanted), until });
+    }
+
+    /// Takes back an assignment that got records, and returns them with the channel for the
+    /// response. Expects the session's next request unless this one was filled.
+    pub(super) fn complete(&mut self, assignment: Assignment) -> (oneshot::Sender<Leased>, Leased) {
+        let Assignment { session, position, wanted, draft, is_full, .. } = assignment;
+        let now = Instant::now();
+        let until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
+        self.insert(session, Waiter { position, wanted: None, until });
+        (wanted.reply, draft.leased)
     }
 
     fn insert(&mut self, session: u64, waiter: Waiter) {
@@ -74,58 +154,80 @@ impl Dispatcher {
         Some(waiter)
     }
 
+    /// Removes the sessions that are not open, with their requests.
     pub(super) fn retain(&mut self, is_open: impl Fn(u64) -> bool) {
-        let closed = self.waiters.keys().copied().filter(|session| !is_open(*session));
-        Vec::from_iter(closed).into_iter().for_each(|session| drop(self.remove(session)));
+        let closed: Vec<_> = self.waiters.keys().copied().filter(|id| !is_open(*id)).collect();
+        for session in closed {
+            self.remove(session);
+        }
     }
 
-    /// The sessions whose next request is still expected, each with until when.
+    /// Returns the sessions whose next request is still expected, each after the time at which that
+    /// ends.
     fn expected_after(&self, now: Instant) -> impl Iterator<Item = &(Instant, u64)> {
         self.expected.range((now, u64::MAX)..)
     }
 
-    /// Whether to dispatch now: a request is waiting, and it has timed out or no other request is expected.
-    pub(super) fn is_ready(&self, now: Instant) -> bool {
-        self.deadlines
-            .first()
-            .is_some_and(|(first, _)| *first <= now || self.expected_after(now).next().is_none())
+    /// Returns the IDs of the sessions that have a waiting request, or whose next request is still
+    /// expected.
+    pub(super) fn ready_sessions(&self, now: Instant) -> impl Iterator<Item = u64> {
+        let waiting = self.requests().map(|(session, _)| session);
+        waiting.chain(self.expected_after(now).map(|(_, session)| *session))
     }
 
-    /// When the next request times out, or dispatch stops waiting for an expected one.
+    /// Returns how many records the waiting requests can take together, up to `max`.
+    pub(super) fn wanted_records(&self, max: usize) -> usize {
+        let wanted = self.requests().take(max).map(|(_, wanted)| wanted.records_max);
+        max.min(wanted.sum())
+    }
+
+    /// Whether to dispatch now: a request is waiting, and it has timed out or no other request is
+    /// expected.
+    pub(super) fn is_ready(&self, now: Instant) -> bool {
+        let Some((first_deadline, _)) = self.deadlines.first() else { return false };
+        *first_deadline <= now || self.expected_after(now).next().is_none()
+    }
+
+    /// Returns when the next request times out or dispatch stops expecting one, whichever is first.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let firsts = [self.deadlines.first(), self.expected_after(now).next()];
         firsts.into_iter().flatten().map(|(until, _)| *until).min()
     }
 
+    /// Allocates the position at the end of the rotation.
     fn next_position(&mut self) -> u64 {
         self.last_position += 1;
         self.last_position
     }
 
-    /// The sessions whose request is not canceled, in the order of the rotation.
+    /// Returns the requests that are not canceled, with the IDs of their sessions, in the order of
+    /// the rotation.
     fn requests(&self) -> impl Iterator<Item = (u64, &Receive)> {
-        let wanted = |session: &u64| Some((*session, self.waiters[session].wanted.as_ref()?));
-        self.rotation.values().filter_map(wanted).filter(|(_, wanted)| !wanted.reply.is_closed())
+        self.rotation.values().filter_map(|session| {
+            let wanted = self.waiters[session].wanted.as_ref()?;
+            (!wanted.reply.is_closed()).then_some((*session, wanted))
+        })
     }
 
-    /// Takes the first request of the rotation that is not canceled. Its session is unknown until it is inserted again.
+    /// Takes the first request of the rotation that is not canceled. The dispatcher forgets its
+    /// session until the assignment is handed back.
     fn take_request(&mut self, now: Instant) -> Option<Assignment> {
         loop {
-            let session = *self.rotation.first_key_value()?.1;
+            let (_, &session) = self.rotation.first_key_value()?;
             let Waiter { position, wanted, until } = self.remove(session)?;
             let Some(wanted) = wanted.filter(|wanted| !wanted.reply.is_closed()) else {
                 self.insert(session, Waiter { position, wanted: None, until: now });
                 continue;
             };
-            let leased = Leased { until: Lessee::NO_DEADLINE, ..Leased::default() };
-            let (bytes, is_full) = (0, false);
-            return Some(Assignment { session, position, wanted, until, leased, bytes, is_full });
+            let draft = LeaseDraft::new(Leased { until: Lessee::NO_DEADLINE, ..Leased::default() });
+            return Some(Assignment { session, wanted, draft, position, until, is_full: false });
         }
     }
 
     /// Sends an empty response to each request that has timed out.
-    fn time_out_requests(&mut self, now: Instant) {
-        while let Some(&(_, session)) = self.deadlines.first().filter(|(until, _)| *until <= now)
+    pub(super) fn time_out_requests(&mut self, now: Instant) {
+        while let Some(&(until, session)) = self.deadlines.first()
+            && until <= now
             && let Some(mut waiter) = self.remove(session)
         {
             if let Some(wanted) = waiter.wanted.take() {
@@ -137,123 +239,9 @@ impl Dispatcher {
     }
 }
 
-impl QueueLane {
-    /// Whether a request is from a passive session, while a consumer has credit: it is waiting, or its next
-    /// request is expected.
-    pub(super) fn would_overtake(&self, wanted: &Receive) -> bool {
-        let sessions = self.sessions.borrow();
-        let waiting = self.dispatcher.requests().map(|(session, _)| session);
-        let expected = self.dispatcher.expected_after(Instant::now()).map(|(_, session)| *session);
-        wanted.session().is_some_and(|id| !sessions.is_consumer(id))
-            && waiting.chain(expected).any(|id| sessions.is_consumer(id))
-    }
-
-    /// Leases up to `max` records to the waiting sessions, and times out the requests that are overdue.
-    pub(super) async fn serve_sessions(&mut self, max: usize) {
-        let now = Instant::now();
-        if self.can_dispatch(now)
-            && self.has_available()
-            && self.prepare_lease()
-            && let Some(allowance) = self.allowance(max)
-        {
-            let assignments = self.dispatch(allowance.records).await;
-            self.note_leased();
-            let mut leased = 0;
-            for assignment in assignments {
-                leased += self.complete_assignment(assignment).await;
-            }
-            allowance.spend(leased);
-            // Records that cannot be leased yet must not keep the thread busy.
-            tokio::task::coop::consume_budget().await;
-        }
-        self.dispatcher.time_out_requests(now);
-    }
-
-    async fn dispatch(&mut self, max: usize) -> Vec<Assignment> {
-        let now = self.driver.db.clock.now();
-        let mut due = VecDeque::new();
-        if self.driver.delivery.next_due().is_some_and(|due| due <= now) {
-            let credit = self.dispatcher.requests().take(max).map(|(_, wanted)| wanted.records_max);
-            due = self.driver.delivery.oldest_due_records(now, max.min(credit.sum()));
-        }
-        let mut assignments = Vec::new();
-        // The assignments that have room, in the order of their turns.
-        let mut rotation = VecDeque::new();
-        let mut turn = None;
-        for _ in 0..max {
-            turn = turn.or_else(|| {
-                // Each request gets a record before any gets a second one.
-                let first = self.dispatcher.take_request(Instant::now());
-                let Some(first) = first else { return rotation.pop_front() };
-                assignments.push(first);
-                Some(assignments.len() - 1)
-            });
-            let Some(at) = turn else { break };
-            let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
-            let Some(record) = next else { continue };
-            turn = None;
-            let assignment = &mut assignments[at];
-            if assignment.leased.records.is_empty() {
-                let Some(id) = self.driver.delivery.new_lease(now) else {
-                    self.must_commit = true;
-                    break;
-                };
-                assignment.leased.id = id;
-                assignment.leased.since = now;
-            }
-            let fits = self.add_to_lease(
-                &assignment.wanted,
-                &mut assignment.leased,
-                &mut assignment.bytes,
-                record,
-            );
-            if fits {
-                assignment.position = self.dispatcher.next_position();
-            }
-            assignment.is_full =
-                !fits || lease::is_full(&assignment.wanted, &assignment.leased, assignment.bytes);
-            if !assignment.is_full {
-                rotation.push_back(at);
-            }
-            if assignment.bytes > SHARED_BATCH_BYTES_MAX {
-                // Send a large record before reading another, which may have to wait for its memory.
-                break;
-            }
-        }
-        assignments
-    }
-
-    /// Responds to a session after the next commit. If it got no records, its request keeps waiting. Returns the number of
-    /// its records.
-    async fn complete_assignment(&mut self, assignment: Assignment) -> usize {
-        let Assignment { session, position, wanted, until, mut leased, is_full, .. } = assignment;
-        if !leased.records.is_empty() {
-            leased = self.without_expired(leased).await;
-            leased = self.without_unselected(leased).await;
-        }
-        if !self.sessions.borrow().is_open(session) {
-            self.release(leased);
-            return 0;
-        }
-        if leased.records.is_empty() {
-            let waiter = Waiter { position, wanted: Some(wanted), until };
-            self.dispatcher.insert(session, waiter);
-            return 0;
-        }
-        let now = Instant::now();
-        let until = if is_full { now } else { now + QUEUE_DISPATCH_WAIT };
-        self.dispatcher.insert(session, Waiter { position, wanted: None, until });
-        let records = leased.records.len();
-        self.next_commit.leased.push((wanted.reply, leased));
-        records
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use tokio::sync::oneshot;
 
     use super::*;
     use crate::queues::ReceiveMode;

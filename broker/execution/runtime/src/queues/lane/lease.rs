@@ -1,60 +1,59 @@
-//! Chooses the records of a lease: those that are due again, and new ones.
+//! Fills the leases of a [`QueueLane`]: for one request, or for all sessions that wait.
+//!
+//! Records are first leased in the queue's [order](super::order). Before the worker gets the lease,
+//! the lane settles those of its records that have expired, or that the queue's expression or
+//! filter does not select.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
-use std::ops::ControlFlow::{Break, Continue};
-use std::time::Duration;
+use std::ops::ControlFlow::Continue;
 
-use logmill_model::{BatchBuilder, CommitClass, Offset, Order, Timestamp};
-use logmill_state::delivery::Admission;
+use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
+use logmill_model::{BatchBuilder, CommitClass, FailureReason, Offset, Timestamp, as_ms};
+use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::{Lease, Lessee};
 use tokio::time::Instant;
 
-use super::QueueLane;
+use super::dispatch::{Assignment, Round};
+use super::draft::LeaseDraft;
+use super::order::KeyRunScan;
 use super::rate::Allowance;
-use crate::Error;
-use crate::lanes::driver::LaneDriver;
-use crate::lanes::source::corruption;
-use crate::lanes::traced::TracedAttempt;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX, QUEUE_SPANS_MAX};
-use crate::queues::{
-    Leased, Leasing, LesseeKind, QueuedRecord, Receive, ReceiveMode, takes_default_delay,
-};
+use super::{QueueLane, expiry};
+use crate::limits::{LANE_RETRY_WAIT, QUEUE_SCAN_MAX};
+use crate::queues::selection::{Evaluation, Skipped};
+use crate::queues::{Leased, QueuedRecord, Receive, ReceiveMode, SettleOutcome};
 
-/// Whether a lease with records of this many `bytes` can take no other, so that none must be read.
-pub(super) fn is_full(wanted: &Receive, leased: &Leased, bytes: usize) -> bool {
-    leased.records.len() >= wanted.records_max || bytes > wanted.bytes_max
-}
+/// The failure detail in the dead letter of a redriven record that the queue does not select.
+const NOT_SELECTED: &str = "it does not match the current expression or filter";
 
 impl QueueLane {
-    /// Skips the records that were removed. Returns `false` if nothing may be leased now.
+    /// Returns whether records may be leased now. If so, first skips the records that retention has
+    /// removed.
     pub(super) fn prepare_lease(&mut self) -> bool {
-        if self.leasing.is_paused || self.paused_until.is_some() {
+        if self.leasing.is_paused || self.reader.pause.is_active() {
             return false;
         }
         // The records of the previous consumer must return before its successor gets later ones.
-        if self.leasing.is_single_active && self.sessions.has_changed().unwrap_or(false) {
+        if self.workers.is_handoff_pending() {
             return false;
         }
         if !self.driver.db.space_level().admits(CommitClass::Progress) {
-            self.pause_for("disk full".to_owned().into());
+            self.reader.pause.begin(&self.driver.status, "disk full".to_owned().into());
             return false;
         }
-        let start = self.driver.source.start();
-        if std::mem::replace(&mut self.start, start) != start {
-            self.skip_removed();
-        }
+        self.reader.follow_retention(&mut self.driver, &mut self.attempts);
         true
     }
 
-    /// Allows up to `max` records within the queue's rate. Returns `None` if none may be leased now.
+    /// Allows up to `max` records within the queue's rate limit, and reports throttling in the
+    /// lane's status. Returns `None` if no record may be leased now.
     pub(super) fn allowance(&mut self, max: usize) -> Option<Allowance> {
         let Some((rate, _)) = self.leasing.rate else { return self.rate.allow(max) };
-        // A lane without records must not take a turn.
-        if max == 0 || !self.has_available() {
+        // A lane without records must not take tokens from the other lanes.
+        if max == 0 || !self.order.has_available(&self.driver) {
             self.driver.status.set_throttled(None);
             return None;
         }
+
         let allowance = self.rate.allow(max);
         let is_throttled = allowance.as_ref().is_none_or(|allowance| allowance.records < max);
         if is_throttled {
@@ -63,53 +62,49 @@ impl QueueLane {
         allowance
     }
 
-    /// The parked records to lease next: by their positions for a session or with priorities, and otherwise those
-    /// that have been due the longest.
-    pub(super) fn due_records(
-        &mut self,
-        is_session: bool,
-        now: Timestamp,
-        max: usize,
-    ) -> VecDeque<Offset> {
-        match is_session || self.leasing.max_priority > 0 {
-            true => self.driver.delivery.oldest_due_records(now, max),
-            false => self.driver.delivery.due_records(now, max).into_iter().collect(),
-        }
-    }
-
-    /// Leases records to a worker: due retries first, then new records.
+    /// Leases records for one request. The lease is empty if none are available.
     pub(super) async fn receive(&mut self, wanted: &Receive) -> Leased {
         if !self.prepare_lease() {
             return Leased::default();
         }
         let now = self.driver.db.clock.now();
-        let lease_ms =
-            wanted.lease_ms.or(self.leasing.lease_ms).filter(|_| wanted.session().is_none());
-        let until = lease_ms.map_or(Lessee::NO_DEADLINE, |ms| now.plus_ms(ms));
         let Some(id) = self.driver.delivery.new_lease(now) else {
             self.must_commit = true;
             return Leased::default();
         };
-        let mut leased = Leased { id, since: now, until, records: Vec::new() };
+
+        // The lease of a session lasts as long as the session.
+        let is_session = wanted.session().is_some();
+        let lease_ms = if is_session { None } else { wanted.lease_ms.or(self.leasing.lease_ms) };
+        let until = lease_ms.map_or(Lessee::NO_DEADLINE, |ms| now.plus_ms(ms));
+        let mut draft = LeaseDraft::new(Leased { id, since: now, until, records: Vec::new() });
         match wanted.mode {
             ReceiveMode::Default => {
-                let due = self.due_records(wanted.session().is_some(), now, wanted.records_max);
-                self.fill(wanted, due, &mut leased, now).await;
+                let delivery = &mut self.driver.delivery;
+                let due = if is_session {
+                    delivery.oldest_due_records(now, wanted.records_max)
+                } else {
+                    self.order.due_for_poll(delivery, now, wanted.records_max)
+                };
+                self.fill(wanted, due, &mut draft, now).await;
             }
-            ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut leased, now).await,
+            ReceiveMode::KeyRuns => self.fill_key_runs(wanted, &mut draft, now).await,
             ReceiveMode::Probe | ReceiveMode::UntriedProbe => {
-                self.fill_probe(wanted, &mut leased, now).await;
+                self.fill_probe(wanted, &mut draft, now).await;
             }
         }
+
+        let mut leased = draft.leased;
         if let Some(lease_ms) = lease_ms {
-            self.restart_if_delayed(&mut leased, lease_ms);
+            self.restart_if_slow(&mut leased, lease_ms);
         }
-        self.note_leased();
+        self.reader.pause.clear_corruption(&self.driver.status);
         leased
     }
 
-    /// Gives a new lease its whole duration if reading its records has taken a tenth of that.
-    fn restart_if_delayed(&mut self, leased: &mut Leased, lease_ms: u64) {
+    /// Restarts the duration of a new lease if reading its records has used up more than a tenth of
+    /// it.
+    fn restart_if_slow(&mut self, leased: &mut Leased, lease_ms: u64) {
         let now = self.driver.db.clock.now();
         if lease_ms > 0 && leased.since.ms_until(now) > lease_ms / 10 {
             leased.until = now.plus_ms(lease_ms);
@@ -119,176 +114,241 @@ impl QueueLane {
         }
     }
 
-    /// Clears a report of corruption, unless a read has just failed again.
-    pub(super) fn note_leased(&mut self) {
-        if self.paused_until.is_none() && std::mem::take(&mut self.is_corrupt) {
-            self.driver.status.report(None);
-        }
-    }
-
-    /// Leases a record that was never tried, parked or new, or else the one that was tried least recently.
-    async fn fill_probe(&mut self, wanted: &Receive, leased: &mut Leased, now: Timestamp) {
-        let best = self.driver.delivery.least_recently_tried(now);
-        let untried = best.filter(|offset| self.driver.delivery.tried_ts(*offset).is_none());
-        self.fill(wanted, untried.into_iter().collect(), leased, now).await;
-        if wanted.mode == ReceiveMode::UntriedProbe {
-            return;
-        }
-        // If the scan ended early, the sender's next request continues it.
-        if leased.records.is_empty() && self.paused_until.is_none() && !self.driver.has_new() {
-            self.fill(wanted, best.into_iter().collect(), leased, now).await;
-        }
-    }
-
-    /// Adds the `due` records and new ones to a lease. If a read fails, the lane pauses, and
-    /// those added before stay leased.
+    /// Adds the `due` parked records and new ones to a lease. If a read fails, the records added
+    /// before stay leased.
     async fn fill(
         &mut self,
         wanted: &Receive,
         mut due: VecDeque<Offset>,
-        leased: &mut Leased,
+        draft: &mut LeaseDraft,
         now: Timestamp,
     ) {
-        let mut bytes = 0;
         for _ in 0..due.len() + QUEUE_SCAN_MAX {
-            if is_full(wanted, leased, bytes) {
+            if draft.is_full(wanted) {
                 break;
             }
-            let Continue(next) = self.next_to_lease(&mut due, now).await else { break };
+            let Self { order, driver, reader, attempts, .. } = self;
+            let next = order.next_to_lease(driver, reader, attempts, &mut due, now).await;
+            let Continue(next) = next else { break };
             let Some(record) = next else { continue };
-            let is_passive =
-                wanted.session().is_some_and(|id| !self.sessions.borrow().is_consumer(id));
-            if is_passive && self.is_kept_for_consumer(&record, now) {
+
+            if self.workers.is_passive(wanted)
+                && self.expiry.is_kept_for_consumer(&self.driver, &self.workers, &record, now)
+            {
                 break;
             }
-            if !self.add_to_lease(wanted, leased, &mut bytes, record) {
+            if !self.add_to_lease(wanted, draft, record) {
                 break;
             }
         }
     }
 
-    /// The first of the `due` records that still is due, or a new one if that comes first. `None` if the caller
-    /// should try again. Breaks if there is none.
-    pub(super) async fn next_to_lease(
-        &mut self,
-        due: &mut VecDeque<Offset>,
-        now: Timestamp,
-    ) -> ControlFlow<(), Option<QueuedRecord>> {
-        while due.front().is_some_and(|offset| !self.driver.delivery.is_due(*offset, now)) {
-            due.pop_front();
-        }
-        let Some(&offset) = due.front() else { return self.admit_new(now).await };
-        if self.driver.delivery.is_behind_new(offset)
-            && let Continue(new) = self.admit_new(now).await
-        {
-            return Continue(new);
-        }
-        self.read_parked(offset).await
-    }
-
-    /// The next new record; `None` if it was parked behind its key. Breaks if there is none.
-    pub(super) async fn admit_new(
-        &mut self,
-        now: Timestamp,
-    ) -> ControlFlow<(), Option<QueuedRecord>> {
-        let Some(record) = self.next_new(now).await else { return Break(()) };
-        let info = self.info(&record);
-        match self.driver.delivery.admit(record.offset, || info) {
-            Admission::Now => Continue(Some(record)),
-            Admission::Later => Continue(None),
-            Admission::Full => Break(()),
-        }
-    }
-
-    /// The next new record whose delay has passed. If the read fails, the lane pauses.
-    pub(super) async fn next_new(&mut self, now: Timestamp) -> Option<QueuedRecord> {
-        // Unless all records have the same delay, a later one may be due earlier.
-        let may_pass = self.leasing.delay_ms == 0 && self.driver.spec.policy.order == Order::None;
-        for _ in 0..QUEUE_SCAN_MAX {
-            let record = self.read_new().await?;
-            self.delayed_until = Some(self.due_at(&record)).filter(|due| *due > now);
-            let Some(due) = self.delayed_until else { return Some(record) };
-            let info = self.info(&record);
-            if !(may_pass && self.driver.delivery.pass_over(record.offset, info, now, due)) {
+    /// Adds as many records of one key as possible to a lease, then those of the next key, and so
+    /// on.
+    async fn fill_key_runs(&mut self, wanted: &Receive, draft: &mut LeaseDraft, now: Timestamp) {
+        let mut scan = KeyRunScan::new(draft.leased.id, now);
+        while !draft.is_full(wanted) && !scan.is_exhausted() {
+            let Self { order, driver, reader, attempts, .. } = self;
+            let next = order.next_in_key_runs(driver, reader, attempts, &mut scan).await;
+            let Continue(next) = next else { break };
+            let Some(record) = next else { continue };
+            if !self.add_to_lease(wanted, draft, record) {
                 break;
             }
-            self.delayed_until = None;
-        }
-        None
-    }
-
-    /// The next new record, even if it is delayed; `None` if the commit is full. If the read fails, the lane pauses.
-    pub(super) async fn read_new(&mut self) -> Option<QueuedRecord> {
-        if self.driver.delivery.is_commit_full() {
-            return None;
-        }
-        self.new_record().await.unwrap_or_else(|error| {
-            let next = self.driver.delivery.cursor().next;
-            self.read_failed(next, &error);
-            None
-        })
-    }
-
-    /// When a new record may be delivered.
-    pub(super) fn due_at(&self, record: &QueuedRecord) -> Timestamp {
-        let Leasing { delay_ms, default_delay_ms, .. } = self.leasing;
-        if delay_ms > 0 {
-            record.append_ts.plus_ms(delay_ms)
-        } else if default_delay_ms > 0 && takes_default_delay(&record.record) {
-            record.append_ts.plus_ms(default_delay_ms)
-        } else {
-            Timestamp::ZERO
         }
     }
 
-    /// The remaining delay of the next new record, as of the last attempt to lease it.
-    pub(super) fn remaining_delay(&self) -> Option<Duration> {
-        let ms = self.driver.db.clock.now().ms_until(self.delayed_until?);
-        (ms > 0).then(|| Duration::from_millis(ms))
+    /// Leases a record with which the HTTP sender probes a failing host: a parked or new record
+    /// that was never tried, or else, if the request's mode allows it, the record that was tried
+    /// least recently.
+    async fn fill_probe(&mut self, wanted: &Receive, draft: &mut LeaseDraft, now: Timestamp) {
+        let best = self.driver.delivery.least_recently_tried(now);
+        let untried = best.filter(|offset| self.driver.delivery.tried_ts(*offset).is_none());
+        self.fill(wanted, untried.into_iter().collect(), draft, now).await;
+        if wanted.mode == ReceiveMode::UntriedProbe {
+            return;
+        }
+        // If the scan of new records ended early, the sender's next request continues it.
+        if draft.is_empty() && !self.reader.pause.is_active() && !self.driver.has_new() {
+            self.fill(wanted, best.into_iter().collect(), draft, now).await;
+        }
     }
 
-    /// Pauses the lane, and reports it as halted if the record is corrupt.
-    pub(super) fn read_failed(&mut self, offset: Offset, error: &Error) {
-        let is_redriven = self.driver.dead_letter_of(offset).is_some();
-        let Some((why, lost)) = corruption(error, offset, is_redriven) else {
-            return self.pause_for(error.into());
-        };
-        self.paused_until = Some(Instant::now() + LANE_RETRY_WAIT);
-        self.is_corrupt = true;
-        self.driver.status.report_corrupt(why, Some(lost));
-    }
-
-    /// Leases a record. Returns `false` if it would exceed the worker's byte limit.
-    pub(super) fn add_to_lease(
+    /// Adds a record to a lease. Returns `false`, and changes nothing, if the record would exceed
+    /// the request's byte limit.
+    fn add_to_lease(
         &mut self,
         wanted: &Receive,
-        leased: &mut Leased,
-        bytes: &mut usize,
+        draft: &mut LeaseDraft,
         mut record: QueuedRecord,
     ) -> bool {
-        let info = self.info(&record);
-        let size = BatchBuilder::encoded_bytes(&record.record);
-        if !leased.records.is_empty() && *bytes + size > wanted.bytes_max {
+        let bytes = BatchBuilder::encoded_bytes(&record.record);
+        if !draft.fits(wanted, bytes) {
             return false;
         }
-        *bytes += size;
-        let Leased { id, since, until, .. } = *leased;
+
+        let Leased { id, since, until, .. } = draft.leased;
         let lease = Lease { id, since, until, lessee: wanted.lessee.clone() };
-        let attempts = self.driver.delivery.lease(lease, record.offset, || info);
-        record.attempt = attempts.saturating_add(1);
-        let LaneDriver { spec, db, .. } = &self.driver;
-        let span =
-            TracedAttempt::begin(spec, &db.clock, &record.record, record.offset, record.attempt);
-        if let Some(span) = span {
-            if self.leasing.lessee == LesseeKind::Sender {
-                span.propagate(&mut record.record.headers);
-            }
-            if self.spans.len() >= QUEUE_SPANS_MAX {
-                self.spans.pop_first();
-            }
-            self.spans.insert(record.offset, span);
-        }
-        leased.records.push(record);
+        let info = self.order.info(&record);
+        let failed_attempts = self.driver.delivery.lease(lease, record.offset, || info);
+        record.attempt = failed_attempts.saturating_add(1);
+        self.attempts.begin(&self.driver, self.leasing.lessee, &mut record);
+
+        draft.bytes += bytes;
+        draft.leased.records.push(record);
         true
+    }
+
+    /// Leases up to `max` records to the waiting sessions, and times out the requests that are
+    /// overdue.
+    pub(super) async fn serve_sessions(&mut self, max: usize) {
+        let now = Instant::now();
+        if self.can_dispatch(now)
+            && self.order.has_available(&self.driver)
+            && self.prepare_lease()
+            && let Some(allowance) = self.allowance(max)
+        {
+            let assignments = self.dispatch(allowance.records).await;
+            self.reader.pause.clear_corruption(&self.driver.status);
+            let mut leased = 0;
+            for assignment in assignments {
+                leased += self.complete_assignment(assignment).await;
+            }
+            allowance.spend(leased);
+            // Records that cannot be leased yet must not keep the thread busy.
+            tokio::task::coop::consume_budget().await;
+        }
+        self.workers.dispatcher.time_out_requests(now);
+    }
+
+    /// Leases up to `max` records round-robin to the waiting requests of sessions. Returns the
+    /// requests that had a turn.
+    async fn dispatch(&mut self, max: usize) -> Vec<Assignment> {
+        let now = self.driver.db.clock.now();
+        let mut due = VecDeque::new();
+        if self.driver.delivery.next_due().is_some_and(|due| due <= now) {
+            let wanted = self.workers.dispatcher.wanted_records(max);
+            due = self.driver.delivery.oldest_due_records(now, wanted);
+        }
+
+        let mut round = Round::default();
+        for _ in 0..max {
+            let Some(assignment) = round.current_turn(&mut self.workers.dispatcher) else { break };
+            let Self { order, driver, reader, attempts, .. } = self;
+            let next = order.next_to_lease(driver, reader, attempts, &mut due, now).await;
+            let Continue(next) = next else { break };
+            let Some(record) = next else { continue };
+
+            let Assignment { wanted, draft, .. } = assignment;
+            if draft.is_empty() {
+                let Some(id) = self.driver.delivery.new_lease(now) else {
+                    self.must_commit = true;
+                    break;
+                };
+                draft.leased.id = id;
+                draft.leased.since = now;
+            }
+            let is_added = self.add_to_lease(wanted, draft, record);
+            let is_large = draft.bytes > SHARED_BATCH_BYTES_MAX;
+
+            if is_added {
+                round.end_turn(&mut self.workers.dispatcher);
+            } else {
+                round.end_turn_as_full();
+            }
+            if is_large {
+                // Send a large record before reading another, which may have to wait for its
+                // memory.
+                break;
+            }
+        }
+        round.assignments
+    }
+
+    /// Adds the response to a session's request to the replies of the next commit, and returns its
+    /// number of records. A request that got no records keeps waiting instead.
+    async fn complete_assignment(&mut self, mut assignment: Assignment) -> usize {
+        if !assignment.draft.is_empty() {
+            self.remove_expired(&mut assignment.draft.leased).await;
+            self.remove_unselected(&mut assignment.draft.leased).await;
+        }
+        if !self.workers.is_open(assignment.session) {
+            self.release(assignment.draft.leased);
+            return 0;
+        }
+
+        let records = assignment.draft.leased.records.len();
+        if records == 0 {
+            self.workers.dispatcher.keep_waiting(assignment);
+        } else {
+            self.replies.leased.push(self.workers.dispatcher.complete(assignment));
+        }
+        records
+    }
+
+    /// Removes the expired records from a new lease, and settles them. If a dead letter cannot be
+    /// written now, its record returns to the queue without spending an attempt.
+    pub(super) async fn remove_expired(&mut self, leased: &mut Leased) {
+        let Some(policy) = self.expiry.policy(&self.driver) else { return };
+        let now = self.driver.db.clock.now();
+        for record in std::mem::take(&mut leased.records) {
+            let Some(failure) = expiry::check(policy, &record, now) else {
+                leased.records.push(record);
+                continue;
+            };
+            if self.expiry.is_exempt(&self.driver, &self.workers, leased, &record) {
+                leased.records.push(record);
+                continue;
+            }
+
+            let result = expiry::expired_result(policy, &self.driver);
+            let outcome = self.settle(leased.id, record.offset, result, failure.detail).await;
+            if outcome != SettleOutcome::Done {
+                // If the record were only released, the next receive would lease it again at once.
+                let result = AttemptResult::Postponed { at: now, after_ms: as_ms(LANE_RETRY_WAIT) };
+                self.driver.delivery.settle_leased(leased.id, record.offset, result);
+            }
+        }
+    }
+
+    /// Removes the records that the queue does not select from a new lease, and settles them.
+    pub(super) async fn remove_unselected(&mut self, leased: &mut Leased) {
+        let Some(selector) = &mut self.reader.selector else { return };
+        selector.begin_lease(&leased.records);
+
+        let mut rest = VecDeque::from(std::mem::take(&mut leased.records));
+        // The keys of records that stay in the queue. Later records must not overtake them.
+        let mut held_keys = Vec::new();
+        while let Some(record) = rest.pop_front() {
+            let is_held = record.record.key.as_ref().is_some_and(|key| held_keys.contains(key));
+            let evaluation = match &mut self.reader.selector {
+                Some(_) if is_held => Evaluation::Skipped(Skipped::new(AttemptResult::Released)),
+                Some(selector) => selector.check_leased(&self.driver, &record, &rest).await,
+                None => Evaluation::Selected,
+            };
+            let Evaluation::Skipped(Skipped { mut result, mut detail }) = evaluation else {
+                leased.records.push(record);
+                continue;
+            };
+
+            let mut stays = result != AttemptResult::Dropped;
+            if !stays && record.redriven_from.is_some() {
+                // The redrive has closed the record's earlier dead letter, so it needs a new one.
+                let at = self.driver.db.clock.now();
+                let reason = FailureReason::Rejected;
+                result = AttemptResult::Failed { reason, at, after_ms: None };
+                NOT_SELECTED.clone_into(&mut detail);
+            }
+            let outcome = self.settle(leased.id, record.offset, result, detail).await;
+            if let SettleOutcome::Failed(why) = outcome {
+                let postponed = Skipped::postponed(self.driver.db.clock.now(), why.to_string());
+                self.settle(leased.id, record.offset, postponed.result, postponed.detail).await;
+                stays = true;
+            }
+
+            if stays && self.order.is_ordered() {
+                held_keys.extend(record.record.key);
+            }
+        }
     }
 }

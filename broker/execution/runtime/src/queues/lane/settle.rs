@@ -1,93 +1,76 @@
-//! Settles leased records on a worker's verdict or on lease expiry.
+//! Settles the leased records of a [`QueueLane`], when a worker reports a result or a lease
+//! expires.
+//!
+//! A record whose last attempt has failed is settled only if its dead letter can be written in the
+//! same commit. Otherwise it keeps its lease, and the worker gets an error.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use logmill_catalog::Catalog;
-use logmill_model::{CommitClass, FailureReason, LogLevel, Offset, PartitionId, TopicName};
-use logmill_state::delivery::{AttemptResult, FailedRecord, Settlement};
-use logmill_state::internal::{
-    DecisionsRecord, FailedAttempts, ParkedRecord, RecordPosition, RecordWrite,
-};
-use logmill_wasm::Failure;
+use logmill_model::{FailureReason, Offset};
+use logmill_state::delivery::{AttemptResult, Settlement};
+use logmill_state::internal::{ParkedRecord, RecordPosition};
 use logmill_wire::{Decision, Disposition, LeaseId, TracedAttempt};
-use tokio::time::Instant;
 
 use super::QueueLane;
-use super::records::StoredRecord;
-use super::routed::Routing;
-use crate::Error;
+use super::attempts::{EndedAttempt, log_failure};
+use super::failures::{Disposal, PreparedLetter};
 use crate::lanes::driver::LaneDriver;
-use crate::limits::{LANE_RETRY_WAIT, QUEUE_RECORDS_BEFORE_RETRY_MAX, QUEUE_WRITES_BYTES};
-use crate::queues::{RetryPosition, SettleOutcome, SettledRecord, Settling};
+use crate::limits::QUEUE_UNROUTABLE_MS;
+use crate::queues::{SettleOutcome, SettledRecord, Settling};
 use crate::requests::withheld::note_may_have_arrived;
-use crate::rules::table::RoutingTable;
-use crate::rules::to_rejection;
 use crate::rules::wait::WaitReason;
 
 const LEASE_EXPIRED: &str = "the lease expired before the worker settled the record";
 const SESSION_ENDED: &str = "the session ended before the worker settled the record";
 
-/// A failed record whose destination accepts it.
-enum PreparedLetter {
-    /// For the dead-letter topic.
-    Stored(StoredRecord),
-    /// For the queue's route; `None` if it leads nowhere.
-    Routed(Option<RecordWrite>),
-}
-
-/// Where the result of an attempt comes from.
+/// The party that reports the result of an attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ResultOf {
+enum Reporter {
     /// The holder of the lease, or the lane itself.
     Lessee,
-    /// A worker whose own lease has ended. Only its ack finds a lease.
+    /// A worker whose own lease has ended. Only its ack can still settle the record.
     LateWorker,
-    /// The sender of a module's request that may have arrived, whatever the result says.
-    UncertainRequest,
-}
-
-impl PreparedLetter {
-    /// Adds what a later repair must know about the attempts.
-    fn noting(mut self, source: ResultOf) -> Self {
-        if let (Self::Stored(stored), ResultOf::UncertainRequest) = (&mut self, source) {
-            note_may_have_arrived(&mut stored.record);
-        }
-        self
-    }
+    /// The HTTP sender, for a module's request that may have reached its receiver even if the
+    /// result is a failure.
+    UncertainSender,
 }
 
 impl QueueLane {
+    /// Applies a worker's acks, retries, rejections, releases and lease extensions. Returns one
+    /// outcome for each.
     pub(super) async fn settle_dispositions(
         &mut self,
-        answers: Vec<(LeaseId, Disposition)>,
+        dispositions: Vec<(LeaseId, Disposition)>,
         Settling { position, is_in_order, resumes_expired }: Settling,
     ) -> Vec<SettleOutcome> {
-        let mut outcomes = Vec::with_capacity(answers.len());
-        let moves_back = position != RetryPosition::Front && self.leasing.max_priority == 0;
-        for (LeaseId { mut lease, offset, .. }, answer) in answers {
+        let mut outcomes = Vec::with_capacity(dispositions.len());
+        for (LeaseId { mut lease, offset, .. }, disposition) in dispositions {
             // At shutdown, the lane stops after this step.
             let _ = self.commit_if_changes_fill().await;
             let now = self.driver.db.clock.now();
-            let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
-            if resumes_expired && answer != Disposition::Ack {
-                self.driver.delivery.resume_lease(lease, offset, now);
+            let delivery = &mut self.driver.delivery;
+            if resumes_expired && disposition != Disposition::Ack {
+                delivery.resume_lease(lease, offset, now);
             }
-            let is_late = self.driver.delivery.leased_record(lease, offset).is_none();
-            let is_retry = matches!(answer, Disposition::Retry { .. });
-            let (result, detail) = match answer {
+            let reporter = match delivery.leased_record(lease, offset) {
+                Some(_) => Reporter::Lessee,
+                None => Reporter::LateWorker,
+            };
+
+            let is_retry = matches!(disposition, Disposition::Retry { .. });
+            let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+            let (result, detail) = match disposition {
                 Disposition::Extend { lease_ms } => {
-                    let is_extended =
-                        self.driver.delivery.extend(lease, offset, now.plus_ms(lease_ms));
-                    outcomes.push(if is_extended {
-                        SettleOutcome::Done
+                    if delivery.extend(lease, offset, now.plus_ms(lease_ms)) {
+                        outcomes.push(SettleOutcome::Done);
                     } else {
-                        SettleOutcome::LeaseLost
-                    });
+                        outcomes.push(SettleOutcome::LeaseLost);
+                    }
                     continue;
                 }
                 Disposition::Ack => {
-                    lease = self.driver.delivery.lease_for_ack(lease, offset).unwrap_or(lease);
-                    if is_in_order && self.driver.delivery.follows_unsettled(lease, offset) {
+                    lease = delivery.lease_for_ack(lease, offset).unwrap_or(lease);
+                    if is_in_order && delivery.follows_unsettled(lease, offset) {
                         self.settle(lease, offset, AttemptResult::Released, String::new()).await;
                         outcomes.push(SettleOutcome::LeaseLost);
                         continue;
@@ -100,136 +83,61 @@ impl QueueLane {
                 }
                 Disposition::Reject { reason } => (failed(FailureReason::Rejected, None), reason),
             };
-            let source = if is_late { ResultOf::LateWorker } else { ResultOf::Lessee };
-            let outcome = self.settle_as(lease, offset, result, detail, source).await;
-            if outcome == SettleOutcome::Done && is_retry && moves_back {
-                let mut end = self.driver.source.end();
-                if position == RetryPosition::BehindNext {
-                    let next = self.driver.delivery.cursor().next;
-                    end = end.min(Offset(next.0 + QUEUE_RECORDS_BEFORE_RETRY_MAX));
-                }
-                self.driver.delivery.move_to_back(offset, end);
+
+            let outcome = self.settle_as(lease, offset, result, detail, reporter).await;
+            if is_retry && outcome == SettleOutcome::Done {
+                self.order.place_retry(&mut self.driver, offset, position);
             }
             outcomes.push(outcome);
         }
         outcomes
     }
 
-    /// Settles the attempts of the broker's own sender.
+    /// Settles the attempts of the broker's HTTP sender. Returns one outcome for each.
     pub(super) async fn settle_sent(&mut self, sent: Vec<SettledRecord>) -> Vec<SettleOutcome> {
         let mut outcomes = Vec::with_capacity(sent.len());
         for SettledRecord { lease, offset, result, detail, may_have_arrived } in sent {
-            let result = self.enforce_backoff(lease, offset, result);
-            let source =
-                if may_have_arrived { ResultOf::UncertainRequest } else { ResultOf::Lessee };
-            outcomes.push(self.settle_as(lease, offset, result, detail, source).await);
+            let result = enforce_backoff(&self.driver, lease, offset, result);
+            let reporter =
+                if may_have_arrived { Reporter::UncertainSender } else { Reporter::Lessee };
+            outcomes.push(self.settle_as(lease, offset, result, detail, reporter).await);
         }
         outcomes
     }
 
-    /// Adds a record to the next commit. Its topic must have been checked.
-    fn write(&mut self, write: &RecordWrite, offset: Offset) -> PartitionId {
-        let added = self.writes.add(&self.driver.db.views.catalog(), write, offset.0);
-        added.expect("the topic existed just before, or the commit is rejected")
-    }
-
-    pub(super) async fn commit_if_full(&mut self) {
-        if self.commits.fan_out().fills(&self.writes, QUEUE_WRITES_BYTES) {
-            // At shutdown, the lane stops after this step.
-            let _ = self.commit().await;
-        }
-    }
-
-    /// Checks that a topic, and all that its bindings lead to, are writable now. A rejected commit would
-    /// also discard the results of other records.
-    pub(super) fn check_topic(&self, name: &TopicName) -> Result<(), WaitReason> {
-        self.check_topic_in(&self.commits.rules.table(), name)
-    }
-
-    /// Like [`check_topic`](Self::check_topic). All topics are looked up in the catalog of this table.
-    pub(super) fn check_topic_in(
-        &self,
-        table: &RoutingTable,
-        name: &TopicName,
-    ) -> Result<(), WaitReason> {
-        table.check_ready(name).map_err(|error| Error::from(to_rejection(error)))?;
-        table
-            .limiting_topics(name)
-            .iter()
-            .try_for_each(|topic| self.check_room(&table.catalog, topic))
-    }
-
-    fn check_room(&self, catalog: &Catalog, name: &TopicName) -> Result<(), WaitReason> {
-        if !self.driver.db.space_level().admits(CommitClass::Produce) {
-            return Err("disk full".to_owned().into());
-        }
-        let Some(topic) = catalog.topic(name) else {
-            let text = format!("topic {name} does not exist; create it to continue");
-            return Err(WaitReason::for_topic(name, text));
-        };
-        let is_full = |id: PartitionId| {
-            let max = catalog.full_at_bytes(id.topic);
-            max.is_some_and(|max| self.driver.db.log.partition_bytes(id) >= max)
-        };
-        let log = &*self.driver.db.log;
-        if let Some((_, shard)) =
-            topic.queues().find(|(id, _)| logmill_state::commit::is_backlogged(log, *id))
-        {
-            return Err(Error::from(logmill_state::Rejection::Backlog(shard)).into());
-        }
-        if topic.local_partitions().any(is_full) {
-            let text = format!(
-                "topic {name} is full, and rejects records; raise its limit with `logmill topic alter {name}`"
-            );
-            return Err(WaitReason::for_topic(name, text));
-        }
-        if catalog.bounded_queues(topic.id).next().is_some() {
-            for partition in topic.local_partitions() {
-                let room = self.driver.db.sequencer.room(partition).map_err(Error::from)?;
-                room.map_err(|full| self.driver.db.views.to_error(full))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// A receiver may request a longer delay than the backoff, but not a shorter one.
-    fn enforce_backoff(&self, lease: u64, offset: Offset, result: AttemptResult) -> AttemptResult {
-        let AttemptResult::Failed { reason, at, after_ms: Some(ms) } = result else {
-            return result;
-        };
-        let attempt =
-            self.driver.delivery.leased_record(lease, offset).map_or(1, ParkedRecord::next_attempt);
-        let backoff_ms = self.driver.spec.policy.backoff.wait_ms(attempt, offset.0);
-        AttemptResult::Failed { reason, at, after_ms: Some(ms.max(backoff_ms)) }
-    }
-
-    /// Settles up to `max` expired leases as failed attempts, without backoff if their session has ended. Breaks at
-    /// shutdown.
-    pub(super) async fn expire(&mut self, max: usize) -> ControlFlow<()> {
+    /// Settles up to `max` records whose leases have expired, as failed attempts. The record of a
+    /// session that has ended is retried without backoff. Does nothing while dead letters are
+    /// blocked. Breaks at shutdown.
+    pub(super) async fn expire_leases(&mut self, max: usize) -> ControlFlow<()> {
         let now = self.driver.db.clock.now();
-        let is_held = self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now());
-        if is_held || self.driver.delivery.next_lease_expiry().is_none_or(|end| end > now) {
+        if self.failures.blocked_reason().is_some()
+            || self.driver.delivery.next_lease_expiry().is_none_or(|expiry| expiry > now)
+        {
             return Continue(());
         }
-        let was_held = self.undeliverable.take().is_some();
+        let was_blocked = self.failures.clear_block();
         // A lease that expires during its commit reaches no worker, and is released instead.
-        self.outcomes().await?;
+        self.finish_commits().await?;
+
+        // After a block, the records that need a dead letter must not hold up the others. Only the
+        // first record is settled in any case, which tests whether the destination accepts records
+        // again.
         let delivery = &self.driver.delivery;
         let failed = |reason, after_ms| AttemptResult::Failed { reason, at: now, after_ms };
+        let needs_dead_letter = |lease, offset| {
+            delivery.is_last_leased(lease, offset, failed(FailureReason::Retry, None))
+        };
         let mut expired = delivery.expired_leases(now);
-        // Those that wait for their dead letters must not hold up the others. One tries whether they still have to.
         let first = expired.next();
-        let others = expired.filter(|(lease, offset)| {
-            !(was_held
-                && delivery.is_last_leased(*lease, *offset, failed(FailureReason::Retry, None)))
-        });
+        let others =
+            expired.filter(|&(lease, offset)| !(was_blocked && needs_dead_letter(lease, offset)));
         let expired: Vec<_> = first.into_iter().chain(others).take(max).collect();
+
         for (lease, offset) in expired {
-            let (reason, after_ms, detail) = match self.driver.delivery.session_of(offset) {
-                Some(_) => (FailureReason::Retry, Some(0), SESSION_ENDED),
-                None => (FailureReason::Deadline, None, LEASE_EXPIRED),
+            let (result, detail) = match self.driver.delivery.session_of(offset) {
+                Some(_) => (failed(FailureReason::Retry, Some(0)), SESSION_ENDED),
+                None => (failed(FailureReason::Deadline, None), LEASE_EXPIRED),
             };
-            let result = failed(reason, after_ms);
             // On error, the record keeps its lease until its dead letter can be written.
             self.settle(lease, offset, result, detail.to_owned()).await;
             self.commit_if_changes_fill().await?;
@@ -237,7 +145,9 @@ impl QueueLane {
         Continue(())
     }
 
-    /// Settles a leased record. Fails without changing anything if its dead letter cannot be written.
+    /// Settles a leased record with a result of its lessee, or of the lane itself. `detail`
+    /// describes a failure. Fails without changing the record if it needs a dead letter that cannot
+    /// be written now.
     pub(super) async fn settle(
         &mut self,
         lease: u64,
@@ -245,211 +155,165 @@ impl QueueLane {
         result: AttemptResult,
         detail: String,
     ) -> SettleOutcome {
-        self.settle_as(lease, offset, result, detail, ResultOf::Lessee).await
+        self.settle_as(lease, offset, result, detail, Reporter::Lessee).await
     }
 
-    /// Like [`settle`](Self::settle), for a result from any source.
+    /// Settles a leased record as [`settle`](Self::settle) does, with a result of any `reporter`.
     async fn settle_as(
         &mut self,
         lease: u64,
         offset: Offset,
         mut result: AttemptResult,
-        detail: String,
-        source: ResultOf,
+        mut detail: String,
+        reporter: Reporter,
     ) -> SettleOutcome {
         let Some(leased) = self.driver.delivery.leased_record(lease, offset) else {
             return SettleOutcome::LeaseLost;
         };
-        let place = leased.dead_letter();
-        let mut attempt = if source == ResultOf::LateWorker {
-            TracedAttempt::LATE_ACK
-        } else {
-            leased.next_attempt()
+        let redriven_from = leased.dead_letter();
+        let mut number = match reporter {
+            Reporter::LateWorker => TracedAttempt::LATE_ACK,
+            Reporter::Lessee | Reporter::UncertainSender => leased.next_attempt(),
         };
+
+        // The destination is checked first, since settling cannot be undone.
         let mut prepared = None;
         let mut failure = None;
         if let AttemptResult::Failed { reason, .. } = result
             && self.driver.delivery.is_last_leased(lease, offset, result)
         {
-            match self.prepare_dead_letter(lease, offset, place, reason).await {
-                Continue(Some(letter)) => prepared = Some(letter.noting(source)),
-                Continue(None) => {
-                    result = AttemptResult::Dropped;
-                    self.last_failures.take(offset);
-                    failure = Some(self.report_failure(offset, attempt, reason, detail.clone()));
-                }
+            prepared = match self.prepare_dead_letter(lease, offset, redriven_from, reason).await {
+                Continue(prepared) => prepared,
                 Break(outcome) => return outcome,
+            };
+            match &mut prepared {
+                // A later repair must know that the request may have had an effect.
+                Some(PreparedLetter::Stored(stored)) if reporter == Reporter::UncertainSender => {
+                    note_may_have_arrived(&mut stored.record);
+                }
+                Some(_) => {}
+                None => {
+                    result = AttemptResult::Dropped;
+                    let detail = std::mem::take(&mut detail);
+                    failure = Some(log_failure(&self.driver, offset, number, reason, detail));
+                }
             }
         }
+
         let settlement = self.driver.delivery.settle_leased(lease, offset, result);
         let mut dead_letter = None;
         let decision = match result {
             AttemptResult::Released
             | AttemptResult::Postponed { .. }
-            | AttemptResult::Waiting { .. } => {
-                return SettleOutcome::Done;
-            }
+            | AttemptResult::Waiting { .. } => return SettleOutcome::Done,
             AttemptResult::Done { .. } => Decision::Done,
             AttemptResult::Dropped => Decision::Dropped,
             AttemptResult::Duplicate => Decision::Duplicate,
             AttemptResult::Expired => Decision::Expired,
             AttemptResult::Failed { reason, .. } => {
-                let detail = match self.last_failures.take(offset) {
-                    Some(last) if reason == FailureReason::Expired => {
-                        format!("{detail}; its last attempt failed: {last}")
+                let is_expired = reason == FailureReason::Expired;
+                if is_expired && let Some(last) = self.attempts.last_failure(offset) {
+                    detail = format!("{detail}; its last attempt failed: {last}");
+                }
+                let failure =
+                    failure.insert(log_failure(&self.driver, offset, number, reason, detail));
+                match &settlement {
+                    Some(Settlement::DeadLetter(failed)) => {
+                        // An expiry or an eviction is not an attempt.
+                        number = failed.attempts.max(1);
+                        if let Some(letter) = prepared {
+                            dead_letter =
+                                self.failures.write(&self.driver, offset, letter, failure, failed);
+                        }
+                        Decision::DeadLettered(reason)
                     }
-                    _ => detail,
-                };
-                let failure = failure.insert(self.report_failure(offset, attempt, reason, detail));
-                if let Some(Settlement::DeadLetter(failed)) = &settlement {
-                    // An expiry or an overflow is not an attempt.
-                    attempt = failed.attempts.max(1);
-                    dead_letter = prepared
-                        .and_then(|letter| self.dead_letter(offset, letter, failure, failed));
-                    Decision::DeadLettered(reason)
-                } else if settlement == Some(Settlement::Final) {
                     // The queue drops failed records.
-                    if reason == FailureReason::Expired {
-                        Decision::Expired
-                    } else {
-                        Decision::Dropped
-                    }
-                } else {
-                    self.last_failures.insert(offset, &failure.to_string());
-                    Decision::Retried(reason)
+                    Some(Settlement::Final) if is_expired => Decision::Expired,
+                    Some(Settlement::Final) => Decision::Dropped,
+                    _ => Decision::Retried(reason),
                 }
             }
         };
-        if failure.is_none() {
-            self.last_failures.take(offset);
-        }
-        // A module's decisions are about its source records, not about its HTTP requests.
-        let LaneDriver { id, spec, db, .. } = &self.driver;
-        if !id.source.topic.is_internal() {
-            let new = || DecisionsRecord::new(id.source, spec.version, db.clock.now());
-            let decisions = self.decisions.get_or_insert_with(new);
-            decisions.push(offset, attempt, decision, dead_letter.as_slice(), None);
-            decisions.redriven.extend(place.map(|_| offset));
-        }
-        if let Some(span) = self.spans.remove(&offset) {
-            span.end(spec, failure.as_ref());
-        }
+
+        let is_redriven = redriven_from.is_some();
+        let attempt = EndedAttempt { offset, number, decision, failure, dead_letter, is_redriven };
+        self.attempts.end(&self.driver, attempt);
         if dead_letter.is_some() {
-            self.commit_if_full().await;
+            self.commit_if_dead_letters_fill().await;
         }
         SettleOutcome::Done
     }
 
-    /// Adds a failed attempt to the deployment's log and to its recent failures.
-    fn report_failure(
-        &self,
-        offset: Offset,
-        attempt: u32,
-        reason: FailureReason,
-        detail: String,
-    ) -> Failure {
-        let LaneDriver { id, spec, db, .. } = &self.driver;
-        let failure = Failure { reason, detail, instance_lost: false };
-        let text = format!("attempt at offset {offset} of {} failed: {failure}", spec.topic);
-        spec.log.write(db.clock.now(), LogLevel::Warn, None, &text);
-        let position = RecordPosition { partition: id.source, offset };
-        spec.log.failures.add(db.clock.now(), position, attempt, &failure);
-        failure
-    }
-
-    /// Reads a record whose last attempt has failed, and checks its destination. Breaks with the outcome
-    /// if the record no longer exists, if it stays in the queue, or if its dead letter cannot be written now.
-    /// Continues with `None` if its destination does not accept it, and it is dropped.
+    /// Reads a leased record whose last attempt has failed, and checks its destination.
+    /// `redriven_from` is the position of its earlier dead letter, if it was redriven.
+    ///
+    /// Continues with the prepared dead letter, or with `None` if the destination rejects the
+    /// record, which must then be dropped. Breaks with the outcome for the worker if the record no
+    /// longer exists, if it returns to the queue because it cannot be routed, or if its dead letter
+    /// cannot be written now.
     async fn prepare_dead_letter(
         &mut self,
         lease: u64,
         offset: Offset,
-        place: Option<RecordPosition>,
+        redriven_from: Option<RecordPosition>,
         reason: FailureReason,
     ) -> ControlFlow<SettleOutcome, Option<PreparedLetter>> {
-        if let Some((at, why)) = &self.undeliverable
-            && *at > Instant::now()
-        {
+        if let Some(why) = self.failures.blocked_reason() {
             return Break(SettleOutcome::Failed(why.clone()));
         }
-        let stored = match self.stored_record(offset, place).await {
-            Ok(stored) => stored,
-            Err(error) => return Break(self.defer_dead_letters(error.into())),
-        };
-        let Some(stored) = stored else {
-            self.driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
-            self.spans.remove(&offset);
-            self.skip_missing(offset);
-            return Break(SettleOutcome::Done);
-        };
-        let prepared = match self.leasing.route.clone() {
-            Some(route) => {
-                let leased = self.driver.delivery.leased_record(lease, offset);
-                let attempts = leased.map_or(1, ParkedRecord::next_attempt)
-                    - u32::from(reason.is_undelivered());
-                match Box::pin(self.route_failed(&route, &stored, reason.into(), attempts)).await {
-                    Ok(Routing::Write(write)) => Ok(PreparedLetter::Routed(Some(write))),
-                    Ok(Routing::Drop) => Ok(PreparedLetter::Routed(None)),
-                    Ok(Routing::Keep(why)) => {
-                        self.keep_unroutable(lease, offset, why);
-                        return Break(SettleOutcome::Done);
-                    }
-                    Err(why) => Err(why),
-                }
+        let Self { driver, reader, attempts, failures, expiry, .. } = self;
+
+        let stored = match reader.batches.stored_record(driver, offset, redriven_from).await {
+            Ok(Some(stored)) => stored,
+            Ok(None) => {
+                driver.delivery.settle_leased(lease, offset, AttemptResult::Released);
+                attempts.forget_span(offset);
+                reader.skip_missing(driver, attempts, offset);
+                return Break(SettleOutcome::Done);
             }
-            None => match self.check_redrive_queue(offset, &stored.record) {
-                Ok(true) => self.check_dead_letter_topic().map(|()| PreparedLetter::Stored(stored)),
-                Ok(false) => return Continue(None),
-                Err(error) => Err(error.into()),
-            },
+            Err(error) => {
+                let why = WaitReason::from(error);
+                failures.block(driver, why.clone());
+                return Break(SettleOutcome::Failed(why));
+            }
         };
-        match prepared {
-            Ok(letter) => Continue(Some(letter)),
-            Err(why) => Break(self.defer_dead_letters(why.context("cannot write dead letters"))),
-        }
-    }
 
-    /// Whether to try writing a dead letter now. Reports why not, and when that reason has ended.
-    pub(super) fn may_dead_letter(&mut self) -> bool {
-        if self.driver.spec.policy.drops_failed() {
-            return true;
+        match failures.prepare(driver, lease, offset, stored, reason).await {
+            Ok(Disposal::Write(letter)) => Continue(Some(letter)),
+            Ok(Disposal::Drop) => Continue(None),
+            Ok(Disposal::Keep(why)) => {
+                // The record returns without spending an attempt, and is neither delivered nor
+                // expired for a while.
+                let now = driver.db.clock.now();
+                let result = AttemptResult::Postponed { at: now, after_ms: QUEUE_UNROUTABLE_MS };
+                driver.delivery.settle_leased(lease, offset, result);
+                expiry.index.postpone(offset, now.plus_ms(QUEUE_UNROUTABLE_MS));
+                attempts.forget_span(offset);
+                failures.report_unroutable(driver, offset, why, now);
+                Break(SettleOutcome::Done)
+            }
+            Err(why) => {
+                let why = why.context("cannot write dead letters");
+                failures.block(driver, why.clone());
+                Break(SettleOutcome::Failed(why))
+            }
         }
-        if self.undeliverable.as_ref().is_some_and(|(at, _)| *at > Instant::now()) {
-            return false;
-        }
-        if let Err(why) = self.check_dead_letter_topic() {
-            self.defer_dead_letters(why.context("cannot write dead letters"));
-            return false;
-        }
-        if self.undeliverable.take().is_some() {
-            self.driver.status.report(None);
-        }
-        true
     }
+}
 
-    /// Fails a final attempt, and any others for a while, because no dead letter can be written.
-    fn defer_dead_letters(&mut self, why: WaitReason) -> SettleOutcome {
-        self.driver.status.report(Some(why.clone()));
-        self.undeliverable = Some((Instant::now() + LANE_RETRY_WAIT, why.clone()));
-        SettleOutcome::Failed(why)
-    }
-
-    /// Adds a dead letter to the next commit. Returns its partition, unless it has no destination.
-    fn dead_letter(
-        &mut self,
-        offset: Offset,
-        letter: PreparedLetter,
-        failure: &Failure,
-        failed: &FailedAttempts,
-    ) -> Option<PartitionId> {
-        let stored = match letter {
-            PreparedLetter::Stored(stored) => stored,
-            PreparedLetter::Routed(write) => return self.write_routed(write.as_ref(), offset),
-        };
-        let StoredRecord { ref record, append_ts, hops, is_redriven } = stored;
-        let record = FailedRecord { offset, append_ts, hops, record, is_redriven };
-        let origin = self.driver.spec.dead_letter_origin(self.driver.delivery.cursor().reset_ts);
-        let write = origin.dead_letter(record, failure, failed);
-        Some(self.write(&write, offset))
-    }
+/// Raises the retry delay in a failed `result` to the deployment's backoff. The receiver of an HTTP
+/// request may ask for a longer delay, but not for a shorter one.
+fn enforce_backoff(
+    driver: &LaneDriver,
+    lease: u64,
+    offset: Offset,
+    result: AttemptResult,
+) -> AttemptResult {
+    let AttemptResult::Failed { reason, at, after_ms: Some(requested_ms) } = result else {
+        return result;
+    };
+    let leased = driver.delivery.leased_record(lease, offset);
+    let attempt = leased.map_or(1, ParkedRecord::next_attempt);
+    let backoff_ms = driver.spec.policy.backoff.wait_ms(attempt, offset.0);
+    AttemptResult::Failed { reason, at, after_ms: Some(requested_ms.max(backoff_ms)) }
 }

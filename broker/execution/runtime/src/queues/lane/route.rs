@@ -1,0 +1,201 @@
+//! Finds the destination of a failed record in a queue that has a [`DeadLetterRoute`] instead of a
+//! dead-letter topic.
+//!
+//! A *route* leads to a fixed topic, to the topic of an AMQP exchange, or to the queue that the
+//! record's key names. If the destination does not exist, the record is dropped. If it cannot take
+//! the record, the record stays in the queue. If the obstacle concerns only that record, or lasts
+//! until the configuration changes, the other records pass it.
+
+use std::sync::Arc;
+
+use logmill_catalog::{Catalog, Role};
+use logmill_matching::bindings::NoRoute;
+use logmill_model::{
+    DeadLetterRoute, DeadRecord, DeathHistory, DeathReason, DeploymentName, RouteEnd, RouteTarget,
+    TopicName, World,
+};
+use logmill_state::Append;
+use logmill_state::database::Database;
+use logmill_state::internal::RecordWrite;
+
+use super::batches::StoredRecord;
+use super::writable::check_writable;
+use crate::lanes::driver::LaneDriver;
+use crate::rules::Rules;
+use crate::rules::wait::WaitReason;
+
+/// A queue's route for failed records, with the bindings that apply at its destinations.
+pub(super) struct Route {
+    definition: Arc<DeadLetterRoute>,
+    rules: Arc<Rules>,
+}
+
+/// The action that a route takes on a failed record.
+pub(super) enum Routing {
+    /// Append the record to its destination.
+    Write(RecordWrite),
+    /// Drop the record, because it has no destination or would go around in a cycle.
+    Drop,
+    /// Keep the record in the queue, because its destination cannot take it for this reason.
+    Keep(WaitReason),
+}
+
+impl Routing {
+    /// Keeps a record, with the reason "topic `topic` `obstacle`".
+    fn keep(topic: &TopicName, obstacle: &str) -> Self {
+        Self::Keep(WaitReason::for_topic(topic, format!("topic {topic} {obstacle}")))
+    }
+}
+
+impl Route {
+    pub(super) fn new(definition: Arc<DeadLetterRoute>, rules: Arc<Rules>) -> Self {
+        Self { definition, rules }
+    }
+
+    /// Checks that the destination accepts records now, if all failed records share one that exists
+    /// and is authorized.
+    pub(super) fn check_shared_destination(&self, db: &Database) -> Result<(), WaitReason> {
+        match self.destination(db, None) {
+            Some(topic) if self.exists(db, &topic) && self.is_authorized(&topic) => {
+                self.check_destination(db, &topic)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Decides where a record goes that has failed for `reason` after a number of `attempts`.
+    ///
+    /// # Errors
+    /// Fails if the destination temporarily accepts no records, for example because it is full.
+    pub(super) async fn route(
+        &self,
+        driver: &LaneDriver,
+        stored: &StoredRecord,
+        reason: DeathReason,
+        attempts: u32,
+    ) -> Result<Routing, WaitReason> {
+        let LaneDriver { spec, db, .. } = driver;
+        let dead = DeadRecord {
+            record: &stored.record,
+            queue: &spec.deployment,
+            topic: &spec.topic,
+            reason,
+            attempts,
+            time: db.clock.now(),
+        };
+        let Some(topic) = self.destination(db, stored.record.key.as_deref()) else {
+            return Ok(Routing::Drop);
+        };
+        let routed = dead.route(&self.definition, &topic);
+        let record = match routed {
+            Err(RouteEnd::Cycle) => return Ok(Routing::Drop),
+            _ if !self.exists(db, &topic) => return Ok(Routing::Drop),
+            Err(RouteEnd::HistoryFull) => {
+                let obstacle = format!(
+                    "cannot take a record that has failed in more than {} queues in a row without a rejection; remove the route with `logmill queue create --remove-route`",
+                    DeathHistory::DEATHS_MAX
+                );
+                return Ok(Routing::keep(&topic, &obstacle));
+            }
+            Ok(record) => record,
+        };
+
+        if let Some(obstacle) = self.configuration_obstacle(db, &topic) {
+            return Ok(Routing::keep(&topic, obstacle));
+        }
+        self.check_destination(db, &topic)?;
+
+        // A loop through a rejection needs a worker, and the death history breaks loops of
+        // expiries.
+        let hops = match reason {
+            DeathReason::Rejected | DeathReason::Expired => 0,
+            DeathReason::DeliveryLimit | DeathReason::Maxlen => stored.hops.saturating_add(1),
+        };
+        let write = RecordWrite::new(topic, record, hops);
+        Ok(match self.rules.missing_copy(&write).await? {
+            None => Routing::Write(write),
+            Some(NoRoute { binding, detail, .. }) => {
+                let obstacle = format!("cannot pass it through binding {binding}: {detail}");
+                Routing::keep(&write.topic, &obstacle)
+            }
+        })
+    }
+
+    /// Makes the sequencer omit a routed append if its topic is deleted first, or its queue if a
+    /// key has named one. Otherwise a later queue of that name would get the record.
+    pub(super) fn tie_to_destination(&self, db: &Database, append: Append) -> Append {
+        let catalog = db.views.catalog();
+        let mut ends_with_queue = None;
+        if self.is_by_key()
+            && let Some(name) = catalog.topic_name(append.partition.topic)
+        {
+            let last_deletion = match catalog.topic(name) {
+                Some(topic) if has_queue(&catalog, name) => topic.queue_deleted_ts,
+                // The queue is already gone, so any recorded deletion counts as a later one.
+                _ => None,
+            };
+            ends_with_queue = Some(last_deletion.unwrap_or_default());
+        }
+        Append { ends_with_topic: true, ends_with_queue, ..append }
+    }
+
+    /// Returns the topic that the route now leads to for a record with this key. The topic may not
+    /// exist.
+    fn destination(&self, db: &Database, key: Option<&[u8]>) -> Option<TopicName> {
+        match self.definition.exchange() {
+            Some(exchange) => db.views.catalog().exchange(exchange),
+            None => self.definition.topic(key),
+        }
+    }
+
+    /// Whether the route leads to the queue that a record's key names.
+    fn is_by_key(&self) -> bool {
+        matches!(self.definition.target, RouteTarget::QueueByKey { .. })
+    }
+
+    /// Whether a destination topic exists. A topic that a key names must also be read by the queue
+    /// of the same name.
+    fn exists(&self, db: &Database, topic: &TopicName) -> bool {
+        let catalog = db.views.catalog();
+        catalog.topic(topic).is_some() && (!self.is_by_key() || has_queue(&catalog, topic))
+    }
+
+    /// Whether the deploy of the queue authorized the route to write to a destination topic.
+    fn is_authorized(&self, topic: &TopicName) -> bool {
+        self.definition.exchange().is_none_or(|exchange| exchange.allows(topic))
+    }
+
+    /// Describes why a destination topic takes no routed records until the configuration changes;
+    /// `None` if it takes them.
+    fn configuration_obstacle(&self, db: &Database, topic: &TopicName) -> Option<&'static str> {
+        if !self.is_authorized(topic) {
+            Some(
+                "is its exchange, but the queue was declared without the right to deploy on that topic; change its route with `logmill queue create --route-to`",
+            )
+        } else if db.views.catalog().require_ordinary(topic).is_err() {
+            Some("is written only by the broker; change the route")
+        } else if db.views.catalog().has_user(topic, Role::Router) {
+            Some("has a router, which sees only produced records; replace it with a binding")
+        } else {
+            None
+        }
+    }
+
+    /// Checks that a destination topic accepts records now. A topic that was deleted since it was
+    /// looked up passes the check, since its records are dropped.
+    fn check_destination(&self, db: &Database, topic: &TopicName) -> Result<(), WaitReason> {
+        let table = self.rules.table();
+        if table.catalog.topic(topic).is_none() {
+            return Ok(());
+        }
+        check_writable(db, &table, topic)
+    }
+}
+
+/// Whether a topic is read by the queue of the same name.
+fn has_queue(catalog: &Catalog, topic: &TopicName) -> bool {
+    let Ok(name) = topic.as_str().parse::<DeploymentName>() else { return false };
+    catalog.active_version(&name).is_some_and(|version| {
+        version.settings.world() == World::Queue && version.settings.on.contains(topic)
+    })
+}
