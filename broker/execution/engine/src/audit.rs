@@ -83,7 +83,7 @@ impl AuditLog {
         let mut records = Vec::new();
         while next < end {
             let from = self.db.log.after_accepted(PartitionId::AUDIT, next);
-            let batches = self.db.read(PartitionId::AUDIT, from, READ_BYTES).await?;
+            let batches = self.db.reader.read(PartitionId::AUDIT, from, READ_BYTES).await?;
             next = batches.last().map_or(end, |last| last.envelope.end_offset());
             for stored in batches.iter().filter(|stored| stored.envelope.base_offset < end) {
                 for record in stored.batch.plain().iter().flatten() {

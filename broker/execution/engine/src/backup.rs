@@ -53,7 +53,7 @@ impl Backups {
     /// a file of the log is damaged, or the directory cannot be written: the backup is then marked as
     /// incomplete, and the next one continues it.
     pub async fn create(self: &Arc<Self>, to: PathBuf) -> Result<BackupReport, Error> {
-        self.db.require_controller()?;
+        self.db.directory.require_controller()?;
         // The guard lives until the copy finishes, even if the caller is canceled.
         let running = Running::begin(Arc::clone(self))?;
         if let Some(cluster) =

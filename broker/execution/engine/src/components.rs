@@ -42,7 +42,7 @@ impl Components {
     /// # Errors
     /// [`RuntimeError::ModuleRejected`]; [`StateError::DiskFull`]; [`StateError::Log`] if it cannot be stored.
     pub async fn upload(&self, bytes: Bytes) -> Result<ModuleDescription, Error> {
-        self.db.check_space(CommitClass::Produce)?;
+        self.db.committer.check_space(CommitClass::Produce)?;
         let modules = &self.supervisor.modules;
         let compiler = Arc::clone(modules);
         let component = bytes.clone();

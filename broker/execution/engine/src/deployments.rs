@@ -120,7 +120,7 @@ impl Reports {
     pub async fn add_replica_starts(&self, deployed: &mut Deployed) -> Result<(), Error> {
         let mut shards =
             self.db.views.catalog().shards_of(&ResourceName::Deployment(deployed.name.clone()));
-        shards.retain(|shard| *shard != self.db.shard());
+        shards.retain(|shard| *shard != self.db.directory.shard);
         for shard in &shards {
             deployed.start.extend(
                 self.db

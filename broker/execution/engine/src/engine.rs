@@ -303,7 +303,7 @@ impl Engine {
         let db = Arc::clone(&self.0.db);
         let stop = self.0.stop.token().clone();
         self.0.background.spawn(async move {
-            db.supervise(task, &stop, || start(Arc::clone(&db), stop.clone())).await;
+            db.tasks.supervise(task, &stop, || start(Arc::clone(&db), stop.clone())).await;
         });
     }
 
@@ -342,9 +342,10 @@ impl Engine {
         request: ReplayRequest,
     ) -> Result<ReplayDescription, Error> {
         if request.mode == ReplayMode::Repair {
-            self.0.db.with_definitions(|all| {
-                corrections::missing_topics(all, principal, &request.name)
-            })?;
+            self.0
+                .db
+                .definitions
+                .with_catalog(|all| corrections::missing_topics(all, principal, &request.name))?;
         }
         let create = |topics: Vec<TopicCreate>| async move {
             let commands = topics.into_iter().map(Command::from).collect();
@@ -388,7 +389,7 @@ impl Engine {
             if missing.is_empty() {
                 break;
             }
-            if db.is_controller() {
+            if db.directory.is_controller() {
                 for topic in missing {
                     // The token has been authorized for the repair, which may also correct the outputs of former versions.
                     let create = Command::DeclareTopic(topic.into());
@@ -463,20 +464,20 @@ impl Engine {
 
     /// The broker's time.
     pub fn now(&self) -> Timestamp {
-        self.0.db.now()
+        self.0.db.clock.now()
     }
 
-    /// See [`Database::redirect`].
+    /// See [`Directory::redirect`](logmill_state::database::directory::Directory::redirect).
     pub fn redirect(&self, error: Error) -> Error {
         match error {
-            Error::Catalog(error) => self.0.db.redirect(error.into()).into(),
+            Error::Catalog(error) => self.0.db.directory.redirect(error.into()).into(),
             error => error,
         }
     }
 
-    /// See [`Database::require_controller`].
+    /// See [`Directory::require_controller`](logmill_state::database::directory::Directory::require_controller).
     pub fn require_controller(&self) -> Result<(), Error> {
-        Ok(self.0.db.require_controller()?)
+        Ok(self.0.db.directory.require_controller()?)
     }
 
     /// The options that the engine was opened with.
@@ -627,7 +628,7 @@ impl Engine {
             stalled_shards: Vec::from_iter(self.shards().stall()),
             waiting_replays: self.replays().waiting(format),
             history_holds: self.replays().holds(),
-            panics: self.0.db.recent_panics(),
+            panics: self.0.db.tasks.recent_panics(),
             backup: self.backups().progress(),
             open_dead_letters: self.dead_letters().count_open(),
             topics: self.topics().list(),
@@ -672,7 +673,7 @@ impl Engine {
     /// The free-space level, which determines the writes that are accepted.
     #[must_use]
     pub fn space_level(&self) -> DiskLevel {
-        self.0.db.space_level()
+        self.0.db.committer.disk_level()
     }
 
     /// Accepts the current wall clock. Entries with later timestamps count as written now, also for
@@ -696,7 +697,7 @@ impl Engine {
         }
 
         // The correction starts a new journal file.
-        self.0.db.check_space(CommitClass::Produce)?;
+        self.0.db.committer.check_space(CommitClass::Produce)?;
         self.options().clock.accept();
         match self.0.db.sequencer.correct_time().await? {
             Outcome::Committed(_) => {}

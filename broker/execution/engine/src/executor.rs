@@ -188,7 +188,7 @@ impl Executor {
     }
 
     async fn run(&self, request: &mut Request) -> Result<(), ApplyError> {
-        self.db.require_controller()?;
+        self.db.directory.require_controller()?;
         let quarantine = &self.db.quarantine;
         let damage = request.commands.iter().find_map(|command| match command.store() {
             PartitionId::TOKENS => quarantine.tokens(),
@@ -275,7 +275,7 @@ impl Executor {
         let _ending = self.end_queues(expected)?;
         let wanted = Vec::from_iter(expected.steps.iter().filter_map(|step| step.start.clone()));
         let sources = Vec::from_iter(wanted.iter().flat_map(|(_, sources, _)| sources.clone()));
-        let _hold = self.db.hold_starts(sources).await;
+        let _hold = self.db.holds.hold_starts(sources).await;
         let mut starts = Starts::new();
         for (name, sources, from) in &wanted {
             self.reconciler
@@ -300,7 +300,7 @@ impl Executor {
         let commit = async {
             self.measure_again(stopped, &mut request.known).await?;
             let _replays = self.reconciler.replays.lock_if(has_router).await;
-            self.db.change_catalog(|catalog| replan(request, catalog)).await
+            self.db.catalog_writer.change(|catalog| replan(request, catalog)).await
         };
         self.reconciler.while_stopped(stopped, &starts, Box::pin(commit)).await
     }
@@ -344,7 +344,7 @@ impl Executor {
         Ok(match condition {
             Condition::TopicIsEmpty(name) => {
                 let is_empty = |partition| ends_at(partition, log.start_offset(partition));
-                self.db.topic(name)?.local_partitions().map(is_empty).collect()
+                self.db.topics.get(name)?.local_partitions().map(is_empty).collect()
             }
             Condition::QueueIs(name, only) if only.empty => {
                 let lanes = self.db.views.lanes_of(catalog.existing(name)?.id).into_iter();
@@ -370,7 +370,9 @@ impl Executor {
                 continue;
             };
             if *previous_version == Some(*version) {
-                self.supervisor.get(name).inspect(|running| running.sessions.touch(self.db.now()));
+                self.supervisor
+                    .get(name)
+                    .inspect(|running| running.sessions.touch(self.db.clock.now()));
                 *start = self.reconciler.lane_starts(name);
             } else if let Some(digest) = digest {
                 self.supervisor.modules.mark_deployed(*digest).await;

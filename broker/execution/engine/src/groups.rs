@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use logmill_model::{CommitClass, GroupName, Offset, PartitionId, RecordBatch, as_ms};
 use logmill_state::database::Database;
+use logmill_state::database::transactions::supersede_pending;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_state::{Append, Commit, Outcome};
 use logmill_wire::{GroupAssignment, GroupPoll, TopicPartition};
@@ -157,7 +158,7 @@ impl Groups {
     fn new_member_id(&self) -> String {
         let number = self.last_member.fetch_add(1, Ordering::Relaxed) + 1;
         // Epochs repeat after a restore, while the earlier members may still be running.
-        format!("{}-{number}-{:x}", self.db.epoch(), self.db.clock.now().0)
+        format!("{}-{number}-{:x}", self.db.directory.epoch, self.db.clock.now().0)
     }
 
     /// Returns a group, creating it if necessary.
@@ -246,7 +247,7 @@ impl Groups {
         drop(group.commits.write().await);
         self.record_reader(&poll.group, &group, &poll.topics).await?;
         // A new member must not resolve its position during a removal that has not seen it.
-        self.db.wait_for_removal().await;
+        self.db.holds.wait_for_removal().await;
         let catalog = self.db.views.catalog();
         let views = &self.db.views;
         if let Some(why) = self.db.quarantine.groups() {
@@ -271,7 +272,7 @@ impl Groups {
 
     /// A member's topics.
     fn readable(&self, poll: &GroupPoll) -> Result<Topics, Error> {
-        let record = |topic| self.db.topic(topic).map(|topic| (topic.id, topic.partitions));
+        let record = |topic| self.db.topics.get(topic).map(|topic| (topic.id, topic.partitions));
         let topics: Topics = poll.topics.iter().map(record).collect::<Result<_, _>>()?;
         if topics.values().copied().map(u64::from).sum::<u64>() > MEMBER_PARTITIONS_MAX {
             return Err(Error::InvalidParameter(format!(
@@ -282,7 +283,7 @@ impl Groups {
     }
 
     fn find_partition(&self, partition: &TopicPartition) -> Option<PartitionId> {
-        self.db.group_partition(partition).ok()
+        self.db.topics.group_partition(partition).ok()
     }
 
     /// Durably removes a polling member.
@@ -314,7 +315,7 @@ impl Groups {
         let mut records = Vec::new();
         let mut partitions = Vec::new();
         for CommittedOffset { partition, offset, metadata, leader_epoch } in offsets {
-            let id = db.group_partition(&partition)?;
+            let id = db.topics.group_partition(&partition)?;
             let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             partitions.push(id);
             if matches!(by, Committer::Member(_)) && before.is_some() && offset <= before {
@@ -368,7 +369,7 @@ impl Groups {
     ) -> Result<Vec<CommittedOffset>, Error> {
         self.wait_for_commits(name).await?;
         // A Kafka member that has just joined resolves its position next.
-        self.db.wait_for_removal().await;
+        self.db.holds.wait_for_removal().await;
         self.durable_offsets(name, partitions)
     }
 
@@ -431,7 +432,7 @@ pub(crate) async fn commit_records(
         let append = Append::new(PartitionId::GROUPS, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
         let mut commit = Commit { appends: vec![append], class, ..Commit::default() };
-        db.supersede_pending(name, &partitions, &mut commit)?;
+        supersede_pending(&db.reader, name, &partitions, &mut commit)?;
         match commit_checked(db, group, commit, &mut check).await {
             Err(error) if error.is_conflict() => {}
             committed => return committed,

@@ -61,7 +61,7 @@ impl Reconciler {
         let is_new = own.deployment_name(record.id) != Some(name);
         for lane in own.lanes(record.id, sources) {
             if is_new || self.db.views.cursor(lane).is_none() {
-                let offset = self.db.position(lane.source, from).await?;
+                let offset = self.db.reader.position(lane.source, from).await?;
                 starts.entry(name.clone()).or_default().entry(lane.source).or_insert(offset);
             }
         }
@@ -87,7 +87,7 @@ impl Reconciler {
             }
             change.await
         };
-        let result = self.db.catch_panic("change", names.first(), change).await;
+        let result = self.db.tasks.catch_panic("change", names.first(), change).await;
         for name in names {
             let after = self.db.views.catalog().deployment(name).cloned();
             match (before.deployment(name), after) {
@@ -118,7 +118,7 @@ impl Reconciler {
         if self.db.views.catalog().deployment(name).is_none() {
             self.supervisor.remove(name);
         } else if !self.supervisor.stopping.is_canceled() {
-            match self.db.is_controller() {
+            match self.db.directory.is_controller() {
                 true => Box::pin(self.supervisor.activate(name)).await,
                 // All later changes would wait for the compiler too.
                 false => Box::pin(self.supervisor.activate_when_compiled(name)).await,
@@ -150,7 +150,8 @@ impl Reconciler {
         state: DesiredState,
     ) -> Result<(), Error> {
         self.db
-            .change_catalog(|catalog| {
+            .catalog_writer
+            .change(|catalog| {
                 let record = catalog.existing(name)?;
                 let class = match state {
                     DesiredState::Paused { .. } | DesiredState::Resetting => {
@@ -213,7 +214,7 @@ mod tests {
             .await;
         assert!(matches!(result, Err(Error::State(StateError::Panicked(_)))));
         assert!(executor.supervisor.get(&name).unwrap().queue().is_some());
-        assert_eq!(executor.db.recent_panics()[0].deployment, Some(name));
+        assert_eq!(executor.db.tasks.recent_panics()[0].deployment, Some(name));
         engine.shutdown().await.unwrap();
     }
 

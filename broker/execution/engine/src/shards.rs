@@ -91,17 +91,17 @@ impl Shards {
     /// Whether this shard has partitions or lanes of a resource.
     #[must_use]
     pub fn has_part(&self, name: &ResourceName) -> bool {
-        self.of(name).contains(&self.db.shard())
+        self.of(name).contains(&self.db.directory.shard)
     }
 
-    /// See [`Database::require_part`].
+    /// See [`Directory::require_part`](logmill_state::database::directory::Directory::require_part).
     pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
-        Ok(self.db.require_part(name)?)
+        Ok(self.db.directory.require_part(name)?)
     }
 
-    /// See [`Database::with_definitions`].
+    /// See [`ClusterDefinitions::with_catalog`](logmill_state::database::ClusterDefinitions::with_catalog).
     pub fn with_definitions<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        self.db.with_definitions(read)
+        self.db.definitions.with_catalog(read)
     }
 
     /// Fetches the changes of the [definitions](Self::with_definitions) that the controller has committed so far.
@@ -109,7 +109,7 @@ impl Shards {
     /// # Errors
     /// [`StateError::ShardUnavailable`].
     pub async fn catch_up(&self) -> Result<(), Error> {
-        Ok(self.db.fetch_definitions(None).await?)
+        Ok(self.db.definitions.fetch(None).await?)
     }
 
     /// Copies the new rows of tables also for lanes that have no records, so that retention does not overtake them.
@@ -123,7 +123,7 @@ impl Shards {
             for version in
                 running.filter_map(|(name, _)| catalog.active_version(name)).collect::<Vec<_>>()
             {
-                if let Err(error) = self.db.update_table_copies(version.settings.tables()).await {
+                if let Err(error) = self.db.table_copies.update(version.settings.tables()).await {
                     // A lane that needs the rows reports this.
                     tracing::debug!(%error, "failed to copy the rows of a table");
                 }
@@ -190,7 +190,7 @@ impl PeerHandler for Shards {
         from: Vec<(u32, Offset)>,
         bytes_max: usize,
     ) -> Result<Vec<TableChunk>, Error> {
-        Ok(self.db.read_table(&topic, &from, bytes_max).await?)
+        Ok(self.db.table_copies.read_for_peer(&topic, &from, bytes_max).await?)
     }
 
     async fn definitions(
@@ -202,7 +202,7 @@ impl PeerHandler for Shards {
     }
 
     async fn snapshot(&self, revision: Offset, skip: usize) -> Result<Option<Definitions>, Error> {
-        Ok(self.db.snapshot_page(revision, skip))
+        Ok(self.db.definitions.snapshot_page(revision, skip))
     }
 
     async fn starts(&self, name: DeploymentName, is_new: bool) -> Result<Vec<StartOffset>, Error> {
@@ -228,7 +228,7 @@ impl PeerHandler for Shards {
     }
 
     async fn corrections_delivery(&self, topic: TopicName) -> Result<CorrectionsDelivery, Error> {
-        Ok(self.db.corrections_delivery(&topic))
+        Ok(self.db.corrections.delivery(&topic))
     }
 
     async fn hold(&self, backup: u64) -> Result<(), Error> {

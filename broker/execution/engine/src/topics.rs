@@ -69,7 +69,7 @@ impl Topics {
             principal.authorize_exclusive(&catalog, [topic])?;
             principal.authorize_state_topics(&catalog, [topic])?;
             // A shard that only stores corrections lacks the modules that theirs reads from.
-            self.db.with_definitions(|all| principal.authorize_state_topics(all, [topic]))
+            self.db.definitions.with_catalog(|all| principal.authorize_state_topics(all, [topic]))
         })?)
     }
 
@@ -85,8 +85,8 @@ impl Topics {
     pub fn list(&self) -> Vec<TopicDescription> {
         let catalog = self.db.views.catalog();
         let topics =
-            catalog.topics().filter(|(_, topic)| topic.shards().contains(&self.db.shard()));
-        topics.map(|(name, topic)| self.db.describe(name, topic)).collect()
+            catalog.topics().filter(|(_, topic)| topic.shards().contains(&self.db.directory.shard));
+        topics.map(|(name, topic)| self.db.topics.describe(name, topic)).collect()
     }
 
     /// Each topic that has partitions in this shard, with the sum of their end offsets, in name order.
@@ -116,8 +116,8 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub fn describe(&self, name: &TopicName) -> Result<TopicDescription, Error> {
-        let topic = self.db.topic(name)?;
-        Ok(self.db.describe(name, &topic))
+        let topic = self.db.topics.get(name)?;
+        Ok(self.db.topics.describe(name, &topic))
     }
 
     /// Whether a missing topic is created when a client uses it. Exchanges and SNS topics never are. The corrections of an
@@ -160,7 +160,7 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub async fn partition_count(&self, name: &TopicName) -> Result<u32, Error> {
-        match self.db.topic(name) {
+        match self.db.topics.get(name) {
             Ok(topic) => Ok(topic.partitions),
             Err(_) => {
                 let topic = self.open(name).await?;
@@ -174,7 +174,7 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub fn record(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
-        Ok(self.db.topic(name)?)
+        Ok(self.db.topics.get(name)?)
     }
 
     /// A number that identifies the topic. No other topic has it, not even a deleted one of the same name or
@@ -183,6 +183,6 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub fn id(&self, name: &TopicName) -> Result<u64, Error> {
-        Ok(self.db.topic(name)?.identity())
+        Ok(self.db.topics.get(name)?.identity())
     }
 }

@@ -23,7 +23,7 @@ use logmill_model::{
 };
 use logmill_state::database::Database;
 use logmill_state::database::peers::{PeerRequest, TransactionRequest};
-use logmill_state::database::transactions::{pending_partition, replace};
+use logmill_state::database::transactions::{pending_partition, pending_partitions, replace};
 use logmill_state::internal::{
     CommittedRecord, GroupsRecord, PendingOffset, TransactionRecord, TransactionResult,
     TransactionState, TransactionsRecord,
@@ -116,15 +116,19 @@ impl Transactions {
                     TransactionRecord {
                         timeout_ms,
                         state: TransactionState::Empty,
-                        started_ts: self.db.now(),
+                        started_ts: self.db.clock.now(),
                         ..record
                     }
                 }
                 (exhausted, _) => {
                     let producer =
                         self.topics.register_producer(None).await?.id | TRANSACTIONAL_PRODUCER;
-                    let mut record =
-                        transitions::new_id(producer, timeout_ms, self.cluster, self.db.now());
+                    let mut record = transitions::new_id(
+                        producer,
+                        timeout_ms,
+                        self.cluster,
+                        self.db.clock.now(),
+                    );
                     // The ID stays protected when it gets a new producer ID.
                     if let Some(exhausted) = exhausted {
                         record.partitions = exhausted.partitions;
@@ -137,7 +141,7 @@ impl Transactions {
             record.owner = principal.token_name().cloned();
             record.is_unrestricted = principal.restricted_token(Right::Produce).is_none();
             let producer = record.producer;
-            match self.db.commit(self.change(id, before.as_ref(), record)?).await {
+            match self.db.committer.commit(self.change(id, before.as_ref(), record)?).await {
                 Err(error) if error.is_conflict() => {}
                 committed => return Ok(committed.map(|_| producer)?),
             }
@@ -161,7 +165,7 @@ impl Transactions {
         for partition in partitions {
             by_shard.entry(self.shard_of(partition)?).or_default().push(partition.clone());
         }
-        let local = by_shard.remove(&self.db.shard()).unwrap_or_default();
+        let local = by_shard.remove(&self.db.directory.shard).unwrap_or_default();
         let plan = || {
             let (before, mut record) = self.begin(id, producer)?;
             for TopicPartition { topic, partition } in partitions {
@@ -225,7 +229,7 @@ impl Transactions {
         self.require_coordinator()?;
         let new = offsets.into_iter().map(
             |CommittedOffset { partition, offset, metadata, leader_epoch }| PendingOffset {
-                topic_id: self.db.topic(&partition.topic).ok().map(|topic| topic.id),
+                topic_id: self.db.topics.get(&partition.topic).ok().map(|topic| topic.id),
                 topic: partition.topic,
                 partition: partition.partition,
                 offset,
@@ -256,7 +260,7 @@ impl Transactions {
     pub async fn pending_offsets(&self, group: &GroupName) -> Result<Vec<TopicPartition>, Error> {
         self.require_coordinator()?;
         self.groups.wait_for_commits(group).await?;
-        Ok(self.db.pending_partitions(group).into_iter().collect())
+        Ok(pending_partitions(&self.db.views, group).into_iter().collect())
     }
 
     /// Commits or aborts the producer's transaction. Waits briefly for the markers in other shards, so that a
@@ -299,7 +303,10 @@ impl Transactions {
     ) -> Result<(), Error> {
         let mut record = before.clone();
         transitions::fence(&mut record, successor)?;
-        self.db.commit(self.decision(id, before, record, TransactionResult::Abort)?).await?;
+        self.db
+            .committer
+            .commit(self.decision(id, before, record, TransactionResult::Abort)?)
+            .await?;
         tracing::info!(transactional_id = %id, cause = outcome, "aborted a transaction");
         count(outcome);
         Ok(())
@@ -331,7 +338,7 @@ impl Transactions {
 
     /// The pending offsets of a transaction, except in topics that were deleted.
     fn group_records(&self, record: &TransactionRecord) -> Vec<GroupsRecord> {
-        let committed_ts = self.db.now();
+        let committed_ts = self.db.clock.now();
         let catalog = self.db.views.catalog();
         let mut records = Vec::new();
         for (group, offsets) in &record.groups {
@@ -370,7 +377,7 @@ impl Transactions {
     ) -> Result<(TransactionRecord, TransactionRecord), Error> {
         let before = self.held_by(id, producer)?;
         let mut record = before.clone();
-        transitions::begin(&mut record, self.cluster, self.db.now())?;
+        transitions::begin(&mut record, self.cluster, self.db.clock.now())?;
         Ok((before, record))
     }
 
@@ -409,7 +416,7 @@ impl Transactions {
 
     /// Commits what `plan` returns, if anything. Plans again after a concurrent change.
     async fn commit<T>(&self, plan: impl Fn() -> Result<(Commit, T), Error>) -> Result<T, Error> {
-        commit_with(plan, |commit| self.db.commit(commit)).await
+        commit_with(plan, |commit| self.db.committer.commit(commit)).await
     }
 
     /// Waits briefly until other shards have the markers of the ID's last decided transaction.
@@ -427,13 +434,13 @@ impl Transactions {
     }
 
     fn require_coordinator(&self) -> Result<(), Error> {
-        self.db.require_controller()?;
+        self.db.directory.require_controller()?;
         Ok(self.db.quarantine.require_transactions()?)
     }
 
     fn shard_of(&self, partition: &TopicPartition) -> Result<ShardId, Error> {
-        self.db.group_partition(partition)?;
-        Ok(self.db.topic(&partition.topic)?.layout.shard_of(partition.partition))
+        self.db.topics.group_partition(partition)?;
+        Ok(self.db.topics.get(&partition.topic)?.layout.shard_of(partition.partition))
     }
 
     async fn call(&self, shard: ShardId, request: TransactionRequest) -> Result<(), Error> {

@@ -124,8 +124,13 @@ impl BackwardReader {
             if from >= end {
                 return Ok(Window::empty(unread.start));
             }
-            let read =
-                db.read_limited(&db.reads, Isolation::Committed, partition, from, self.read_bytes);
+            let read = db.reader.read_limited(
+                &db.reads,
+                Isolation::Committed,
+                partition,
+                from,
+                self.read_bytes,
+            );
             match read.await.map(|(batches, _)| batches) {
                 Ok(batches) => match batches.last().map(|last| last.envelope.end_offset()) {
                     Some(reached) if reached < end => {

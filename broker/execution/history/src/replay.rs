@@ -66,6 +66,7 @@ use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::database::Database;
+use logmill_state::database::repairs::history_holds;
 use logmill_state::internal::VersionRecord;
 use logmill_wasm::CancelFlag;
 use logmill_wire::{HistoryHold, ReplayId, ReplayState, WaitingReplay};
@@ -140,7 +141,7 @@ impl Replays {
         let status = job.status.clone();
 
         let task = tokio::spawn(async move {
-            let result = db.catch_panic("replay", Some(&name), driver::spawn(job)).await;
+            let result = db.tasks.catch_panic("replay", Some(&name), driver::spawn(job)).await;
             let failure = match result.unwrap_or_else(|_| Err(rejected(PANICKED))) {
                 Err(Error::State(StateError::ShuttingDown | StateError::Unknown)) => return,
                 // A committed repair cannot fail. After a panic, it continues with the next restart.
@@ -181,7 +182,7 @@ impl Replays {
 
     /// The history that unfinished repairs keep from retention and compaction.
     pub fn holds(&self) -> Vec<HistoryHold> {
-        let holds = self.db.history_holds().into_iter();
+        let holds = history_holds(&self.db.views).into_iter();
         holds
             .map(|hold| HistoryHold { replay: hold.replay, name: hold.name, since: hold.since })
             .collect()

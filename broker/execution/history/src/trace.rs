@@ -74,7 +74,7 @@ impl Traces {
         quota: &ScanQuota,
     ) -> Result<Trace, Error> {
         let db = &self.db;
-        let source = db.partition(topic, partition)?;
+        let source = db.topics.partition(topic, partition)?;
         let start = db.log.start_offset(source);
         let end = db.log.end_offset(source);
         if !(start..end).contains(&offset) {
@@ -177,7 +177,7 @@ impl Traces {
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
             let Some(at) = find_in_commit(db, decisions, csn, ts, 0).await? else { continue };
-            let batches = db.read(decisions, at, 1).await?;
+            let batches = db.reader.read(decisions, at, 1).await?;
             quota.charge(batches.iter().map(batch_bytes).sum());
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
@@ -203,16 +203,17 @@ impl Traces {
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
         let partition = PartitionId::decisions_of(deployment.id);
-        let is_selected = query.shard.is_none_or(|shard| shard == self.db.shard());
+        let is_selected = query.shard.is_none_or(|shard| shard == self.db.directory.shard);
         let Some(partition) = partition.filter(|_| is_selected && deployment.world.has_lanes())
         else {
             return Ok(DecisionsPage::default());
         };
         let next = match query.next {
             Some(next) => next.max(self.db.log.start_offset(partition)),
-            None => self.db.position(partition, query.from).await?,
+            None => self.db.reader.position(partition, query.from).await?,
         };
-        let batches = self.db.read(partition, next, TRACE_READ_BYTES.min(quota.bytes_max)).await?;
+        let batches =
+            self.db.reader.read(partition, next, TRACE_READ_BYTES.min(quota.bytes_max)).await?;
         quota.charge(batches.iter().map(batch_bytes).sum());
         let mut page = DecisionsPage::default();
         for stored in &batches {
@@ -260,7 +261,8 @@ impl Search<'_> {
         &self,
         consumers: &[(DeploymentName, DeploymentId)],
     ) -> Result<(Vec<TracedAttempt>, bool), Error> {
-        let Some(appended) = self.db.read(self.source, self.offset, 1).await?.first().map(appended)
+        let Some(appended) =
+            self.db.reader.read(self.source, self.offset, 1).await?.first().map(appended)
         else {
             return Ok((Vec::new(), true));
         };
@@ -288,7 +290,7 @@ impl Search<'_> {
         let end = self.db.log.end_offset(decisions);
         let mut bytes = 0;
         while next < end {
-            let batches = self.db.read(decisions, next, TRACE_READ_BYTES).await?;
+            let batches = self.db.reader.read(decisions, next, TRACE_READ_BYTES).await?;
             let Some(last) = batches.last() else { break };
             next = last.envelope.end_offset();
             for stored in &batches {
@@ -336,7 +338,7 @@ impl Search<'_> {
                     if self
                         .catalog
                         .forwarded_to(queue)
-                        .is_some_and(|to| !self.db.siblings_at(csn).contains(&to)) =>
+                        .is_some_and(|to| !self.db.directory.siblings_at(csn).contains(&to)) =>
                 {
                     forwarding = Some(TracedForwarding::Unknown);
                     (queue, None)
@@ -415,7 +417,7 @@ fn source_at(
             offset,
         },
         topic: catalog.topic_name(partition.topic).cloned(),
-        shard: remote.unwrap_or_else(|| db.shard()),
+        shard: remote.unwrap_or_else(|| db.directory.shard),
         partition: remote.is_none().then_some(partition),
     }
 }
@@ -464,7 +466,7 @@ async fn envelope_at(
     partition: PartitionId,
     offset: Offset,
 ) -> Result<Option<Envelope>, Error> {
-    match db.read(partition, offset, 1).await {
+    match db.reader.read(partition, offset, 1).await {
         Err(StateError::OffsetOutOfRange { .. }) => Ok(None),
         batches => Ok(batches?.into_iter().next().map(|stored| stored.envelope)),
     }
@@ -477,7 +479,7 @@ async fn read_record(
     offset: Offset,
     quota: &ScanQuota,
 ) -> Result<Option<(Envelope, Record)>, Error> {
-    let found = db.record_at(partition, offset).await?;
+    let found = db.reader.record_at(partition, offset).await?;
     if let Some((_, Record { key, value, headers, .. })) = &found {
         let payload = [key, value].into_iter().flatten().map(Bytes::len);
         let headers = headers.iter().map(|header| header.name.len() + header.value.len());
@@ -497,7 +499,7 @@ pub(crate) async fn find_in_commit(
     let mut next = db.log.offset_at(partition, ts).await?;
     let end = db.log.end_offset(partition);
     while next < end {
-        let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = db.reader.read(partition, next, TRACE_READ_BYTES).await?;
         let Some(last) = batches.last() else { break };
         next = last.envelope.end_offset();
         for StoredBatch { envelope, .. } in &batches {

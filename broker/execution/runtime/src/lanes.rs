@@ -305,7 +305,7 @@ impl Lane {
             Interrupt::WaitForSpace(class) => {
                 self.home().status.report(Some("disk full".to_owned().into()));
                 let db = Arc::clone(&self.db);
-                self.wait_for_event(false, None, db.wait_for_space(class)).await;
+                self.wait_for_event(false, None, db.committer.wait_for_space(class)).await;
             }
             Interrupt::WaitForClaim(wait) => self.wait_for_claim(wait).await,
             Interrupt::Shutdown => return Break(()),
@@ -409,7 +409,7 @@ impl Lane {
         } else {
             CommitClass::Progress
         };
-        if !self.db.space_level().admits(class) {
+        if !self.db.committer.disk_level().admits(class) {
             return Break(Interrupt::WaitForSpace(class));
         }
         let due = self.drivers.due_records(self.db.clock.now(), DUE_RECORDS_MAX);
@@ -543,7 +543,7 @@ impl Lane {
             suspects: self.poison.ranges.clone(),
             obsolete_histories: self.calls.take_obsolete(),
             order: RunOrder::default(),
-            disk_level: self.db.space_level(),
+            disk_level: self.db.committer.disk_level(),
             db: Arc::clone(&self.db),
             budget: RunBudget::new(
                 self.records_max,
@@ -600,7 +600,7 @@ impl Lane {
             Err(Error::State(StateError::ShuttingDown)) => Break(Interrupt::Shutdown),
             Err(error) => {
                 if let Error::State(StateError::Panicked(cause)) = error {
-                    self.db.report_panic("run", Some(&self.home().spec.deployment), cause);
+                    self.db.tasks.report_panic("run", Some(&self.home().spec.deployment), cause);
                 }
                 let rest = self.outcomes().await;
                 self.reload();

@@ -162,7 +162,8 @@ impl Supervisor {
     async fn start(&self, name: &DeploymentName, digest: Option<ModuleDigest>) {
         if let Some(digest) = digest {
             // Compile before taking the lock; `activate` reports errors.
-            let _ = self.db.catch_panic("activation", Some(name), self.modules.get(digest)).await;
+            let _ =
+                self.db.tasks.catch_panic("activation", Some(name), self.modules.get(digest)).await;
         }
         let _control = self.control.lock(name).await;
         if let Some(ModuleStatus::Compiling) =
@@ -207,7 +208,8 @@ impl Supervisor {
     /// Makes the running deployment match the catalog: loads the module of the active version, and starts the
     /// lanes of a consumer that is not paused. The caller holds its lock.
     pub async fn activate(&self, name: &DeploymentName) {
-        let activation = self.db.catch_panic("activation", Some(name), self.load_and_launch(name));
+        let activation =
+            self.db.tasks.catch_panic("activation", Some(name), self.load_and_launch(name));
         if let Err(panicked) = activation.await {
             self.restart_later(name.clone(), panicked);
         }
@@ -215,7 +217,7 @@ impl Supervisor {
 
     /// Whether a deployment has lanes in this shard.
     pub fn has_lanes_of(&self, record: &DeploymentRecord) -> bool {
-        record.world.has_lanes() && record.shards.contains(&self.db.shard())
+        record.world.has_lanes() && record.shards.contains(&self.db.directory.shard)
     }
 
     async fn load_and_launch(&self, name: &DeploymentName) {

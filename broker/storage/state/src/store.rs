@@ -78,10 +78,10 @@ pub async fn copy_before(
         }
     }
     let loader = loader();
-    let is_whole = loader.fold_log(time < db.state_retained_since_of(deployment)).await?;
+    let is_whole = loader.fold_log(time < db.state_history.retained_since(deployment)).await?;
     // The horizon may have moved while the log was read.
-    if !is_whole && time < db.state_retained_since_of(deployment) {
-        let since = db.state_since_of(deployment);
+    if !is_whole && time < db.state_history.retained_since(deployment) {
+        let since = db.state_history.configured_since(deployment);
         return Err(Error::StateCompacted(StartPosition::Time(since)));
     }
     Ok(loader.into_state())
@@ -92,7 +92,7 @@ impl DeploymentState {
     /// since they are derived. Many changes take several commits.
     ///
     /// # Errors
-    /// Those of [`recover`](Self::recover) and [`Database::commit`]; some changes may be durable.
+    /// Those of [`recover`](Self::recover) and [`Committer::commit`](crate::database::Committer::commit); some changes may be durable.
     pub async fn write(
         self: &Arc<Self>,
         db: &Database,
@@ -127,7 +127,8 @@ impl DeploymentState {
             drop(writer);
             let appends = vec![Append::new(partition, RecordBatch::from_records(&records)?)];
             let doubt = Doubt(self);
-            let committed = db.commit(Commit { appends, class, ..Commit::default() }).await;
+            let committed =
+                db.committer.commit(Commit { appends, class, ..Commit::default() }).await;
             if committed.as_ref().err().is_none_or(Error::has_no_side_effects) {
                 std::mem::forget(doubt);
             }

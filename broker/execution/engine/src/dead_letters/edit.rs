@@ -41,7 +41,8 @@ impl DeadLetters {
                 return Err(dlq.not_editable(edit.offset, NOT_A_DEAD_LETTER));
             }
         };
-        let record = DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.now());
+        let record =
+            DeadLetter::edited(&dead_letter.record, value, edit.offset, self.db.clock.now());
         let hops = dead_letter.hops;
         if self.is_superseded(&dlq, edit.offset, dead_letter) {
             return Err(dlq.not_editable(edit.offset, SUPERSEDED));
@@ -75,7 +76,7 @@ impl DeadLetters {
             let appends = written.iter().cloned().chain(marking.appends).collect();
             let preconditions = vec![marking.precondition];
             let commit = Commit { appends, preconditions, ..Commit::default() };
-            match self.db.commit(commit).await {
+            match self.db.committer.commit(commit).await {
                 Ok(committed) => return Ok(committed.base_offsets[0]),
                 Err(error) if error.is_conflict() => conflict = error.into(),
                 Err(error) => return Err(error.into()),

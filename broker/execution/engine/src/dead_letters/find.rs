@@ -65,7 +65,7 @@ impl DeadLetters {
                 ),
             }));
         };
-        let partition = self.db.partition(&topic, partition)?;
+        let partition = self.db.topics.partition(&topic, partition)?;
         let stream = version.settings.stream();
         let event_time = stream.map(|stream| stream.event_time.clone()).unwrap_or_default();
         Ok(Dlq { name: name.clone(), deployment, delivery, event_time, topic, partition })
@@ -143,7 +143,7 @@ impl Dlq {
         let mut found = BTreeMap::new();
         while let Some(offset) = wanted.pop_first() {
             self.require_stable(db, offset)?;
-            let stored = match db.read(self.partition, offset, 1).await {
+            let stored = match db.reader.read(self.partition, offset, 1).await {
                 Ok(batches) => batches.into_iter().next(),
                 Err(StateError::OffsetOutOfRange { .. }) => None,
                 Err(error) => {

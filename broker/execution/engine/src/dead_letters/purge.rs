@@ -70,7 +70,7 @@ async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64,
             preconditions: vec![marking.precondition],
             class: CommitClass::Progress,
         };
-        match db.commit(commit).await {
+        match db.committer.commit(commit).await {
             Ok(_) => return Ok(count),
             Err(error) if error.is_conflict() => conflict = error.into(),
             Err(error) => return Err(error.into()),

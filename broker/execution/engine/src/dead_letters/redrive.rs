@@ -81,7 +81,7 @@ impl DeadLetters {
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
-        let _hold = self.db.hold_starts(vec![dlq.topic.clone()]).await;
+        let _hold = self.db.holds.hold_starts(vec![dlq.topic.clone()]).await;
         let found = dlq.find(&self.db, wanted, RedriveInfo::from).await?;
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
@@ -228,7 +228,7 @@ impl DeadLetters {
         if let Some(why) = db.quarantine.lane(lane) {
             return Err(Skip::Reason(without_location(why)));
         }
-        if db.lost(dlq.deployment.world, lane, &cursor).is_some() {
+        if db.lanes.lost(dlq.deployment.world, lane, &cursor).is_some() {
             let topic = &source.topic;
             let partition = source.partition;
             return Err(Skip::Reason(format!(

@@ -50,7 +50,7 @@ impl DeadLetters {
                 // The next page reports it.
                 Err(_) => break,
             }
-            let batches = match db.read(dlq.partition, next, READ_BYTES_MAX).await {
+            let batches = match db.reader.read(dlq.partition, next, READ_BYTES_MAX).await {
                 Ok(batches) => batches,
                 // Skip corrupt offsets.
                 Err(StateError::CorruptRange(range)) => {

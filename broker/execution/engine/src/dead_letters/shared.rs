@@ -72,7 +72,8 @@ impl DeadLetters {
         for id in self.track_shared() {
             while bytes < SCAN_BYTES_MAX {
                 let Some(from) = self.next_to_index(id) else { break };
-                let (dead_letters, end) = match self.db.read(id, from, READ_BYTES_MAX).await {
+                let (dead_letters, end) = match self.db.reader.read(id, from, READ_BYTES_MAX).await
+                {
                     Ok(batches) => {
                         let Some(last) = batches.last() else { break };
                         bytes += batches.iter().map(StoredBatch::bytes).sum::<usize>();

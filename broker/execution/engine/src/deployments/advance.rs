@@ -28,7 +28,7 @@ impl Cursors {
         if event_time == EventTime::Upstream {
             text += ", including those that its earlier stages have yet to write";
         }
-        if to > self.db.now() {
+        if to > self.db.clock.now() {
             text += "; that time is in the future";
         }
         CatalogError::unless_accepted(
@@ -60,7 +60,7 @@ impl Cursors {
             }
             Ok((change, ()))
         };
-        self.db.change_catalog(|_| plan()).await
+        self.db.catalog_writer.change(|_| plan()).await
     }
 
     /// The event time of a deployment that has one, and the cursors with the clocks of its local lanes.

@@ -79,7 +79,7 @@ impl Reports {
         let catalog = self.db.views.catalog();
         catalog
             .deployments()
-            .filter(|(_, record)| record.shards.contains(&self.db.shard()))
+            .filter(|(_, record)| record.shards.contains(&self.db.directory.shard))
             .filter_map(|(name, _)| self.description(&catalog, name, format))
             .collect()
     }
@@ -114,7 +114,7 @@ impl Reports {
         let running = self.supervisor.get(name);
         let (state, reason) = self.state(record, running.as_deref());
         let is_running = state == DeploymentStatus::Running;
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let is_abandoned =
             is_running && running.as_ref().is_some_and(|running| running.is_abandoned(now));
         let timers = version.settings.timers().and_then(|topic| catalog.topic(topic));
@@ -155,7 +155,7 @@ impl Reports {
                 .dlq()
                 .map_or(0, |dlq| self.dead_letters.count_open_of(catalog, name, dlq)),
             stale_sources: match record.world {
-                World::Consumer => self.db.stale_sources(record.id),
+                World::Consumer => self.db.corrections.stale_sources(record.id),
                 _ => BTreeSet::new(),
             },
             sessions: running.as_ref().map_or(0, |running| running.sessions.count()),
@@ -188,10 +188,10 @@ impl Reports {
         } = *of;
         let order = settings.delivery().map(|delivery| delivery.order);
         let filter = settings.selection().filter;
-        let lost = self.db.lost(world, lane, cursor);
+        let lost = self.db.lanes.lost(world, lane, cursor);
         let is_recent = |time: &Timestamp| time.ms_until(now) < QUEUE_REMOVAL_REPORTED_MS;
         let status = partition_status(running, lane, timers);
-        let lag = self.db.lag(lane, cursor);
+        let lag = self.db.lanes.lag(lane, cursor);
         let in_flight = status.in_flight + cursor.leases.len() as u64;
         // A loss has priority over the condition that a partition inherits from its lane.
         let reported = status.waiting.as_ref().filter(|_| lost.is_none() || status.is_corrupt);
@@ -260,8 +260,12 @@ impl Reports {
             (Some(reason), _) => (DeploymentStatus::Paused, Some(reason.to_owned())),
             (None, ModuleStatus::Compiling) => {
                 let waits = !self.db.peers.is_current();
-                let reason =
-                    || format!("shard {} waits for its definition from shard 0", self.db.shard());
+                let reason = || {
+                    format!(
+                        "shard {} waits for its definition from shard 0",
+                        self.db.directory.shard
+                    )
+                };
                 (DeploymentStatus::Compiling, waits.then(reason))
             }
             (None, _) => (DeploymentStatus::Running, None),
@@ -277,7 +281,7 @@ impl Reports {
     ) -> Option<RequestsDescription> {
         let (lane, cursor) = self.db.views.requests_lane(deployment)?;
         let counts = &cursor.record.counts;
-        let waiting = self.db.lag(lane, &cursor);
+        let waiting = self.db.lanes.lag(lane, &cursor);
         let (calls, calls_status) =
             running.map(|running| running.calls_status(deployment)).unwrap_or_default();
         let status = running.and_then(|running| running.lane_status(lane)).unwrap_or_default();

@@ -78,7 +78,7 @@ impl Reports {
 
     /// The TTL of the record at `from`, in milliseconds. None unless all of the oldest records have one.
     async fn oldest_ttl_ms(&self, source: PartitionId, from: Offset) -> Result<Option<u64>, Error> {
-        let batches = self.db.read(source, from, QUEUE_DELAY_SAMPLE_BYTES).await?;
+        let batches = self.db.reader.read(source, from, QUEUE_DELAY_SAMPLE_BYTES).await?;
         let mut oldest_ms = None;
         let mut bytes = 0;
         for stored in &batches {
@@ -135,7 +135,7 @@ impl Reports {
         };
         let cursors = db.views.lanes_of(id);
         for described in &mut deployment.lanes {
-            let source = db.partition(&described.topic, described.partition).ok();
+            let source = db.topics.partition(&described.topic, described.partition).ok();
             let found = cursors.iter().find(|(lane, _)| Some(lane.source) == source);
             let Some((lane, cursor)) = found.filter(|_| lacks_worker(described)) else { continue };
             let counts = &cursor.record.counts;
@@ -178,7 +178,7 @@ impl Reports {
                     Some(watermarks.min()?.ms_until(now))
                 });
             let requests_lane = db.views.requests_lane(record.id);
-            let requests = requests_lane.map_or(0, |(lane, cursor)| db.lag(lane, &cursor));
+            let requests = requests_lane.map_or(0, |(lane, cursor)| db.lanes.lag(lane, &cursor));
             let mut lag = Lag {
                 name: name.clone(),
                 runs,
@@ -193,11 +193,12 @@ impl Reports {
                 lag.parked += cursor.parked();
                 lag.requests += cursor.parked_records.calling() as u64;
                 // Exclude redriven records, whose age does not indicate lag.
-                let backlog = db.backlog_in(lookup, lane.source, cursor.low_watermark()).await;
+                let backlog =
+                    Backlog::find(&db.reader, lookup, lane.source, cursor.low_watermark()).await;
                 if backlog == Backlog::Empty {
                     lag.records += cursor.lag(0);
                 } else {
-                    lag.records += db.lag(lane, &cursor);
+                    lag.records += db.lanes.lag(lane, &cursor);
                     let counts = &cursor.record.counts;
                     let from = cursor.low_watermark();
                     let delay_ms = match catalog.active_version(name) {
@@ -233,11 +234,12 @@ impl Reports {
         }
         let db = &self.db;
         for lane in &mut deployment.lanes {
-            let Ok(source) = db.partition(&lane.topic, lane.partition) else { continue };
+            let Ok(source) = db.topics.partition(&lane.topic, lane.partition) else { continue };
             let has_aborted = db.views.transactions().index.has_aborted(source);
             if has_aborted
                 && lane.parked + lane.in_flight == 0
-                && db.backlog(source, lane.cursor).await == Backlog::Empty
+                && Backlog::find(&db.reader, Lookup::Storage, source, lane.cursor).await
+                    == Backlog::Empty
             {
                 lane.lag = 0;
             }

@@ -33,7 +33,8 @@ impl Cursors {
         require_complete_reset(&self.db.views.catalog(), name)?;
         let mut all = Vec::<(LaneId, SkippedLane)>::new();
         loop {
-            let skipped = self.db.change_catalog(|catalog| self.plan_skip(name, catalog)).await?;
+            let skipped =
+                self.db.catalog_writer.change(|catalog| self.plan_skip(name, catalog)).await?;
             if skipped.is_empty() {
                 let all = all.into_iter().unique_by(|(id, lane)| {
                     (*id, lane.topic.clone(), lane.partition, lane.lost.to)
@@ -60,11 +61,13 @@ impl Cursors {
             catalog.active_version(name).map_or(&[][..], |version| version.settings.tables());
         let mut positions = 0;
         for (lane, cursor) in self.db.views.lanes_of(record.id) {
-            let (changes, lost) = if let Some(lost) = self.db.lost(record.world, lane, &cursor) {
+            let (changes, lost) = if let Some(lost) =
+                self.db.lanes.lost(record.world, lane, &cursor)
+            {
                 let changes = Delivery::move_cursor(&cursor, |delivery| delivery.accept_loss(lost));
                 (changes, vec![(lane.source, lost)])
             } else {
-                let lost = self.db.lost_tables(catalog, tables, lane, &cursor.record);
+                let lost = self.db.lanes.lost_tables(catalog, tables, lane, &cursor.record);
                 if lost.is_empty() {
                     continue;
                 }

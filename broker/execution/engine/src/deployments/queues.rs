@@ -120,7 +120,7 @@ impl Queues {
     pub async fn wait_for_records(&self, name: &DeploymentName) -> Result<(), Error> {
         let queue = self.queue(name).await?;
         let mut available = queue.available.subscribe();
-        for (_, requests) in queue.round_robin(self.db.now()) {
+        for (_, requests) in queue.round_robin(self.db.clock.now()) {
             if requests.send(QueueRequest::Watch).await.is_err() {
                 // The queue is restarting after a change.
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -189,7 +189,7 @@ impl Queues {
     /// # Errors
     /// As a change of the catalog.
     pub async fn note_purge(&self, name: &DeploymentName) -> Result<(), Error> {
-        self.executor.maintain(name, Maintenance::NotePurge(self.db.now())).await.map(drop)
+        self.executor.maintain(name, Maintenance::NotePurge(self.db.clock.now())).await.map(drop)
     }
 
     /// Counts the records that are in a queue's topics, but whose delay has not passed. If only some records
@@ -206,12 +206,12 @@ impl Queues {
         let id = self.db.views.catalog().existing(name)?.id;
         let mut delayed = 0;
         for (lane, cursor) in self.db.views.lanes_of(id) {
-            let first = self.db.position(lane.source, StartPosition::Ago(age_ms)).await?;
+            let first = self.db.reader.position(lane.source, StartPosition::Ago(age_ms)).await?;
             let end = self.db.log.end_offset(lane.source);
             if for_all_ms > 0 {
                 delayed += first.max(cursor.record.next).distance_to(end);
             } else if first < end {
-                let batches = self.db.read(lane.source, first, QUEUE_SWEEP_BYTES).await?;
+                let batches = self.db.reader.read(lane.source, first, QUEUE_SWEEP_BYTES).await?;
                 for stored in batches.iter().filter(|stored| stored.envelope.records > 0) {
                     let records = stored.batch.decompressed()?;
                     for record in &records {
@@ -354,7 +354,7 @@ impl Queues {
             let mut available = queue.available.subscribe();
             let mut has_stopped = false;
             let catalog = self.db.views.catalog();
-            for (lane, requests) in queue.round_robin(self.db.now()) {
+            for (lane, requests) in queue.round_robin(self.db.clock.now()) {
                 // While the request waited, another tenant may have taken the queue's name.
                 principal.require(Right::Consume, catalog.topic_name(lane.source.topic)).map_err(
                     |_| {
@@ -480,7 +480,7 @@ impl Queues {
             )));
         }
         let after = after.as_ref().map(|(at, offset)| (at.topic.as_str(), at.partition, *offset));
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let lanes = self.select_lanes(queue, only)?;
         let mut rest = lanes
             .iter()
@@ -514,7 +514,7 @@ impl Queues {
     ) -> Result<ReleasedLeases, Error> {
         let QueueRelease { queue: name, only, mode } = request;
         let lanes = self.select_lanes(name, only)?;
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let count: usize = lanes.iter().map(|lane| lane.matching(only, None, now).count()).sum();
         if *mode == Mode::DryRun {
             return Ok(ReleasedLeases { released: count as u64 });

@@ -240,7 +240,7 @@ impl Cursors {
     async fn move_lanes(&self, request: &ResetRequest) -> Result<Vec<MovedLane>, Error> {
         let catalog = self.db.views.catalog();
         let sources = catalog.active_version(&request.name).map(|version| &version.settings.on);
-        let _hold = self.db.hold_starts(sources.cloned().unwrap_or_default()).await;
+        let _hold = self.db.holds.hold_starts(sources.cloned().unwrap_or_default()).await;
         let moves = self.plan_moves(request).await?;
         if moves.is_empty() {
             return Ok(Vec::new());
@@ -250,7 +250,7 @@ impl Cursors {
         CatalogError::unless_accepted(&request.mode, impacts.into_iter().flatten().collect())?;
         if request.forget_state {
             // The pause and the deletions are not undone, so the later steps must be possible.
-            self.db.check_space(CommitClass::Progress)?;
+            self.db.committer.check_space(CommitClass::Progress)?;
             self.reconciler
                 .deployment_store(&request.name, self.reports.deployment_id(&request.name)?)
                 .await?;
@@ -266,9 +266,10 @@ impl Cursors {
         }
         self.reconciler.commit_state(name, DesiredState::Resetting).await?;
         let moved = self.apply_moves(request, moves).await?;
-        if !self.db.is_controller() {
+        if !self.db.directory.is_controller() {
             // The controller may have paused or resumed it meanwhile.
-            let defined = self.db.with_definitions(|all| Some(all.deployment(name)?.state.clone()));
+            let defined =
+                self.db.definitions.with_catalog(|all| Some(all.deployment(name)?.state.clone()));
             state = defined.filter(|defined| *defined != DesiredState::Resetting).unwrap_or(state);
         }
         self.reconciler.commit_state(name, state).await?;
@@ -344,7 +345,7 @@ impl Cursors {
             };
             Ok((change, ()))
         };
-        self.db.change_catalog(plan).await
+        self.db.catalog_writer.change(plan).await
     }
 
     async fn plan_moves(&self, request: &ResetRequest) -> Result<Vec<Move>, Error> {
@@ -385,23 +386,23 @@ impl Cursors {
             }
             let is_home = timers == Some(source);
             let to = if is_home { StartPosition::Latest } else { *to };
-            let to = self.db.position(lane.source, to).await?;
+            let to = self.db.reader.position(lane.source, to).await?;
             let topic = source.clone();
             let from = cursor.low_watermark();
             let moved = MovedLane { topic, partition: index, from, to };
             let changes = Delivery::move_cursor(&cursor, |delivery| {
                 delivery.reset_to(to);
                 if request.forget_state {
-                    delivery.restart_history(self.db.history_start(lane.deployment));
+                    delivery.restart_history(self.db.lanes.history_start(lane.deployment));
                 }
                 if timers.is_some() {
                     delivery.forget_clocks();
                 }
                 // Skipping forward keeps the keys of requests that were in flight.
                 if to < cursor.record.next {
-                    delivery.begin_pass(to..cursor.record.next, self.db.now());
+                    delivery.begin_pass(to..cursor.record.next, self.db.clock.now());
                 } else if is_home {
-                    delivery.begin_unknown_pass(self.db.now());
+                    delivery.begin_unknown_pass(self.db.clock.now());
                 }
             });
             moves.push(Move { lane, cursor, changes, moved, is_home });

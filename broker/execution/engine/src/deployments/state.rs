@@ -174,7 +174,7 @@ impl Reports {
         if !settings.world().has_lanes() {
             return Err(no_lanes(name, topic));
         }
-        let source = self.db.partition(topic, *partition)?;
+        let source = self.db.topics.partition(topic, *partition)?;
         if *offset >= self.db.log.end_offset(source) {
             return Err(Error::InvalidParameter(format!(
                 "{record} is beyond the end of the partition; use the offset of a produced record"

@@ -111,7 +111,11 @@ impl Reports {
             });
             let held = status.watermark_straggler.and_then(&mut straggler);
             let lost = cursors.get(&home).and_then(|cursor| {
-                self.db.lost_tables(catalog, &stream.tables, home, &cursor.record).first().copied()
+                self.db
+                    .lanes
+                    .lost_tables(catalog, &stream.tables, home, &cursor.record)
+                    .first()
+                    .copied()
             });
             let moved = |time: Timestamp| Some(time).filter(|time| *time > Timestamp::ZERO);
             lanes.push(StreamLaneDescription {

@@ -28,7 +28,7 @@ impl Executor {
         // This always parses: the name was checked when it was deployed.
         let Ok(name) = request.deployment.parse::<DeploymentName>() else { return Ok(()) };
         let reason = request.reason.clone();
-        if !self.db.is_controller() {
+        if !self.db.directory.is_controller() {
             return Ok(self
                 .db
                 .peers

@@ -78,7 +78,7 @@ impl Executor {
         catalog: &CatalogCopy,
     ) -> (Result<Plan, ApplyError>, Missing) {
         let environment = Environment {
-            now: self.db.now(),
+            now: self.db.clock.now(),
             next_id: catalog.end().0,
             shard_count: request.shards.unwrap_or_else(|| self.db.directory.shard_count()),
             memory_bytes: *MEMORY_BYTES,
@@ -161,7 +161,7 @@ impl Executor {
             known.measures.insert(measure, 0);
         }
         for (shard, measures) in by_shard {
-            let parts = match shard == self.db.shard() {
+            let parts = match shard == self.db.directory.shard {
                 true => self.measure(&measures, |_| false).await?,
                 false => self.db.peers.call(shard, PeerRequest::measure(measures.clone())).await?,
             };
@@ -254,7 +254,7 @@ impl Facts for Observer<'_> {
     }
 
     fn is_empty(&self, name: &TopicName) -> bool {
-        let Ok(topic) = self.executor.db.topic(name) else { return false };
+        let Ok(topic) = self.executor.db.topics.get(name) else { return false };
         let has_records = !topic.policy.route_only
             && topic.local_partitions().any(|id| !self.executor.db.log.ends(id).is_empty());
         let schedules = self.executor.db.views.schedules();

@@ -74,7 +74,7 @@ impl Agenda {
 /// Deletes the queues whose lifetime has ended, the private queues that their tokens may no longer have,
 /// and expired topics and SNS subscriptions, at least once per `interval`. Only the controller shard does.
 pub(crate) async fn run(executor: Executor, interval: Duration, allow_anonymous: bool) {
-    if !executor.db.is_controller() {
+    if !executor.db.directory.is_controller() {
         return;
     }
     let interval = interval.min(QUEUE_LIFETIME_CHECK);
@@ -292,7 +292,12 @@ impl Executor {
                 running.as_ref().is_none_or(|queue| !queue.sessions.is_open(*session))
             });
             let leased = cursor.leases.len() as u64 - closed.map(|(_, count)| count).sum::<u64>();
-            ready += self.db.lag(lane, &cursor).saturating_sub(leased).min(max.unwrap_or(u64::MAX));
+            ready += self
+                .db
+                .lanes
+                .lag(lane, &cursor)
+                .saturating_sub(leased)
+                .min(max.unwrap_or(u64::MAX));
         }
         ready
     }

@@ -36,9 +36,9 @@ impl Executor {
         is_forwarding: bool,
     ) -> Result<u64, Error> {
         let db = &self.db;
-        let Ok(topic) = db.topic(name) else { return Ok(0) };
+        let Ok(topic) = db.topics.get(name) else { return Ok(0) };
         Ok(match what {
-            TopicMeasure::Records => db.describe(name, &topic).records(),
+            TopicMeasure::Records => db.topics.describe(name, &topic).records(),
             TopicMeasure::Delayed => db.views.schedules().count(topic.id) as u64,
             TopicMeasure::InTransit => is_forwarding.into(),
             TopicMeasure::Beyond { time_ms, bytes } => {
@@ -51,7 +51,7 @@ impl Executor {
                 retention::removed_by(db, &topic, &policy).await
             }
             TopicMeasure::TransactionalProducers => {
-                let producers = db.sequencer.producers_of_topic(topic.id, db.now())?;
+                let producers = db.sequencer.producers_of_topic(topic.id, db.clock.now())?;
                 producers.iter().filter(|id| *id & TRANSACTIONAL_PRODUCER != 0).count() as u64
             }
         })
@@ -76,7 +76,7 @@ impl Executor {
             DeploymentMeasure::Lag(source) => catalog
                 .lanes(id, [source])
                 .into_iter()
-                .filter_map(|lane| Some(db.lag(lane, &db.views.cursor(lane)?)))
+                .filter_map(|lane| Some(db.lanes.lag(lane, &db.views.cursor(lane)?)))
                 .sum(),
             DeploymentMeasure::WaitingCalls(source) => catalog
                 .lanes(id, [source])
@@ -97,9 +97,11 @@ impl Executor {
             DeploymentMeasure::WithState => has_state.into(),
             DeploymentMeasure::WithClaims => has_records(PartitionId::claims_of(id)).into(),
             DeploymentMeasure::WithHistoryBeyond(ms) => {
-                let since =
-                    ms.map_or_else(|| db.state_since(), |ms| db.clock.confirmed_now().minus_ms(ms));
-                (has_state && since > db.state_since_of(id)).into()
+                let since = ms.map_or_else(
+                    || db.state_history.default_since(),
+                    |ms| db.clock.confirmed_now().minus_ms(ms),
+                );
+                (has_state && since > db.state_history.configured_since(id)).into()
             }
             DeploymentMeasure::StartedClocks => db
                 .views
@@ -114,7 +116,7 @@ impl Executor {
                 let may_be_confirmations = open > 0
                     && settings.sns_subscriber().is_some()
                     && *dlq == name.dead_letter_topic()
-                    && db.topic(dlq)?.partitions == 1;
+                    && db.topics.get(dlq)?.partitions == 1;
                 if may_be_confirmations && self.dead_letters.has_only_confirmations(name).await? {
                     0
                 } else {

@@ -58,7 +58,7 @@ impl Executor {
                 )
                 .await;
         };
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let old = self.db.views.schedules().crons().get(&name).cloned();
         let last_ts = old.as_ref().and_then(|old| old.last_ts);
         let next_ts = match old {
@@ -82,7 +82,7 @@ impl Executor {
         name: &TokenName,
         token: Option<TokenRecord>,
     ) -> Result<(), Error> {
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let was_valid =
             self.db.views.tokens().by_name.get(name).is_some_and(|old| old.is_valid_at(now));
         // A new token must not inherit the private queues of a revoked or expired one of its name.
@@ -104,6 +104,11 @@ impl Executor {
         class: CommitClass,
     ) -> Result<(), Error> {
         let appends = vec![Append::new(partition, RecordBatch::from_records([&record])?)];
-        Ok(self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)?)
+        Ok(self
+            .db
+            .committer
+            .commit(Commit { appends, class, ..Commit::default() })
+            .await
+            .map(drop)?)
     }
 }

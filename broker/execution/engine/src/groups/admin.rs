@@ -9,6 +9,7 @@ use logmill_model::{
 };
 use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::database::peers::PeerRequest;
+use logmill_state::database::transactions::pending_partitions;
 use logmill_state::internal::{CommittedRecord, GroupsRecord};
 use logmill_wire::{
     GroupDescription, GroupMember, GroupPartition, GroupReset, GroupState, Impact, ImpactKind,
@@ -67,7 +68,7 @@ impl Groups {
                 Members::Classic(classic) => classic.admits(principal),
             }
         });
-        let pending = self.db.pending_partitions(name);
+        let pending = pending_partitions(&self.db.views, name);
         let groups = self.db.views.groups();
         if principal.has(Right::Consume)
             && is_admitted
@@ -169,7 +170,7 @@ impl Groups {
         let db = &self.db;
         let removed_before =
             |start: Offset| committed.map_or(0, |next| start.0.saturating_sub(next.0));
-        if let Some(shard) = db.topic(&topic).ok()?.remote_shard(partition) {
+        if let Some(shard) = db.topics.get(&topic).ok()?.remote_shard(partition) {
             let contents = db.directory.cluster.as_ref()?.contents();
             // The offsets that its owner has published are a few seconds old.
             let published = contents
@@ -194,14 +195,17 @@ impl Groups {
                 shard,
             });
         }
-        let id = db.partition(&topic, partition).ok()?;
+        let id = db.topics.partition(&topic, partition).ok()?;
         let end = db.log.end_offset(id);
         let start = db.log.start_offset(id);
         let next = committed.unwrap_or_default().max(start);
         let removed = removed_before(db.views.removed_end(id));
         let offsets = db.log.count_outside_losses(id, next..end);
-        let backlog =
-            if offsets > 0 { db.backlog_in(lookup, id, next).await } else { Backlog::Empty };
+        let backlog = if offsets > 0 {
+            Backlog::find(&db.reader, lookup, id, next).await
+        } else {
+            Backlog::Empty
+        };
         let lag = if backlog == Backlog::Empty { 0 } else { offsets };
         let lag_ms = backlog.age_ms(db.clock.now());
         Some(GroupPartition { topic, partition, committed, end, lag, removed, lag_ms, shard: None })
@@ -228,7 +232,7 @@ impl Groups {
     /// # Errors
     /// [`CatalogError::UnknownTopic`].
     pub fn partitions_for_groups(&self, topic: &TopicName) -> Result<u32, Error> {
-        Ok(self.db.topic(topic)?.partitions)
+        Ok(self.db.topics.get(topic)?.partitions)
     }
 
     /// Checks that a topic has records for a group to commit.
@@ -236,7 +240,7 @@ impl Groups {
     /// # Errors
     /// [`Error::InvalidParameter`] if it is route-only.
     pub fn require_stored(&self, topic: &TopicName) -> Result<(), Error> {
-        if self.db.topic(topic).is_ok_and(|record| record.policy.route_only) {
+        if self.db.topics.get(topic).is_ok_and(|record| record.policy.route_only) {
             return Err(Error::InvalidParameter(format!(
                 "topic {topic} is route-only and stores no records, so a group has no offsets in it"
             )));
@@ -258,24 +262,25 @@ impl Groups {
     pub async fn reset(&self, reset: &GroupReset) -> Result<Vec<MovedOffset>, Error> {
         let GroupReset { group: name, topic, partition: only, to, mode } = reset;
         let db = &self.db;
-        let count = db.topic(topic)?.partitions;
+        let count = db.topics.get(topic)?.partitions;
         if let Some(only) = only {
-            db.group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
+            db.topics
+                .group_partition(&TopicPartition { topic: topic.clone(), partition: *only })?;
         }
         if matches!(to, StartPosition::Offset(_)) && only.is_none() && count > 1 {
             return Err(Error::AmbiguousOffset { topic: topic.clone(), partitions: count });
         }
         let indexes: Vec<u32> = only.map_or_else(|| (0..count).collect(), |only| vec![only]);
-        let _hold = db.hold_starts(vec![topic.clone()]).await;
+        let _hold = db.holds.hold_starts(vec![topic.clone()]).await;
         let remote = self.remote_offsets(topic, &indexes, *to).await?;
         let mut moved = Vec::new();
         let mut records = Vec::new();
         for index in indexes {
             let partition = TopicPartition { topic: topic.clone(), partition: index };
-            let id = db.group_partition(&partition)?;
+            let id = db.topics.group_partition(&partition)?;
             let offset = match remote.get(&index) {
                 Some(offset) => *offset,
-                None => db.position(db.partition(topic, index)?, *to).await?,
+                None => db.reader.position(db.topics.partition(topic, index)?, *to).await?,
             };
             let before = db.views.groups().committed(name, id).map(|committed| committed.offset);
             let metadata = String::new();
@@ -317,7 +322,7 @@ impl Groups {
         at: StartPosition,
     ) -> Result<BTreeMap<u32, Offset>, Error> {
         let db = &self.db;
-        let record = db.topic(topic)?;
+        let record = db.topics.get(topic)?;
         let mut by_shard = BTreeMap::<ShardId, Vec<u32>>::new();
         for &index in indexes {
             if let Some(shard) = record.remote_shard(index) {
@@ -402,7 +407,10 @@ impl Groups {
     /// Like [`delete`](Self::delete), but a group with pending offsets is in use.
     pub(crate) async fn delete_idle(&self, name: &GroupName) -> Result<(), Error> {
         let records = self.deletions(name, None).await?;
-        self.commit_if_unused(name, records, || !self.db.pending_partitions(name).is_empty()).await
+        self.commit_if_unused(name, records, || {
+            !pending_partitions(&self.db.views, name).is_empty()
+        })
+        .await
     }
 
     /// Deletes the committed and pending offsets in these partitions, except in the topics that members
@@ -463,7 +471,7 @@ impl Groups {
         partitions: Option<&[TopicPartition]>,
     ) -> Result<Vec<GroupsRecord>, Error> {
         // First, so that the offsets of a transaction that commits in between are not missed.
-        let mut deleted = self.db.pending_partitions(name);
+        let mut deleted = pending_partitions(&self.db.views, name);
         let has_pending = !deleted.is_empty();
         deleted.retain(|pending| partitions.is_none_or(|wanted| wanted.contains(pending)));
         let offsets = self.committed_offsets(name, partitions).await?;
@@ -471,7 +479,8 @@ impl Groups {
             return Err(Error::UnknownGroup(name.clone()));
         }
         deleted.extend(offsets.into_iter().map(|entry| entry.partition));
-        let ids = deleted.iter().filter_map(|partition| self.db.group_partition(partition).ok());
+        let ids =
+            deleted.iter().filter_map(|partition| self.db.topics.group_partition(partition).ok());
         let mut records: Vec<GroupsRecord> =
             ids.map(|id| GroupsRecord::Offset(name.clone(), id, None)).collect();
         let wanted: Option<BTreeSet<TopicId>> = partitions.map(|all| {

@@ -19,7 +19,7 @@ use crate::{Error, MemberError, StateError};
 /// Renews reader records, and adds those for topics that got the policy after the members had joined, until the
 /// engine stops. Kafka members do not join again for that.
 pub(crate) async fn run(groups: Arc<Groups>, interval: Duration, stop: CancellationToken) {
-    let mut policies = groups.db.policies.subscribe();
+    let mut policies = groups.db.catalog_writer.policies.subscribe();
     loop {
         policies.mark_unchanged();
         match groups.record_all_readers().await {

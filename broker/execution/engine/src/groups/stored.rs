@@ -133,7 +133,7 @@ impl Groups {
             let class = if is_small { CommitClass::Housekeeping } else { CommitClass::Progress };
             let appends = vec![Append::new(PartitionId::GROUPS, batch)];
             let commit = Commit { appends, class, ..Commit::default() };
-            Box::pin(self.db.commit(commit)).await?;
+            Box::pin(self.db.committer.commit(commit)).await?;
         }
         *saved = Saved { until, is_interrupted: false };
         Ok(())

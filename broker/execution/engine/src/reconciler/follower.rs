@@ -43,7 +43,7 @@ impl Reconciler {
         first: &FirstStarts,
     ) -> Result<(), Error> {
         let own = self.db.views.catalog();
-        let mut names = Vec::from_iter(all.needed_in(self.db.shard(), &own, changed));
+        let mut names = Vec::from_iter(all.needed_in(self.db.directory.shard, &own, changed));
         names.retain(|name| self.differs(&own, all, name));
         let deployments = BTreeSet::from_iter(names.iter().filter_map(|name| match name {
             ResourceName::Deployment(name) => Some(name.clone()),
@@ -56,7 +56,7 @@ impl Reconciler {
                 continue;
             };
             for (source, (from, added)) in &record.starts {
-                let from = start(*from, *added, self.db.now());
+                let from = start(*from, *added, self.db.clock.now());
                 self.find_starts(all, name, std::slice::from_ref(source), from, &mut starts)
                     .await?;
             }
@@ -156,7 +156,7 @@ impl Reconciler {
                 first.extend(transition.began.into_iter().filter(|(name, _)| is_new(name)));
                 Ok::<_, Error>((transition.change, done))
             };
-            names = &names[self.db.change_catalog(plan).await?..];
+            names = &names[self.db.catalog_writer.change(plan).await?..];
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ impl Reconciler {
 
     pub(super) fn topic_replica(&self, all: &Catalog, name: &TopicName) -> Option<TopicRecord> {
         let mut topic = TopicRecord::clone(all.topic(name)?);
-        topic.layout.here = self.db.shard();
+        topic.layout.here = self.db.directory.shard;
         Some(topic)
     }
 }
@@ -70,7 +70,9 @@ impl Transition<'_> {
             .topic(name)
             .filter(|own| wanted.as_ref().is_none_or(|wanted| wanted.id != own.id));
         if let Some(deleted) = deleted {
-            self.change.segments.extend(self.reconciler.db.starts_of(deleted.stored_partitions()));
+            self.change
+                .segments
+                .extend(self.reconciler.db.topics.start_tombstones(deleted.stored_partitions()));
         }
         for topic in [deleted.map(|_| None), wanted.map(Some)].into_iter().flatten() {
             let record = CatalogRecord::Topic(name.clone(), topic);
@@ -134,7 +136,7 @@ impl Transition<'_> {
                 .copied()
                 .unwrap_or_default()
         };
-        let began = db.plan_lanes(wanted.id, settings, start, &self.own, &mut self.change)?;
+        let began = db.lanes.plan(wanted.id, settings, start, &self.own, &mut self.change)?;
         self.began.insert(name.clone(), began);
         Ok(())
     }

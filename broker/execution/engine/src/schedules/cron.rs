@@ -86,7 +86,7 @@ impl DueEntry {
         let change = SchedulesRecord::Cron(self.name.clone(), Some(Box::new(next))).encode();
         let change = Append::new(PartitionId::SCHEDULES, RecordBatch::from_records([&change])?);
         let record = Record { create_ts: time, ..entry.record.clone() };
-        let topic = topics.db.topic(&entry.topic)?;
+        let topic = topics.db.topics.get(&entry.topic)?;
         let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
         topics.produce_with(&entry.topic, produced, Source::Schedule(vec![change])).await

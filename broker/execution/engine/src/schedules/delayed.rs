@@ -50,14 +50,14 @@ impl Schedules {
         let ScheduleRequest { topic, partition, mut record, deliver } = request;
         let db = &self.db;
         self.require_schedules()?;
-        db.check_space(CommitClass::Produce)?;
+        db.committer.check_space(CommitClass::Produce)?;
         self.topics.open(&topic).await?;
         db.views.catalog().require_ordinary(&topic)?;
-        let id = db.partition_or_queue(&topic, partition.unwrap_or(0))?;
+        let id = db.topics.partition_or_queue(&topic, partition.unwrap_or(0))?;
         let batch = RecordBatch::from_records([&record])?;
         let records = batch.decompressed()?;
         records.check_produced()?;
-        let definition = db.topic(&topic)?;
+        let definition = db.topics.get(&topic)?;
         records.check_values(definition.policy.value_bytes_max())?;
         let placed = partition.or_else(|| definition.partition_for(record.key.as_deref()));
         fingerprints::check(&records, &definition, placed.unwrap_or(0))?;
@@ -86,7 +86,7 @@ impl Schedules {
                 return Ok(ScheduleDescription { id, topic, deliver_ts, duplicate: true });
             }
         }
-        db.check_delivery_room(schedule.topic)?;
+        db.delivery_meter.check_room(schedule.topic)?;
         let commit = Commit { preconditions, class: CommitClass::Produce, ..Commit::default() };
         self.commit_change(schedule.encode(id, &record), commit, lock).await?;
         Ok(ScheduleDescription { id, topic, deliver_ts: due, duplicate: false })
@@ -131,7 +131,7 @@ impl Schedules {
         let batch = RecordBatch::from_records([&record])?;
         commit.appends.push(Append::new(PartitionId::SCHEDULES, batch));
         let change = async move {
-            let committed = db.commit(commit).await;
+            let committed = db.committer.commit(commit).await;
             drop(lock);
             committed
         };
@@ -171,7 +171,7 @@ impl Schedules {
         self.require_schedule_shard(id)?;
         let place = self.db.views.schedules().get(id).ok_or_else(gone)?;
         let schedule = describe(&self.db.views.catalog(), &place).ok_or_else(gone)?;
-        let batches = self.db.read(PartitionId::SCHEDULES, place.offset, 1).await?;
+        let batches = self.db.reader.read(PartitionId::SCHEDULES, place.offset, 1).await?;
         for stored in &batches {
             let Some(records) = stored.batch.plain() else { continue };
             for (delta, record) in records.to_records() {
@@ -200,7 +200,7 @@ impl Schedules {
 
     fn require_schedule_shard(&self, id: ScheduleId) -> Result<(), Error> {
         let shard = id.shard();
-        match shard != self.db.shard() && self.db.directory.cluster.is_some() {
+        match shard != self.db.directory.shard && self.db.directory.cluster.is_some() {
             true => {
                 Err(StateError::OtherShard { name: format!("delayed record {id}"), shard }.into())
             }

@@ -72,10 +72,10 @@ impl Group {
             let ids = self.places.iter().map(|place| SchedulesRecord::Deleted(place.id).encode());
             let appends = vec![deletion(ids)?];
             let class = CommitClass::Housekeeping;
-            db.commit(Commit { appends, class, ..Commit::default() }).await?;
+            db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
             return Ok(Box::pin(async { Ok(()) }));
         };
-        let topic = db.topic(&name)?;
+        let topic = db.topics.get(&name)?;
         let partitions = topic.partitions;
         let mut found = self.read(db).await?;
         self.places.retain(|place| found.contains_key(&place.id));
@@ -131,7 +131,7 @@ impl Group {
         {
             let near = wanted.range(next..Offset(next.0.saturating_add(NEAR)));
             let bytes_max = if near.take(2).count() > 1 { SCHEDULE_READ_BYTES } else { 1 };
-            let read = db.read(PartitionId::SCHEDULES, next, bytes_max).await;
+            let read = db.reader.read(PartitionId::SCHEDULES, next, bytes_max).await;
             let batches = match read {
                 Ok(batches) => batches,
                 Err(error)

@@ -85,11 +85,11 @@ async fn delay(engine: &Engine, name: &str, value: &str, delay_ms: u64) -> Sched
 /// The values of a topic, each with the time of its append.
 async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
     let db = &engine.topics().db;
-    let partition = db.partition(&topic(name), 0).unwrap();
+    let partition = db.topics.partition(&topic(name), 0).unwrap();
     let mut next = db.log.start_offset(partition);
     let mut all = Vec::new();
     loop {
-        let batches = db.read(partition, next, 1 << 20).await.unwrap();
+        let batches = db.reader.read(partition, next, 1 << 20).await.unwrap();
         let Some(last) = batches.last() else { return all };
         next = last.envelope.end_offset();
         for stored in &batches {
@@ -104,7 +104,7 @@ async fn delivered(engine: &Engine, name: &str) -> Vec<(String, Timestamp)> {
 
 /// Waits until a topic has this many records, and returns their values.
 async fn wait_for(engine: &Engine, name: &str, count: usize) -> Vec<String> {
-    let partition = engine.topics().db.partition(&topic(name), 0).unwrap();
+    let partition = engine.topics().db.topics.partition(&topic(name), 0).unwrap();
     let mut ends = engine.topics().db.views.watch(partition);
     let waiting = ends.wait_for(|end| end.0 >= count as u64);
     tokio::time::timeout(DEADLINE, waiting).await.expect(name).unwrap();
@@ -433,7 +433,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
     create(&engine, "t").await;
     create(&engine, "other").await;
     let db = Arc::clone(&engine.topics().db);
-    let target = db.partition(&topic("t"), 0).unwrap().topic;
+    let target = db.topics.partition(&topic("t"), 0).unwrap().topic;
     let commit = async |dues: Vec<Timestamp>| {
         let records = dues.into_iter().map(|due| {
             let record = Record { value: Some(due.to_string().into()), ..Record::default() };
@@ -442,7 +442,7 @@ async fn records_are_a_second_late_at_most_with_100_000_waiting() {
         });
         let batch = RecordBatch::from_records(&records.collect::<Vec<_>>()).unwrap();
         let appends = vec![Append::new(PartitionId::SCHEDULES, batch)];
-        db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     };
     let tomorrow = db.clock.now().plus_ms(24 * 60 * MINUTE);
     for first in (0..WAITING).step_by(5000) {

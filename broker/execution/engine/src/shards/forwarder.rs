@@ -17,7 +17,7 @@ use logmill_runtime::lanes::stream::upstream::{
 };
 use logmill_runtime::limits::WATERMARK_DELAY;
 use logmill_state::database::Database;
-use logmill_state::database::backlog::Backlog;
+use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::database::peers::{Forward, PeerRequest, SentBatch, Upstream};
 use logmill_state::internal::Delay;
 use logmill_wire::{ErrorCode, ForwardingQueue};
@@ -91,7 +91,7 @@ fn routes(db: &Database, known: Option<&BTreeSet<Route>>) -> BTreeSet<Route> {
         None => catalog.distributed().map(|(name, _)| name).collect(),
         Some(known) => known.iter().flat_map(|route| route.topics.values()).collect(),
     };
-    let timed = BTreeSet::from_iter(timed_outputs(&catalog, db.shard()));
+    let timed = BTreeSet::from_iter(timed_outputs(&catalog, db.directory.shard));
     others.extend(&timed);
     let ordered = catalog.ordered_sets();
     for name in ordered.iter().flatten() {
@@ -178,7 +178,7 @@ impl Shards {
         let Route { to, topics, .. } = &forwarder.route;
         self.forwarders.lock().extend(topics.keys().map(|id| ((*id, *to), Arc::clone(&forwarder))));
         AbortOnDropHandle::new(tokio::spawn(async move {
-            forwarder.db.supervise("forwarding", &stop, || forwarder.run()).await;
+            forwarder.db.tasks.supervise("forwarding", &stop, || forwarder.run()).await;
         }))
     }
 
@@ -212,7 +212,10 @@ impl Shards {
 
     /// Whether a queue of a topic has records that its shard has not acknowledged.
     pub(super) fn has_backlog(&self, name: &TopicName) -> bool {
-        self.db.topic(name).is_ok_and(|topic| topic.queues().any(|(queue, _)| self.lag(queue) > 0))
+        self.db
+            .topics
+            .get(name)
+            .is_ok_and(|topic| topic.queues().any(|(queue, _)| self.lag(queue) > 0))
     }
 
     /// Responds to [`crate::PeerRequest::InTransit`].
@@ -225,20 +228,21 @@ impl Shards {
         let mut queues = Vec::new();
         let mut relays = Vec::new();
         for name in topics.iter().filter_map(|id| catalog.topic_name(*id)) {
-            let (topic, is_relay) = (self.db.topic(name)?, catalog.is_relay(name));
+            let (topic, is_relay) = (self.db.topics.get(name)?, catalog.is_relay(name));
             queues.extend(topic.queues().filter(|(_, shard)| is_relay || *shard == to));
             relays.extend(topic.local_partitions().filter(|_| is_relay));
         }
         let mut oldest = Vec::new();
         for (queue, _) in queues {
-            match self.db.backlog(queue, self.next(queue)).await {
+            match Backlog::find(&self.db.reader, Lookup::Storage, queue, self.next(queue)).await {
                 Backlog::Unreadable => return Err(StateError::ReadInterrupted.into()),
                 Backlog::Since(time) => oldest.push(time),
                 Backlog::Empty => {}
             }
         }
         let age_ms = |time| {
-            Delay::earliest_commit(&self.db.delays(relays), time).ms_until(self.db.entry_time())
+            Delay::earliest_commit(&self.db.directory.forwarding_delays(relays), time)
+                .ms_until(self.db.entry_time())
         };
         Ok(oldest.into_iter().min().map_or(0, age_ms))
     }
@@ -252,7 +256,13 @@ impl Shards {
             let lag =
                 queues.iter().filter(|queue| queue.topic == id).map(|queue| self.lag(*queue)).sum();
             let reason = forwarder.failure.lock().clone().map(|failure| failure.reason);
-            ForwardingQueue { topic: topics[&id].clone(), from: self.db.shard(), to, lag, reason }
+            ForwardingQueue {
+                topic: topics[&id].clone(),
+                from: self.db.directory.shard,
+                to,
+                lag,
+                reason,
+            }
         });
         let mut queues =
             Vec::from_iter(all.filter(|queue| queue.lag > 0 || queue.reason.is_some()));
@@ -268,7 +278,7 @@ impl Shards {
         topic: &TopicName,
         shards: &BTreeSet<ShardId>,
     ) -> Option<(ShardId, ErrorCode, String)> {
-        let id = self.db.topic(topic).ok()?.id;
+        let id = self.db.topics.get(topic).ok()?.id;
         let forwarders = self.forwarders.lock();
         shards.iter().find_map(|to| {
             let Failure { code, reason, .. } =
@@ -336,7 +346,7 @@ impl Forwarder {
     async fn trim_all(&self) {
         loop {
             sleep(FORWARD_UPDATE_EVERY).await;
-            match self.db.trim(self.positions().into_iter()).await {
+            match self.db.trimmer.trim(self.positions().into_iter()).await {
                 Ok(()) => self.has_sent.notified().await,
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove forwarded records; retrying")
@@ -426,11 +436,11 @@ impl Forwarder {
     ) -> Result<(), Error> {
         let Self { db, route, .. } = self;
         let forward = Forward {
-            shard: db.shard(),
+            shard: db.directory.shard,
             sent_ts: db.entry_time(),
             topics: route.topics.clone().into_iter().collect(),
             is_ordered: route.is_ordered,
-            delays: db.delays(route.relays.iter().copied()),
+            delays: db.directory.forwarding_delays(route.relays.iter().copied()),
             batches,
             upstream,
         };

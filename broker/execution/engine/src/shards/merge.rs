@@ -47,7 +47,7 @@ impl Merge {
                 return Ok((batches, false));
             }
             if buffer.is_empty() {
-                buffer = db.read(queue, next, share).await?.into();
+                buffer = db.reader.read(queue, next, share).await?.into();
             }
             let Some(stored) = buffer.pop_front() else { continue };
             let csn = stored.envelope.csn;

@@ -85,7 +85,7 @@ pub(super) async fn receive(
     let result = receiving.propose_all().await;
     let Receiving { table, marks, proposed, done, has_progress, .. } = receiving;
     for (handle, reach) in proposed {
-        let committed = db.outcome(handle).await?;
+        let committed = db.committer.outcome(handle).await?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
     }
@@ -118,7 +118,7 @@ impl Receiving<'_> {
     fn topic_of(&self, queue: PartitionId) -> Result<&TopicName, Error> {
         let topic = self.forward.topics.iter().find(|(id, _)| *id == queue.topic);
         let (_, name) = topic.ok_or(Rejection::NoSuchPartition(queue))?;
-        if self.db.partition(name, queue.index)? != queue {
+        if self.db.topics.partition(name, queue.index)? != queue {
             return Err(CatalogError::UnknownTopic(name.clone()).into());
         }
         match self.db.quarantine.lane(self.lane(queue)) {
@@ -261,7 +261,7 @@ impl Receiving<'_> {
         );
         let handle = self.db.sequencer.propose_in(permit, commit).await?;
         if handle.is_rejected() {
-            return Ok(self.db.outcome(handle).await.map(drop)?);
+            return Ok(self.db.committer.outcome(handle).await.map(drop)?);
         }
         self.proposed.push((handle, reach));
         self.marks.extend(moved);

@@ -21,7 +21,7 @@ impl Shards {
         since: Option<Offset>,
         report: Option<Replication>,
     ) -> Result<Definitions, Error> {
-        self.db.require_controller()?;
+        self.db.directory.require_controller()?;
         if let Some(why) = self.db.quarantine.everything() {
             return Err(StateError::Quarantined(why.to_owned()).into());
         }
@@ -34,7 +34,7 @@ impl Shards {
                 .await
                 .map(drop);
         }
-        Ok(self.db.definitions_since(since).await)
+        Ok(self.db.definitions.changes_since(since).await)
     }
 
     /// In the controller shard: waits until these shards have applied all changes of its catalog so far.
@@ -42,7 +42,7 @@ impl Shards {
     /// # Errors
     /// [`Error::NotReplicated`] after 20 seconds.
     pub async fn wait_for_replicas(&self, shards: &[ShardId]) -> Result<(), Error> {
-        if !self.db.is_controller() {
+        if !self.db.directory.is_controller() {
             return Ok(());
         }
         let revision = Some(self.db.views.catalog().end());
@@ -68,22 +68,23 @@ impl Shards {
     /// Why this shard accepts no records, if it fails to fetch or apply the catalog.
     pub(crate) fn stall(&self) -> Option<(ShardId, String)> {
         let reason = self.stall.lock().clone().filter(|_| !self.db.peers.is_current())?;
-        Some((self.db.shard(), reason))
+        Some((self.db.directory.shard, reason))
     }
 
     /// In any other shard: follows the controller.
     pub(crate) async fn replicate(self) {
         let db = &self.db;
-        if db.is_controller() {
+        if db.directory.is_controller() {
             return;
         }
-        let mut progress = Replication { shard: db.shard(), applied: None, failure: None };
+        let mut progress = Replication { shard: db.directory.shard, applied: None, failure: None };
         // After a panic, any name may have been taken without being applied.
         let mut changed: BTreeSet<_> =
             db.views.catalog().records().map(|record| record.resource()).collect();
-        db.with_definitions(|all| changed.extend(all.records().map(|record| record.resource())));
+        db.definitions
+            .with_catalog(|all| changed.extend(all.records().map(|record| record.resource())));
         loop {
-            if let Err(error) = db.fetch_definitions(Some(progress.clone())).await {
+            if let Err(error) = db.definitions.fetch(Some(progress.clone())).await {
                 tracing::debug!(%error, "failed to fetch the catalog");
                 *self.stall.lock() = Some(error.redacted());
                 let published =
@@ -95,7 +96,7 @@ impl Shards {
                 continue;
             }
             self.stall.lock().clone_from(&progress.failure);
-            let followed = db.take_followed();
+            let followed = db.definitions.take_followed();
             changed.extend(followed.changed);
             let applying = self.topics.executor.reconciler.replicate(
                 &followed.catalog,

@@ -40,12 +40,12 @@ impl Shards {
         name: &TopicName,
         partitions: &[u32],
     ) -> Result<RoomPermit, Error> {
-        let topic = self.db.topic(name)?;
+        let topic = self.db.topics.get(name)?;
         let mut by_shard = BTreeMap::<ShardId, Vec<u32>>::new();
         if topic.policy.full_at_bytes().is_some() {
             for &index in partitions {
                 let Some(shard) = topic.remote_shard(index) else { continue };
-                self.db.partition_or_queue(name, index)?;
+                self.db.topics.partition_or_queue(name, index)?;
                 by_shard.entry(shard).or_default().push(index);
             }
         }
@@ -97,7 +97,7 @@ impl Shards {
             .map(|&index| (queue(index), db.log.end_offset(queue(index))))
             .collect();
         while timeout(FORWARD_RETRY_WAIT, self.wait_until_forwarded(&ends)).await.is_err() {
-            db.topic(name)?;
+            db.topics.get(name)?;
             if let Some((_, code, cause)) = self.forwarding_failure(name, &BTreeSet::from([shard]))
             {
                 return Err(StateError::ShardUnavailable { shard, code, cause }.into());
@@ -114,11 +114,11 @@ impl Shards {
         partitions: &[u32],
     ) -> Result<Vec<u64>, Error> {
         let db = &self.db;
-        if db.topic(&name)?.id != id {
+        if db.topics.get(&name)?.id != id {
             return Err(CatalogError::UnknownTopic(name).into());
         }
         let room = |index: &u32| -> Result<u64, Error> {
-            let room = db.sequencer.room(db.partition(&name, *index)?)?;
+            let room = db.sequencer.room(db.topics.partition(&name, *index)?)?;
             Ok(room.map_err(|rejection| db.views.to_error(rejection))?)
         };
         partitions.iter().map(room).collect()

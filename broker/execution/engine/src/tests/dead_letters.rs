@@ -23,7 +23,7 @@ async fn dead_letters_change_only_once_an_interrupted_swap_is_complete() {
     for phase in [RepairPhase::Swapping, RepairPhase::Complete] {
         let batch = RecordBatch::from_records([&testing::repair(id, Offset(1), phase)]).unwrap();
         let appends = vec![Append::new(PartitionId::REPLAYS, batch)];
-        db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
         for result in [
             letters.edit(&edit, "y".into()).await.map(drop),
             letters.purge(&name, 0, &[Offset(1)]).await.map(drop),

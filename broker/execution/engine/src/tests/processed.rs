@@ -155,7 +155,7 @@ async fn a_group_holds_the_start_at_its_committed_offset() {
 async fn a_member_without_an_offset_holds_the_start() {
     let machine = Machine::new();
     let engine = start_with(&machine, policy()).await;
-    let hold = engine.topics().db.hold_starts(vec![topic()]).await;
+    let hold = engine.topics().db.holds.hold_starts(vec![topic()]).await;
     reset_group(&engine, StartPosition::Latest).await;
     let join = first_poll();
     engine.groups().poll(&Principal::Operator, &join).await.unwrap();
@@ -309,7 +309,7 @@ async fn enabling_the_policy_stores_the_groups_that_have_members() {
 async fn a_hold_and_a_reader_that_arrives_during_a_pass_lose_nothing() {
     let machine = Machine::new();
     let engine = start_with(&machine, policy()).await;
-    let hold = engine.topics().db.hold_starts(vec![topic()]).await;
+    let hold = engine.topics().db.holds.hold_starts(vec![topic()]).await;
     reset_group(&engine, StartPosition::Latest).await;
     assert_eq!(pass(&engine).await, 0);
     drop(hold);

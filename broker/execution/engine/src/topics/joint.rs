@@ -21,7 +21,7 @@ impl Topics {
         batches: Vec<Produce>,
     ) -> Result<Producing, Error> {
         for produce in &batches {
-            self.db.partition(topic, produce.partition)?;
+            self.db.topics.partition(topic, produce.partition)?;
         }
         self.produce_to(Some(joint), topic, batches, Source::Client).await
     }
@@ -36,7 +36,7 @@ impl Topics {
         joint: &mut JointCommit,
         selections: Vec<(PartitionId, Vec<Offset>)>,
     ) -> Result<JointDiscards, Error> {
-        Ok(self.db.discard_in(joint, selections).await?)
+        Ok(self.db.discards.discard_in(joint, selections).await?)
     }
 
     /// Commits all parts, and waits until they are durable.

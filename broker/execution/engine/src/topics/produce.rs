@@ -174,7 +174,7 @@ impl Topics {
         batches: Vec<Produce>,
     ) -> Result<Producing, Error> {
         for same in batches.chunk_by(|a, b| a.partition == b.partition) {
-            self.db.partition(topic, same[0].partition)?;
+            self.db.topics.partition(topic, same[0].partition)?;
         }
         self.produce_with(topic, batches, Source::Client).await
     }
@@ -276,7 +276,7 @@ impl Topics {
         let commit = &mut draft.commit;
         commit.appends.reserve(batches.len());
         for Produce { partition, batch, producer, expected_end, queue, .. } in batches {
-            let partition = self.db.partition_or_queue(topic, *partition)?;
+            let partition = self.db.topics.partition_or_queue(topic, *partition)?;
             let transaction =
                 draft.transaction.map(|producer| (producer, TransactionRole::Records));
             let mut append = Append {
@@ -300,7 +300,7 @@ impl Topics {
         }
         // Batches of registered producers may be duplicates, which succeed on a full disk. Only the sequencer detects those.
         if batches.iter().all(|produce| produce.producer.is_none()) {
-            self.db.check_space(commit.class)?;
+            self.db.committer.check_space(commit.class)?;
         }
         Ok(draft)
     }
@@ -323,7 +323,7 @@ impl Topics {
         let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
         let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
         draft.delayed = std::mem::take(&mut routed.delayed_sources);
-        routed.delayed_topics().try_for_each(|topic| self.db.check_delivery_room(topic))?;
+        routed.delayed_topics().try_for_each(|topic| self.db.delivery_meter.check_room(topic))?;
         draft.commit.appends.extend(routed.into_appends(&self.db.schedule_ids));
         Ok(())
     }
@@ -394,7 +394,7 @@ impl Topics {
             queued: Vec::new(),
             traced,
             views: Arc::clone(&db.views),
-            epoch: db.epoch(),
+            epoch: db.directory.epoch,
         })
     }
 
@@ -428,7 +428,7 @@ impl Topics {
         for Append { partition, .. } in appends {
             let key = (producer.id, *partition);
             if !self.db.views.transactions().participants.open.contains_key(&key) {
-                self.db.check_delivery_room(partition.topic)?;
+                self.db.delivery_meter.check_room(partition.topic)?;
             }
         }
         Ok(())

@@ -33,8 +33,8 @@ impl Topics {
         partition: u32,
         position: StartPosition,
     ) -> Result<Offset, Error> {
-        let partition = self.db.partition(topic, partition)?;
-        Ok(self.db.position(partition, position).await?)
+        let partition = self.db.topics.partition(topic, partition)?;
+        Ok(self.db.reader.position(partition, position).await?)
     }
 
     /// Reads batches from an offset on, about `bytes_max` bytes, at least one if there is any. Doesn't wait for new ones.
@@ -50,7 +50,7 @@ impl Topics {
         isolation: Isolation,
     ) -> Result<PartitionChunk, Error> {
         let db = &self.db;
-        let id = db.partition(topic, partition)?;
+        let id = db.topics.partition(topic, partition)?;
         let start = db.log.start_offset(id);
         let end = db.log.end_offset(id);
         if !(start..=end).contains(&from) {
@@ -59,7 +59,7 @@ impl Topics {
         let batches = if from == end || bytes_max == 0 {
             Vec::new()
         } else {
-            db.read_limited(&db.reads, isolation, id, from, bytes_max).await?.0
+            db.reader.read_limited(&db.reads, isolation, id, from, bytes_max).await?.0
         };
         // Afterwards, so that no batch is beyond them.
         let stable_end = db.views.stable_end(id);
@@ -76,7 +76,7 @@ impl Topics {
         partition: u32,
         isolation: Isolation,
     ) -> Result<Offset, Error> {
-        let id = self.db.partition(topic, partition)?;
+        let id = self.db.topics.partition(topic, partition)?;
         Ok(match isolation {
             Isolation::Committed => self.db.views.stable_end(id),
             Isolation::Uncommitted => self.db.log.end_offset(id),
@@ -92,7 +92,7 @@ impl Topics {
         topic: &TopicName,
         partition: u32,
     ) -> Result<watch::Receiver<Offset>, Error> {
-        Ok(self.db.views.watch(self.db.partition(topic, partition)?))
+        Ok(self.db.views.watch(self.db.topics.partition(topic, partition)?))
     }
 
     /// The readable and the discarded offsets of a partition.
@@ -100,7 +100,7 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`StateError::Quarantined`].
     pub fn extent(&self, topic: &TopicName, partition: u32) -> Result<Extent, Error> {
-        Ok(self.db.extent(self.db.partition(topic, partition)?)?)
+        Ok(self.db.discards.extent(self.db.topics.partition(topic, partition)?)?)
     }
 
     /// Durably discards records of the topic with this ID. Returns for each selection how many of its records were
@@ -116,7 +116,7 @@ impl Topics {
         discards: Vec<Discard>,
     ) -> Result<Vec<u64>, Error> {
         self.require_discards(topic, partition)?;
-        Ok(self.db.discard(partition, discards).await?)
+        Ok(self.db.discards.discard(partition, discards).await?)
     }
 
     /// Checks that a partition still belongs to the topic of this name, and allows discards.
@@ -124,10 +124,10 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`Error::InvalidParameter`].
     pub fn require_discards(&self, topic: &TopicName, partition: PartitionId) -> Result<(), Error> {
-        if self.db.partition(topic, partition.index)? != partition {
+        if self.db.topics.partition(topic, partition.index)? != partition {
             return Err(CatalogError::UnknownTopic(topic.clone()).into());
         }
-        if !self.db.topic(topic)?.policy.allow_discards {
+        if !self.db.topics.get(topic)?.policy.allow_discards {
             return Err(Error::InvalidParameter(format!(
                 "topic {topic} does not allow discards; enable them with `logmill topic alter {topic} --allow-discards`"
             )));
@@ -158,7 +158,7 @@ impl Topics {
         partition: u32,
         before: Option<Offset>,
     ) -> Result<Offset, Error> {
-        let id = self.db.partition(topic, partition)?;
+        let id = self.db.topics.partition(topic, partition)?;
         self.db.views.catalog().require_ordinary(topic)?;
         let start = self.db.log.start_offset(id);
         let end = self.db.log.end_offset(id);
@@ -166,7 +166,7 @@ impl Topics {
         if before > end {
             return Err(StateError::OffsetOutOfRange { asked: before, start, end }.into());
         }
-        self.db.trim([(id, before)].into_iter()).await?;
+        self.db.trimmer.trim([(id, before)].into_iter()).await?;
         Ok(before.max(start))
     }
 

@@ -35,7 +35,7 @@ impl Topics {
         quota: &ScanQuota,
     ) -> Result<SearchPage, Error> {
         if let Some(partition) = search.partition {
-            self.db.partition(topic, partition)?;
+            self.db.topics.partition(topic, partition)?;
         }
         let mut merge = Merge::new(&self.describe(topic)?.partitions, search)?;
         let source = search.expression.clone();
@@ -84,7 +84,7 @@ impl Topics {
         mut position: Position,
         mut page: SearchPage,
     ) -> Result<(Position, SearchPage), Error> {
-        let partition = self.db.partition(&scanner.topic, position.partition)?;
+        let partition = self.db.topics.partition(&scanner.topic, position.partition)?;
         let unread = position.start..position.before;
         let window = position.reader.read(&self.db, partition, unread).await?;
         if window.is_corrupt {

@@ -98,7 +98,7 @@ impl Topics {
     pub async fn subscribe(&self, request: Subscribe) -> Result<Subscription, Error> {
         let Subscribe { topic, partition, from, filter, corrected } = request;
         let db = Arc::clone(&self.db);
-        let partition = db.partition(&topic, partition)?;
+        let partition = db.topics.partition(&topic, partition)?;
         let ends = db.views.watch(partition);
         let mut cursor = None;
         if let Some(read) = corrected {
@@ -113,7 +113,7 @@ impl Topics {
         }
         // A corrected subscription has its own position.
         let from = if cursor.is_some() { StartPosition::Earliest } else { from };
-        let next = match db.position(partition, from).await {
+        let next = match db.reader.position(partition, from).await {
             // Only markers and aborted records were removed from there on.
             Err(StateError::OffsetOutOfRange { asked, start, .. })
                 if (db.views.removed_end(partition)..start).contains(&asked) =>
@@ -123,7 +123,7 @@ impl Topics {
             next => next?,
         };
         // Check again: if the topic was deleted before `watch`, its reader would never wake up.
-        db.partition(&topic, partition.index)?;
+        db.topics.partition(&topic, partition.index)?;
         let selector = match filter {
             Some(RecordFilter::Deployment(name)) => {
                 let active = self.supervisor.filter_of(&name, &topic)?;
@@ -202,6 +202,7 @@ impl Subscription {
         let reads = active.as_ref().map_or(&self.db.reads, |active| &active.permits);
         let (mut batches, _permit) = self
             .db
+            .reader
             .read_limited(reads, Isolation::Committed, self.partition, next, bytes_max)
             .await?;
         hide_internal_fields(&mut batches);
@@ -228,7 +229,7 @@ impl Subscription {
         };
         let previous = Some(*position);
         let (mut batches, mut after) = reader.read(*position, bytes_max).await?;
-        self.db.partition(&self.topic, self.partition.index)?;
+        self.db.topics.partition(&self.topic, self.partition.index)?;
         hide_internal_fields(&mut batches);
 
         let mut unevaluated = Vec::new();

@@ -15,7 +15,7 @@ impl Topics {
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`Secret`](crate::StateError::Secret).
     pub fn webhook(&self, name: &TopicName) -> Result<Option<(WebhookScheme, Secret)>, Error> {
-        let topic = self.db.topic(name)?;
+        let topic = self.db.topics.get(name)?;
         let Some(WebhookRecord { scheme, secret }) = &topic.webhook else { return Ok(None) };
         let secret = self.secrets.unseal(&topic_secret_purpose(name), secret)?;
         Ok(Some((*scheme, scheme.key(&secret)?)))

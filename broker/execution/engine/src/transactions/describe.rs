@@ -14,7 +14,7 @@ impl Transactions {
     /// The oldest open transactions that have records in this shard, oldest first.
     #[must_use]
     pub fn oldest_open(&self) -> Vec<OpenTransaction> {
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let catalog = self.db.views.catalog();
         let transactions = self.db.views.transactions();
         let mut all = Vec::new();
@@ -66,7 +66,7 @@ impl Transactions {
     /// The time by which transactions age.
     #[must_use]
     pub fn now(&self) -> Timestamp {
-        self.db.now()
+        self.db.clock.now()
     }
 
     /// The number of aborted ranges in memory.
@@ -109,8 +109,8 @@ impl Transactions {
         partition: u32,
     ) -> Result<Vec<ActiveProducer>, Error> {
         self.db.quarantine.require_transactions()?;
-        let partition = self.db.partition(topic, partition)?;
-        let mut all = self.db.sequencer.producers_of(partition, self.db.now())?;
+        let partition = self.db.topics.partition(topic, partition)?;
+        let mut all = self.db.sequencer.producers_of(partition, self.db.clock.now())?;
         let transactions = self.db.views.transactions();
         for (id, record) in &transactions.participants.by_producer {
             let Some(first) = transactions.participants.open.get(&(*id, partition)) else {

@@ -90,7 +90,7 @@ impl Transactions {
                 _ = checks.tick() => {}
                 Some(id) = steps.next() => drop(running.remove(&id)),
             }
-            let now = self.db.now();
+            let now = self.db.clock.now();
             for (id, record) in self.db.views.transactions().active() {
                 let is_due =
                     record.state != Ongoing || transitions::is_expired(record, self.cluster, now);
@@ -132,7 +132,7 @@ impl Transactions {
         };
         let commit =
             Commit { class: CommitClass::Housekeeping, ..self.change(id, Some(before), record)? };
-        Ok(self.db.commit(commit).await.map(drop)?)
+        Ok(self.db.committer.commit(commit).await.map(drop)?)
     }
 
     pub(super) async fn clean(&self) -> Result<(), Error> {
@@ -144,7 +144,7 @@ impl Transactions {
         };
         while self.commit(plan).await? == CLEANUP_RECORDS_MAX {}
         for transaction in self.overdue() {
-            let is_pending = match self.db.require_controller() {
+            let is_pending = match self.db.directory.require_controller() {
                 Ok(()) => self.is_pending(&transaction),
                 Err(_) => {
                     self.db
@@ -173,12 +173,12 @@ impl Transactions {
             ranges.into_iter().map(|range| (0, TransactionsRecord::Aborted(range, None))).collect();
         let mut commit = Commit { class: CommitClass::Housekeeping, ..Commit::default() };
         replace(&mut commit, &tombstones)?;
-        Ok(self.db.commit(commit).await.map(drop)?)
+        Ok(self.db.committer.commit(commit).await.map(drop)?)
     }
 
     /// The transactions that have been open in this shard for longer than any timeout.
     fn overdue(&self) -> Vec<TransactionRef> {
-        let now = self.db.now();
+        let now = self.db.clock.now();
         let transactions = self.db.views.transactions();
         let mut overdue = Vec::new();
         for (producer, record) in &transactions.participants.by_producer {

@@ -51,9 +51,9 @@ impl Transactions {
         let before = self.participant(transaction);
         let mut ids = BTreeSet::new();
         for TopicPartition { topic, partition } in partitions {
-            ids.insert(self.db.partition(topic, *partition)?);
+            ids.insert(self.db.topics.partition(topic, *partition)?);
         }
-        let record = transitions::join(before.as_ref(), transaction, ids, self.db.now())?;
+        let record = transitions::join(before.as_ref(), transaction, ids, self.db.clock.now())?;
         let unchanged =
             Precondition::EndOffset { partition: PartitionId::CATALOG, end: catalog.end() };
         commit.preconditions.push(unchanged);
@@ -70,7 +70,7 @@ impl Transactions {
         // An open transaction blocks the readers whose progress may free space.
         commit.class = CommitClass::Housekeeping;
         let before = self.participant(transaction);
-        match transitions::leave(before.as_ref(), transaction, result, self.db.now()) {
+        match transitions::leave(before.as_ref(), transaction, result, self.db.clock.now()) {
             Some(record) => store(transaction, before.as_ref(), record, commit),
             None => Ok(()),
         }

@@ -37,7 +37,7 @@ async fn a_topic_at_its_limit_of_aborted_ranges_is_reported_and_does_not_block_o
     }
     for (id, is_reported) in [("a", false), ("b", false), ("c", true), ("d", true)] {
         Box::pin(produce_and_abort(&engine, id, &full)).await.unwrap();
-        engine.topics().db.meter_topics();
+        engine.topics().db.delivery_meter.update_accounts();
         let problems = engine.status().await.problems();
         let has_problem =
             problems.iter().any(|problem| problem.text.starts_with("topic full uses"));
@@ -151,7 +151,7 @@ async fn topics_protect_an_id_until_a_later_transaction_adds_a_partition() {
     let mut exhausted = before.clone();
     exhausted.producer.epoch = transitions::EPOCH_MAX;
     let commit = transactions.change(&id, Some(&before), exhausted).unwrap();
-    transactions.db.commit(commit).await.unwrap();
+    transactions.db.committer.commit(commit).await.unwrap();
     let next = transactions.register(&Principal::Operator, &id, 60_000, None).await.unwrap();
     assert_ne!(next.id, producer.id);
     assert_eq!(required(), both, "with a new producer ID");
@@ -264,7 +264,7 @@ async fn new_ids_evict_idle_ones_whose_producers_then_cannot_commit() {
     commit(&slow).await.unwrap();
 
     let successor = register("sink", "old").await;
-    assert!(transactions.db.commit(delayed).await.unwrap_err().is_conflict());
+    assert!(transactions.db.committer.commit(delayed).await.unwrap_err().is_conflict());
     begin(&successor).await.unwrap();
     for error in [begin(&old).await.unwrap_err(), commit(&old).await.unwrap_err()] {
         assert_eq!(Fault::from(error).code, ErrorCode::UnknownProducer);

@@ -213,7 +213,7 @@ async fn read_page(
     corrections: PartitionId,
     unread: &mut Range<Offset>,
 ) -> Result<Vec<(Offset, Correction)>, Error> {
-    let batches = match db.read(corrections, unread.start, CORRECTIONS_READ_BYTES).await {
+    let batches = match db.reader.read(corrections, unread.start, CORRECTIONS_READ_BYTES).await {
         // Retention has removed the first corrections, together with their records.
         Err(StateError::OffsetOutOfRange { start, .. }) if start > unread.start => {
             unread.start = start;

@@ -60,7 +60,7 @@ impl CorrectedReader {
             None => take_snapshot(db, topic, partition, from).await?,
         };
         indexes.forget_removed(db);
-        let corrections_end = snapshot.corrections_end.min(db.corrections_end(partition));
+        let corrections_end = snapshot.corrections_end.min(db.corrections.end_offset(partition));
         let index = indexes.get(db, partition, corrections_end).await?;
         if let Some((time, why)) = index.last_unplaceable
             && time >= snapshot.since
@@ -122,7 +122,7 @@ impl CorrectedReader {
         let mut stored = Vec::new();
         let mut _permit = None;
         if position.offset < self.log_end {
-            let reading = db.read_limited(
+            let reading = db.reader.read_limited(
                 &db.reads,
                 Isolation::Committed,
                 self.partition,
@@ -159,13 +159,13 @@ async fn take_snapshot(
     from: StartPosition,
 ) -> Result<CorrectedSnapshot, Error> {
     // Corrections that arrive during the check may be a part of a repair.
-    let corrections_end = db.corrections_end(partition);
-    db.require_delivered_corrections(topic, None).await?;
-    if db.corrections_end(partition) != corrections_end {
+    let corrections_end = db.corrections.end_offset(partition);
+    db.corrections.require_delivered(topic, None).await?;
+    if db.corrections.end_offset(partition) != corrections_end {
         return Err(StateError::CorrectionsPending(topic.clone()).into());
     }
 
-    let start = db.position(partition, from).await?;
+    let start = db.reader.position(partition, from).await?;
     let end = db.views.stable_end(partition).max(start);
     let requested = match from {
         StartPosition::Time(time) => time,
@@ -190,7 +190,7 @@ async fn time_of_predecessor(
     if offset <= db.log.start_offset(partition) {
         return Ok(Timestamp::ZERO);
     }
-    let batches = db.read(partition, Offset(offset.0 - 1), 1).await?;
+    let batches = db.reader.read(partition, Offset(offset.0 - 1), 1).await?;
     let previous = batches.first().filter(|first| first.envelope.base_offset < offset);
     Ok(previous.map_or(Timestamp::ZERO, |it| it.envelope.append_ts.minus_ms(FORWARDING_MS_MAX)))
 }

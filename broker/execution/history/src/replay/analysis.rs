@@ -929,6 +929,6 @@ fn first_swap_before(
     if offset >= db.log.end_offset(state) {
         return Ok(None);
     }
-    let first = job.wait(db.read(state, offset, 1))?;
+    let first = job.wait(db.reader.read(state, offset, 1))?;
     Ok(first.first().map(|first| (first.envelope.csn, repair.applied_ts)))
 }

@@ -60,7 +60,7 @@ impl RecordedHistories {
                 Ok(self.state.restore(of_calls)?)
             })?;
         if !is_complete {
-            let since = job.db.state_since_of(job.record.deployment);
+            let since = job.db.state_history.configured_since(job.record.deployment);
             return Err(Error::history_gone(
                 "the responses to its calls are no longer known",
                 since,

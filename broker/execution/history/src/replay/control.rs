@@ -57,7 +57,7 @@ impl Replays {
         authorize(principal, id, &record)?;
         routers::check_replay(&db.views.catalog(), &destinations(id, &record))?;
 
-        if record.mode == ReplayMode::Shadow && db.is_controller() {
+        if record.mode == ReplayMode::Shadow && db.directory.is_controller() {
             create_topics(self.missing_shadow_topics(id, &record)?).await?;
         }
         if let Some((earlier, state)) = superseded {
@@ -225,7 +225,7 @@ impl Replays {
     }
 
     fn unknown_replay(&self, id: ReplayId) -> Error {
-        match self.db.require_controller() {
+        match self.db.directory.require_controller() {
             Ok(()) => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
             Err(redirect) => redirect.into(),
         }
@@ -304,7 +304,7 @@ impl Replays {
                 .shards
                 .iter()
                 .copied()
-                .filter(|shard| *shard != self.db.shard())
+                .filter(|shard| *shard != self.db.directory.shard)
                 .collect(),
             counts,
             examples: Vec::new(),

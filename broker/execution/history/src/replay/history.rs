@@ -232,7 +232,7 @@ impl HistoryReader {
                 Ok(())
             })?;
         if !is_complete {
-            let since = self.log.db.state_since_of(self.deployment);
+            let since = self.log.db.state_history.configured_since(self.deployment);
             return Err(Error::history_gone(
                 "compaction has removed earlier rows of its tables",
                 since,
@@ -311,7 +311,7 @@ impl BlockingLog {
     ) -> Result<Vec<StoredBatch>> {
         let mut retries = 0;
         while from < self.db.log.end_offset(partition) {
-            match self.runtime.block_on(self.db.read(partition, from, bytes_max)) {
+            match self.runtime.block_on(self.db.reader.read(partition, from, bytes_max)) {
                 Err(StateError::OffsetOutOfRange { start, .. }) if start > from => from = start,
                 // Returning this error would make the replay start over.
                 Err(StateError::ReadInterrupted) if retries < REPLAY_TRIES_MAX => retries += 1,

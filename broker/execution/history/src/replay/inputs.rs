@@ -117,7 +117,7 @@ pub(super) fn corrected_sources(
     deployment: DeploymentId,
 ) -> Vec<(PartitionId, CorrectionsProgress)> {
     let lanes = db.views.lanes_of(deployment).into_iter();
-    let corrected = lanes.filter(|(lane, _)| db.corrections_end(lane.source) > Offset::ZERO);
+    let corrected = lanes.filter(|(lane, _)| db.corrections.end_offset(lane.source) > Offset::ZERO);
     corrected.map(|(lane, cursor)| (lane.source, cursor.record.corrections_progress())).collect()
 }
 
@@ -133,12 +133,12 @@ impl CorrectedInputs {
         let deployment = job.record.deployment;
         let ends = || {
             let sources = corrected_sources(db, deployment).into_iter();
-            Vec::from_iter(sources.map(|(source, _)| (source, db.corrections_end(source))))
+            Vec::from_iter(sources.map(|(source, _)| (source, db.corrections.end_offset(source))))
         };
         let all_ends = ends();
         if wanted == Corrections::All {
             for topic in &job.record.version.version.settings.on {
-                job.wait(db.require_delivered_corrections(topic, Some(job.id)))?;
+                job.wait(db.corrections.require_delivered(topic, Some(job.id)))?;
                 // Corrections that have arrived meanwhile may be a part of a repair.
                 if ends() != all_ends {
                     return Err(StateError::CorrectionsPending(topic.clone()).into());

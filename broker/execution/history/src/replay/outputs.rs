@@ -176,7 +176,7 @@ pub(super) async fn end_of_outputs(
 /// Whether the forwarding queue of a partition has a batch of a commit up to `until`.
 async fn has_queued(db: &Database, partition: PartitionId, until: Csn) -> Result<bool> {
     loop {
-        match db.read(partition, db.log.start_offset(partition), 1).await {
+        match db.reader.read(partition, db.log.start_offset(partition), 1).await {
             // The first batch has just been forwarded.
             Err(StateError::OffsetOutOfRange { .. }) => {}
             queued => return Ok(queued?.first().is_some_and(|first| first.envelope.csn <= until)),
@@ -218,11 +218,11 @@ impl DestinationReader {
         let (envelope, batch) = self.ahead[0].clone();
         let written_by = match (remote, envelope.origin()) {
             // Before a split, the commit itself has appended to the partition.
-            (Some((to, _)), None) if !db.siblings_at(envelope.csn).contains(&to) => {
+            (Some((to, _)), None) if !db.directory.siblings_at(envelope.csn).contains(&to) => {
                 WrittenBy::OtherShard
             }
             (None, _) | (_, None) => WrittenBy::Commit(envelope.csn),
-            (_, Some(origin)) if origin.shard != db.shard() => WrittenBy::OtherShard,
+            (_, Some(origin)) if origin.shard != db.directory.shard => WrittenBy::OtherShard,
             (_, Some(origin)) if origin.csn == Csn::ZERO => WrittenBy::UnknownCommit,
             (_, Some(origin)) => WrittenBy::Commit(origin.csn),
         };
@@ -397,13 +397,14 @@ impl Search<'_> {
             db, since: append_ts, until: csn, partition, remote, bytes_max, ..
         } = self.read;
         // Before a split, the commit itself has appended to the partition.
-        let is_forwarded = remote.is_some_and(|(to, _)| !db.siblings_at(csn).contains(&to));
+        let is_forwarded =
+            remote.is_some_and(|(to, _)| !db.directory.siblings_at(csn).contains(&to));
         while self.next < self.wanted.len() && self.read.fill().await? {
             let (envelope, batch) = self.read.reader.ahead[0].clone();
             let origin = if is_forwarded { envelope.origin() } else { None };
             // The commit of this shard that wrote the batch, if any did.
             let found = match origin {
-                Some(origin) if origin.shard == db.shard() => Some(origin.csn),
+                Some(origin) if origin.shard == db.directory.shard => Some(origin.csn),
                 _ if is_forwarded => None,
                 _ => Some(envelope.csn),
             };
@@ -512,7 +513,7 @@ impl DestinationRead<'_> {
         let from = db.log.after_accepted(partition, reader.next.max(ends.start));
         let is_pending = db.views.stable_end(partition) < ends.end;
         if from < ends.end {
-            let batches = db.read(partition, from, self.bytes_max).await?;
+            let batches = db.reader.read(partition, from, self.bytes_max).await?;
             reader.ahead.extend(batches.into_iter().map(|stored| (stored.envelope, stored.batch)));
         }
         Ok(is_pending)
@@ -556,7 +557,7 @@ impl DestinationRead<'_> {
                 reader.lost_ts = reader
                     .ahead
                     .front()
-                    .map_or_else(|| db.now(), |(first, _)| first.append_ts)
+                    .map_or_else(|| db.clock.now(), |(first, _)| first.append_ts)
                     .plus_ms(SKEW_MS);
             }
         }

@@ -59,7 +59,7 @@ impl Pages {
         self.close()?;
         for page in self.closed.values(&[]) {
             job.check()?;
-            job.wait(job.db.write_page(job.record.deployment, &page?))?;
+            job.wait(job.db.repair_pages.write_page(job.record.deployment, &page?))?;
         }
         *self = Self::new(&job.db);
         Ok(())
@@ -69,5 +69,5 @@ impl Pages {
 /// Reads the values of the page at the offset `next` of `_repairs`, and moves `next` to the following page.
 pub(super) fn read_page<T: DeserializeOwned>(job: &Job, next: &mut Offset) -> Result<Vec<T>> {
     job.check()?;
-    Ok(job.wait(job.db.read_page(job.record.deployment, next))?)
+    Ok(job.wait(job.db.repair_pages.read_page(job.record.deployment, next))?)
 }

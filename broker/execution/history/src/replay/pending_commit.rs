@@ -145,7 +145,8 @@ impl PendingCommit {
         }
 
         let preconditions = Vec::from_iter(precondition);
-        let committed = job.wait(job.db.commit(Commit { appends, preconditions, class }))?;
+        let committed =
+            job.wait(job.db.committer.commit(Commit { appends, preconditions, class }))?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
         Ok(())

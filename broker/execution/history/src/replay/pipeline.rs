@@ -241,7 +241,7 @@ fn warning(
     let now = db.clock.now();
     let settings = catalog.settings(name)?;
 
-    let state_since = db.state_since_of(id);
+    let state_since = db.state_history.configured_since(id);
     if super::plan::has_state(db, id, settings) && since < state_since {
         let kept = format_duration(state_since.ms_until(now));
         return Some(format!(

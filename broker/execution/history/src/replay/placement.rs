@@ -27,7 +27,7 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
     if shards.is_empty() {
         return Ok(Vec::new());
     }
-    let own = db.shard();
+    let own = db.directory.shard;
     let replays = Replays::clone(&db.views.replays());
     let mut others = BTreeMap::new();
     for &shard in shards {
@@ -44,8 +44,8 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
 pub(super) fn new_id(db: &Database, request: &ReplayRequest) -> Result<ReplayId> {
     let replays = db.views.replays();
     match request.part_of {
-        None if db.is_controller() => Ok(replays.next_id()),
-        Some(id) if !db.is_controller() && replays.get(id).is_none() => Ok(id),
+        None if db.directory.is_controller() => Ok(replays.next_id()),
+        Some(id) if !db.directory.is_controller() && replays.get(id).is_none() => Ok(id),
         _ => Err(Error::ReplayRejected(format!(
             "the shards of {} have changed while the replay was started; try again",
             request.name

@@ -117,7 +117,7 @@ pub(super) async fn oldest_time(db: &Database, lanes: &[ReplayLane]) -> Result<T
             let ends = db.log.ends(input.source);
             let from = input.from.max(ends.start);
             if from < ends.end
-                && let Some(first) = db.read(input.source, from, 1).await?.first()
+                && let Some(first) = db.reader.read(input.source, from, 1).await?.first()
             {
                 oldest = oldest.min(first.envelope.append_ts);
             }
@@ -167,9 +167,12 @@ impl LanePlanner<'_> {
         if !has_offset(request) {
             for (_, source) in inputs_of(self.catalog, self.settings, home).unwrap_or_default() {
                 let start = if source == home { self.timers_start(&inputs) } else { request.from };
-                let from = self.db.position(source, start).await?;
-                let to =
-                    self.db.position(source, request.to.unwrap_or(StartPosition::Latest)).await?;
+                let from = self.db.reader.position(source, start).await?;
+                let to = self
+                    .db
+                    .reader
+                    .position(source, request.to.unwrap_or(StartPosition::Latest))
+                    .await?;
                 let to = to.min(self.db.views.stable_end(source));
                 if inputs.iter().all(|input| input.source != source) {
                     inputs.push(self.input(ReplayRange { source, from, to }));
@@ -377,7 +380,7 @@ pub(super) async fn first_start_from(
         let points = read_points(db, &repair).await.unwrap_or_default();
         let mut earliest = time;
         for range in &repair.ranges {
-            let start = db.position(range.source, StartPosition::Time(time)).await;
+            let start = db.reader.position(range.source, StartPosition::Time(time)).await;
             if start.is_ok_and(|start| start <= range.from || start >= range.to) {
                 continue;
             }

@@ -40,7 +40,7 @@ impl ReplayRecords {
         records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
         let appends = ReplaysRecord::appends(&records)?;
         let class = CommitClass::Housekeeping;
-        self.db.commit(Commit { appends, class, ..Commit::default() }).await?;
+        self.db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
         Ok(())
     }
 

@@ -98,7 +98,7 @@ impl Responses {
     /// Adds the recent responses of repairs that were interrupted or not confirmed. Call this before [`add_committed`](Self::add_committed).
     pub(super) fn load_uncommitted(&self, job: &Job) -> Result<()> {
         let since = job.db.clock.now().minus_ms(REPAIR_RESPONSE_AGE_MS_MAX);
-        for mut page in job.wait(job.db.calls_pages_since(self.deployment, since))? {
+        for mut page in job.wait(job.db.repair_pages.calls_pages_since(self.deployment, since))? {
             for entry in read_page(job, &mut page)? {
                 if let RepairEntry::Response(key, response) = entry {
                     self.known.lock().insert(&key, &(*response, false))?;
@@ -181,7 +181,7 @@ impl Responses {
 
         let page =
             REPAIR_PAGE.encode(&[RepairEntry::Response(call.key, Box::new(response.clone()))]);
-        self.runtime.block_on(self.db.write_calls_page(self.deployment, &page))?;
+        self.runtime.block_on(self.db.repair_pages.write_calls_page(self.deployment, &page))?;
         self.keep(call.key, &response)?;
         Ok(response)
     }

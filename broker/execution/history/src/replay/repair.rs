@@ -554,7 +554,7 @@ impl<'a> Repair<'a> {
 
     /// The offset in `_repairs` that the deployment's next page gets.
     fn next_page(&self) -> Offset {
-        self.job.db.pages_end(self.job.record.deployment)
+        self.job.db.repair_pages.end_offset(self.job.record.deployment)
     }
 
     /// Logs the restart points of the first round, while the lanes run.

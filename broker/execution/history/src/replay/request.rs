@@ -67,18 +67,19 @@ impl Resolver<'_> {
         let version = self.stored_version(None)?.version;
         principal.require(Right::Deploy, version.settings.managed_topics())?;
         for topic in &version.settings.on {
-            db.require_delivered_corrections(topic, None).await?;
+            db.corrections.require_delivered(topic, None).await?;
         }
 
         let skew_ms = skew_ms(db);
         let first_version = catalog.stored_versions(&request.name).next();
         let created_ts = first_version.map_or(Timestamp::ZERO, |(_, first)| first.created_ts);
-        let is_in_history =
-            |since: &Timestamp| created_ts.max(*since) >= db.state_since_of(deployment);
+        let is_in_history = |since: &Timestamp| {
+            created_ts.max(*since) >= db.state_history.configured_since(deployment)
+        };
         let mut starts = Vec::new();
         for (source, progress) in corrected_sources(db, deployment) {
             let unapplied =
-                Unapplied::read(db, source, progress, db.corrections_end(source)).await?;
+                Unapplied::read(db, source, progress, db.corrections.end_offset(source)).await?;
             match unapplied.since {
                 Some(Timestamp::ZERO) => {
                     return Err(rejected(format!(
@@ -141,7 +142,7 @@ impl Resolver<'_> {
         if is_stateless(deployment.world) {
             checks::check_sources(request, settings, &deployment.shards, catalog)?;
         }
-        let hold = db.hold_starts(settings.on.clone()).await;
+        let hold = db.holds.hold_starts(settings.on.clone()).await;
         let Selected { ranges, removed } = self.select(settings).await?;
         if is_repair
             && request.from != StartPosition::Earliest
@@ -294,11 +295,11 @@ impl Resolver<'_> {
         if self.request.mode != ReplayMode::Repair {
             return None;
         }
-        let slack_ms = self.db.state_margin_ms_of(deployment) / MARGIN_PARTS;
+        let slack_ms = self.db.state_history.margin_ms(deployment) / MARGIN_PARTS;
         Some(RepairHold {
             // The claims of the window before the first attempt are read too.
             since: since.minus_ms(settings.consumer()?.idempotency_window_ms),
-            state_known_since: self.db.state_retained_since_of(deployment).plus_ms(slack_ms),
+            state_known_since: self.db.state_history.retained_since(deployment).plus_ms(slack_ms),
         })
     }
 
@@ -508,7 +509,7 @@ impl Resolver<'_> {
         source: PartitionId,
         position: StartPosition,
     ) -> Result<Offset> {
-        match self.db.position(source, position).await {
+        match self.db.reader.position(source, position).await {
             Err(StateError::OffsetOutOfRange { asked, start, end }) => Err(rejected(format!(
                 "{topic}/{} has no offset {asked}: it has {start} to {end}; use --from earliest, or an offset in this range",
                 source.index

@@ -43,7 +43,8 @@ impl RestartSchedule {
     /// The interval is the margin of the state history, which is a day unless that history is shorter. So a start within
     /// the configured history has a point within the retained one.
     pub(super) fn for_repair(job: &Job) -> Option<Self> {
-        let interval_ms = job.db.state_margin_ms_of(job.record.deployment).max(INTERVAL_MS_MIN);
+        let interval_ms =
+            job.db.state_history.margin_ms(job.record.deployment).max(INTERVAL_MS_MIN);
         Some(Self { interval_ms, since: job.record.hold?.state_known_since, last_interval: None })
     }
 
@@ -64,7 +65,8 @@ pub(super) async fn read_points(db: &Database, repair: &RepairRecord) -> Result<
     let mut points = Vec::new();
     let mut next = repair.restart_points.start;
     while next < repair.restart_points.end {
-        points.extend(db.read_page::<RestartPoint>(repair.deployment, &mut next).await?);
+        points
+            .extend(db.repair_pages.read_page::<RestartPoint>(repair.deployment, &mut next).await?);
     }
     Ok(points)
 }

@@ -129,7 +129,7 @@ impl KeySearch<'_> {
                 if self.bytes >= search_bytes_max(self.quota) {
                     return Ok(Found::Nothing);
                 }
-                let batches = self.db.read(partition, next, TRACE_READ_BYTES).await?;
+                let batches = self.db.reader.read(partition, next, TRACE_READ_BYTES).await?;
                 let Some(last) = batches.last() else { break };
                 next = if last.envelope.csn > csn { end } else { last.envelope.end_offset() };
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {

@@ -72,7 +72,7 @@ impl<'a> Lineage<'a> {
         if let Some(copy) = routed.filter(|_| links.source.is_none()) {
             links.source = Box::pin(self.failed_source(&envelope, &copy)).await?;
         }
-        for sibling in traces.db.siblings_at(envelope.csn) {
+        for sibling in traces.db.directory.siblings_at(envelope.csn) {
             if links.source.is_none() {
                 let found = self
                     .ask((sibling, envelope.csn), (partition, offset), &envelope, Direction::Source)
@@ -88,12 +88,12 @@ impl<'a> Lineage<'a> {
     pub(super) async fn source_before(&self, source: Source) -> Result<Links, Error> {
         let db = &self.traces.db;
         let shard = source.shard;
-        if shard != db.shard() {
+        if shard != db.directory.shard {
             return Ok(self.links(shard, TraceRequest::Source(source)).await);
         }
         let partition = match (source.partition, &source.topic) {
             (Some(partition), _) => partition,
-            (None, Some(topic)) => db.partition(topic, source.traced.partition)?,
+            (None, Some(topic)) => db.topics.partition(topic, source.traced.partition)?,
             (None, None) => return Ok(Links::cut()),
         };
         Box::pin(self.source(partition, source.traced.offset)).await
@@ -154,7 +154,7 @@ impl<'a> Lineage<'a> {
         let query = CommitQuery {
             topic: topic.clone(),
             partition: Some(queue.index),
-            shard: db.shard(),
+            shard: db.directory.shard,
             csn,
             ts,
             equal_to: None,
@@ -321,9 +321,9 @@ impl Traces {
         bytes_max: usize,
     ) -> Result<(Received, usize), Error> {
         let (quota, charged) = &counting_quota(bytes_max);
-        let topic = self.db.topic(&query.topic)?;
+        let topic = self.db.topics.get(&query.topic)?;
         let partitions: Vec<_> = match query.partition {
-            Some(index) => vec![self.db.partition(&query.topic, index)?],
+            Some(index) => vec![self.db.topics.partition(&query.topic, index)?],
             None => topic.local_partitions().collect(),
         };
         let has_window = topic.policy.dedupe_window_ms.is_some();
@@ -349,7 +349,7 @@ impl Traces {
     ) -> Result<bool, Error> {
         let db = &self.db;
         // Before a split, the records were appended by that commit itself.
-        let is_shared = db.siblings_at(query.csn).contains(&query.shard);
+        let is_shared = db.directory.siblings_at(query.csn).contains(&query.shard);
         let skew_ms = if is_shared { 0 } else { TRACE_CLOCK_SKEW_MS };
         let mut next = db.log.offset_at(partition, query.ts.minus_ms(skew_ms)).await?;
         let end = db.log.end_offset(partition);
@@ -358,7 +358,7 @@ impl Traces {
             if bytes >= bytes_max {
                 return Ok(false);
             }
-            let batches = db.read(partition, next, TRACE_READ_BYTES.min(bytes_max)).await?;
+            let batches = db.reader.read(partition, next, TRACE_READ_BYTES.min(bytes_max)).await?;
             let Some(last) = batches.last() else { break };
             next = last.envelope.end_offset();
             for stored in &batches {

@@ -399,7 +399,7 @@ impl<'a> LinkSearch<'a> {
             let query = CommitQuery {
                 topic: name.clone(),
                 partition: None,
-                shard: db.shard(),
+                shard: db.directory.shard,
                 csn: self.csn,
                 ts: self.ts,
                 equal_to: Some((hops, wanted.clone())),
@@ -433,7 +433,7 @@ impl<'a> LinkSearch<'a> {
             let mut next = db.log.offset_at(partition, self.ts).await?;
             let end = db.log.end_offset(partition);
             while next < end && self.is_whole() {
-                let batches = db.read(partition, next, TRACE_READ_BYTES).await?;
+                let batches = db.reader.read(partition, next, TRACE_READ_BYTES).await?;
                 let Some(last) = batches.last() else { break };
                 next = if last.envelope.csn > csn { end } else { last.envelope.end_offset() };
                 for stored in batches.iter().filter(|stored| stored.envelope.csn <= csn) {

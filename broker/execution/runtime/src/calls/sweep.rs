@@ -184,7 +184,7 @@ impl Sweep {
         from: RecordPosition,
         candidates: &mut Candidates,
     ) -> Result<Option<Offset>, StateError> {
-        let batches = self.db.read(from.partition, from.offset, READ_BYTES_MAX).await?;
+        let batches = self.db.reader.read(from.partition, from.offset, READ_BYTES_MAX).await?;
         let catalog = self.db.views.catalog();
         for stored in &batches {
             let records = stored.batch.decompressed()?;

@@ -66,7 +66,7 @@ impl Blocker {
         db: &Database,
     ) -> Option<Self> {
         let Some(topic) = topic else { return Some(Self::NoTopic(output.topic.clone())) };
-        let is_full = output.deliver_at.is_some() && db.check_delivery_room(topic).is_err();
+        let is_full = output.deliver_at.is_some() && db.delivery_meter.check_room(topic).is_err();
         is_full.then(|| Self::DelayFull(output.topic.clone()))
     }
 }

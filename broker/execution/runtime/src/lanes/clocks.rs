@@ -132,7 +132,7 @@ impl Lane {
         self.context.stream.as_ref().is_some_and(|context| {
             let catalog = self.db.views.catalog();
             let tables = &context.spec.tables;
-            !self.db.lost_tables(&catalog, tables, home.id, home.delivery.cursor()).is_empty()
+            !self.db.lanes.lost_tables(&catalog, tables, home.id, home.delivery.cursor()).is_empty()
         })
     }
 

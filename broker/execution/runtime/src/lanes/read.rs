@@ -294,7 +294,7 @@ impl Lane {
         match self
             .home()
             .stop
-            .run_until_cancelled(Box::pin(self.db.update_table_copies(tables)))
+            .run_until_cancelled(Box::pin(self.db.table_copies.update(tables)))
             .await
         {
             Some(Ok(())) => Continue(()),
@@ -318,7 +318,7 @@ impl Lane {
             let from = if is_first { log.start_offset(partition) } else { unread.start };
             let from = log.after_accepted(partition, from);
             tables.skipped.extend((from > unread.start).then_some((partition, from)));
-            let read = match self.db.read(partition, from, bytes_max).await {
+            let read = match self.db.reader.read(partition, from, bytes_max).await {
                 Ok(read) => read,
                 // The next step finds the lane lost, or begins at the new start.
                 Err(StateError::OffsetOutOfRange { .. }) => {

@@ -108,6 +108,6 @@ pub async fn redrive(
         appends: append_cursors(&[(lane, changes)]).chain(marking.appends).collect(),
         class: CommitClass::Produce,
     };
-    db.commit(commit).await?;
+    db.committer.commit(commit).await?;
     Ok(outcomes)
 }

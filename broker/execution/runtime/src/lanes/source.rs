@@ -47,7 +47,7 @@ impl SourceReader {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        Ok(self.db.read(self.source, from, bytes_max).await?)
+        Ok(self.db.reader.read(self.source, from, bytes_max).await?)
     }
 
     /// Reads the batch of a record, or a later one if the record no longer exists. Returns `None`
@@ -56,7 +56,7 @@ impl SourceReader {
         &self,
         position: RecordPosition,
     ) -> Result<Option<StoredBatch>, Error> {
-        match self.db.read(position.partition, position.offset, 1).await {
+        match self.db.reader.read(position.partition, position.offset, 1).await {
             Ok(batches) => Ok(batches.into_iter().next()),
             Err(StateError::OffsetOutOfRange { .. }) => Ok(None),
             Err(error) => Err(error.into()),

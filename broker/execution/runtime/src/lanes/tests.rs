@@ -269,7 +269,7 @@ impl Bench {
 
     async fn append_batch(&self, partition: PartitionId, batch: RecordBatch) {
         let appends = vec![Append::new(partition, batch)];
-        self.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        self.db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     }
 
     fn lane(&self, module: &Arc<Scripted>) -> Lane {
@@ -769,8 +769,8 @@ async fn a_lane_whose_record_was_removed_is_halted_until_its_cursor_is_moved() {
     bench.append(PartitionId::SEGMENTS, &[start.encode()]).await;
     let lost = LostOffsets { from: Offset(0), to: Offset(7) };
     let cursor = bench.db.views.cursor(LANE).unwrap();
-    assert_eq!(bench.db.lost(World::Consumer, LANE, &cursor), Some(lost));
-    assert_eq!(bench.db.lost(World::Queue, LANE, &cursor), None);
+    assert_eq!(bench.db.lanes.lost(World::Consumer, LANE, &cursor), Some(lost));
+    assert_eq!(bench.db.lanes.lost(World::Queue, LANE, &cursor), None);
     let moved = Delivery::move_cursor(&cursor, |delivery| delivery.skip_lost(lost));
     bench.stop_lanes();
     soon(lane).await.unwrap();

@@ -240,7 +240,7 @@ impl Sender {
                 let db = Arc::clone(&self.db);
                 tasks.spawn(async move {
                     // After a panic, the lease expires and the record is sent again.
-                    if let Ok(settled) = db.catch_panic("HTTP request", None, work).await {
+                    if let Ok(settled) = db.tasks.catch_panic("HTTP request", None, work).await {
                         // Fails only if the sender has exited.
                         drop(report.send((settled, slot)).await);
                     }

@@ -160,7 +160,8 @@ impl<'a> Launcher<'a> {
         let db = &self.supervisor.db;
         let name = &self.deployment.name;
         let shards = self.record.shards.clone();
-        if shards[0] != db.shard() && (shared.activities.is_some() || shared.partitioners.is_some())
+        if shards[0] != db.directory.shard
+            && (shared.activities.is_some() || shared.partitioners.is_some())
         {
             let following = shared.clone().follow(Arc::clone(db), name.clone(), shards);
             logmill_log::spawn_logged(
@@ -399,7 +400,7 @@ impl<'a> Launcher<'a> {
             polled.await;
         };
         let supervised = async move {
-            let Err(panicked) = db.catch_panic("lane", Some(&name), task).await else {
+            let Err(panicked) = db.tasks.catch_panic("lane", Some(&name), task).await else {
                 return Ok(());
             };
             if let Some(supervisor) = supervisor.upgrade() {
@@ -449,7 +450,7 @@ impl<'a> Launcher<'a> {
     }
 
     fn shard_share(&self) -> ShardShare {
-        ShardShare::new(self.supervisor.db.shard(), &self.record.shards)
+        ShardShare::new(self.supervisor.db.directory.shard, &self.record.shards)
     }
 
     fn selection(&self, lane: &PlannedLane) -> Result<Option<Selection>, SetupError> {

@@ -23,7 +23,7 @@ impl Supervisor {
         name: &DeploymentName,
         change: impl Future<Output = T>,
     ) -> Result<T, Error> {
-        if let Ok(result) = self.db.catch_panic(task, Some(name), change).await {
+        if let Ok(result) = self.db.tasks.catch_panic(task, Some(name), change).await {
             return Ok(result);
         }
         let _control = self.control.lock(name).await;

@@ -72,13 +72,13 @@ async fn a_panic_is_returned_only_after_the_commits_in_flight_are_durable() {
         let proposed = db.sequencer.propose(first_topic(32)).await;
         assert!(proposed.is_err(), "scripted");
     };
-    let mut caught = std::pin::pin!(db.catch_panic("lane", None, task));
+    let mut caught = std::pin::pin!(db.tasks.catch_panic("lane", None, task));
     tokio::select! {
         biased;
         _ = &mut caught => panic!("the commit is still in flight"),
         () = tokio::task::yield_now() => {}
     }
-    assert_eq!(db.recent_panics().len(), 1);
+    assert_eq!(db.tasks.recent_panics().len(), 1);
 
     storage.log.release();
     assert!(tokio::time::timeout(Duration::from_secs(60), caught).await.unwrap().is_err());

@@ -5,7 +5,7 @@
 use logmill_log::StoredBatch;
 use logmill_model::{Offset, PartitionId, Timestamp};
 
-use super::Database;
+use super::Reader;
 
 /// The maximum number of reads of one search, and the bytes of each after the first.
 const READS_MAX: usize = 16;
@@ -40,59 +40,53 @@ impl Backlog {
             Self::Empty | Self::Unreadable => None,
         }
     }
-}
 
-impl Database {
-    /// The backlog of a reader whose next offset is `from`. May read from disk.
-    pub async fn backlog(&self, partition: PartitionId, from: Offset) -> Backlog {
-        self.backlog_in(Lookup::Storage, partition, from).await
-    }
-
-    /// Like [`backlog`](Self::backlog), with a choice of whether to read from disk.
-    pub async fn backlog_in(
-        &self,
+    /// Finds the backlog of a reader of `partition` whose next offset is `from`.
+    pub async fn find(
+        reader: &Reader,
         lookup: Lookup,
         partition: PartitionId,
         mut from: Offset,
-    ) -> Backlog {
-        let empty = self.views.removed_empty(partition);
+    ) -> Self {
+        let empty = reader.views.removed_empty(partition);
         if empty.contains(&from) {
             from = empty.end;
         }
-        let end = self.log.end_offset(partition);
+        let end = reader.log.end_offset(partition);
         if from >= end {
-            return Backlog::Empty;
+            return Self::Empty;
         }
-        let mut backlog = Backlog::Unreadable;
+        let mut backlog = Self::Unreadable;
         // The first batch usually has records.
         let mut bytes_max = 1;
         for _ in 0..READS_MAX {
-            let batches = match self.log.read_tail(partition, from, bytes_max) {
+            let batches = match reader.log.read_tail(partition, from, bytes_max) {
                 Some(batches) => Ok(batches),
-                None if lookup == Lookup::Memory => return Backlog::Unreadable,
+                None if lookup == Lookup::Memory => return Self::Unreadable,
                 None => {
-                    let _load = self.budgets.reads.begin_load().await;
-                    self.log.read(partition, from, bytes_max).await
+                    let _load = reader.memory.begin_load().await;
+                    reader.log.read(partition, from, bytes_max).await
                 }
             };
-            let Ok(batches) = batches else { return Backlog::Unreadable };
-            if let Some(oldest) = batches.iter().find(|stored| self.has_records(partition, stored))
+            let Ok(batches) = batches else { return Self::Unreadable };
+            if let Some(oldest) =
+                batches.iter().find(|stored| has_records(reader, partition, stored))
             {
-                return Backlog::Since(oldest.envelope.append_ts);
+                return Self::Since(oldest.envelope.append_ts);
             }
             let Some(last) = batches.last().filter(|last| last.envelope.end_offset() < end) else {
-                return Backlog::Empty;
+                return Self::Empty;
             };
-            backlog = Backlog::Since(last.envelope.append_ts);
+            backlog = Self::Since(last.envelope.append_ts);
             from = last.envelope.end_offset();
             bytes_max = READ_BYTES_MAX;
         }
         backlog
     }
+}
 
-    /// Whether a batch has records that are not aborted.
-    fn has_records(&self, partition: PartitionId, stored: &StoredBatch) -> bool {
-        stored.envelope.records > 0
-            && !self.views.transactions().index.is_aborted(partition, &stored.envelope)
-    }
+/// Whether a batch has records that are not aborted.
+fn has_records(reader: &Reader, partition: PartitionId, stored: &StoredBatch) -> bool {
+    stored.envelope.records > 0
+        && !reader.views.transactions().index.is_aborted(partition, &stored.envelope)
 }

@@ -27,19 +27,19 @@ type Offsets = BTreeMap<TopicName, BTreeMap<u32, Range<Offset>>>;
 
 /// Publishes this shard's contents and follows those of the others until the engine stops.
 pub async fn run(db: Arc<Database>, stop: CancellationToken) {
-    let Directory { shard, epoch, cluster } = &db.directory;
+    let Directory { shard, epoch, cluster, .. } = &db.directory;
     let Some(cluster) = cluster else { return };
     let mut published = None;
     let mut others = cluster.contents();
     let mut catalog = db.views.watch(PartitionId::CATALOG);
     let mut tokens = db.views.watch(PartitionId::TOKENS);
-    let mut offsets = db.published_offsets();
+    let mut offsets = published_offsets(&db);
     let mut ticks = interval(OFFSETS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         catalog.mark_unchanged();
         tokens.mark_unchanged();
-        let contents = db.contents(offsets.clone());
+        let contents = own_contents(&db, offsets.clone());
         if published.as_ref() != Some(&contents) {
             cluster.publish(*shard, *epoch, contents.clone());
             published = Some(contents);
@@ -47,7 +47,7 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
         let known = Arc::clone(&others.borrow_and_update());
         let followed = match *shard {
             ShardId::CONTROLLER => Ok(()),
-            _ => db.copy_tokens(&known).await,
+            _ => copy_tokens(&db, &known).await,
         };
         if let Err(error) = &followed {
             tracing::warn!(%error, "failed to sync with the other shards; retrying");
@@ -57,66 +57,63 @@ pub async fn run(db: Arc<Database>, stop: CancellationToken) {
             Ok(()) = catalog.changed() => {}
             Ok(()) = tokens.changed() => {}
             Ok(()) = others.changed() => {}
-            _ = ticks.tick(), if *shard != ShardId::CONTROLLER => offsets = db.published_offsets(),
+            _ = ticks.tick(), if *shard != ShardId::CONTROLLER => offsets = published_offsets(&db),
             () = sleep(RETRY_DELAY), if followed.is_err() => {}
         }
     }
 }
 
-impl Database {
-    /// The offsets that the controller shard needs for the lag of groups.
-    fn published_offsets(&self) -> Offsets {
-        let mut offsets = Offsets::new();
-        if !self.is_controller() {
-            let catalog = self.views.catalog();
-            for (id, range) in self.log.partitions() {
-                if let Some(topic) = catalog.topic_name(id.topic)
-                    && catalog.forwarded_to(id).is_none()
-                    && id.number() == id.index
-                {
-                    offsets.entry(topic.clone()).or_default().insert(id.index, range);
-                }
+/// The offsets that the controller shard needs for the lag of groups.
+fn published_offsets(db: &Database) -> Offsets {
+    let mut offsets = Offsets::new();
+    if !db.directory.is_controller() {
+        let catalog = db.views.catalog();
+        for (id, range) in db.log.partitions() {
+            if let Some(topic) = catalog.topic_name(id.topic)
+                && catalog.forwarded_to(id).is_none()
+                && id.number() == id.index
+            {
+                offsets.entry(topic.clone()).or_default().insert(id.index, range);
             }
         }
-        offsets
     }
+    offsets
+}
 
-    fn contents(&self, offsets: Offsets) -> ShardContents {
-        let catalog = self.views.catalog();
-        let mut contents = ShardContents { offsets, ..ShardContents::default() };
-        if self.is_controller() {
-            let modules = catalog.deployments_in(DeploymentSet::Modules);
-            contents
-                .modules
-                .extend(modules.filter_map(|(name, _)| catalog.active_version(name)?.digest));
-            let tokens = self.views.tokens();
-            contents.tokens.extend(
-                tokens.by_name.iter().map(|(name, token)| (name.clone(), (**token).clone())),
-            );
-            if self.directory.shard_count() > 1 {
-                contents.revision = catalog.end();
-            }
-        }
+fn own_contents(db: &Database, offsets: Offsets) -> ShardContents {
+    let catalog = db.views.catalog();
+    let mut contents = ShardContents { offsets, ..ShardContents::default() };
+    if db.directory.is_controller() {
+        let modules = catalog.deployments_in(DeploymentSet::Modules);
         contents
-    }
-
-    /// Replicates the controller shard's tokens.
-    async fn copy_tokens(&self, known: &Contents) -> Result<(), Error> {
-        let Some(controller) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
-        let own = self.views.tokens();
-        let is_new = |(name, token): &(&_, &_)| {
-            own.by_name.get(name).is_none_or(|current| **current != **token)
-        };
-        let new = controller.tokens.iter().filter(is_new);
-        let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
-        let revoked = own.by_name.keys().filter(|name| !controller.tokens.contains_key(name));
-        let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
-        let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
-        for batch in RecordBatch::pack(records)? {
-            let appends = vec![Append::new(PartitionId::TOKENS, batch)];
-            let class = CommitClass::Housekeeping;
-            self.commit(Commit { appends, class, ..Commit::default() }).await?;
+            .modules
+            .extend(modules.filter_map(|(name, _)| catalog.active_version(name)?.digest));
+        let tokens = db.views.tokens();
+        contents
+            .tokens
+            .extend(tokens.by_name.iter().map(|(name, token)| (name.clone(), (**token).clone())));
+        if db.directory.shard_count() > 1 {
+            contents.revision = catalog.end();
         }
-        Ok(())
     }
+    contents
+}
+
+/// Replicates the controller shard's tokens.
+async fn copy_tokens(db: &Database, known: &Contents) -> Result<(), Error> {
+    let Some(controller) = known.get(&ShardId::CONTROLLER) else { return Ok(()) };
+    let own = db.views.tokens();
+    let is_new =
+        |(name, token): &(&_, &_)| own.by_name.get(name).is_none_or(|current| **current != **token);
+    let new = controller.tokens.iter().filter(is_new);
+    let new = new.map(|(name, token)| TokensRecord(name.clone(), Some(token.clone())));
+    let revoked = own.by_name.keys().filter(|name| !controller.tokens.contains_key(name));
+    let revoked = revoked.map(|name| TokensRecord(name.clone(), None));
+    let records: Vec<_> = new.chain(revoked).map(|record| record.encode()).collect();
+    for batch in RecordBatch::pack(records)? {
+        let appends = vec![Append::new(PartitionId::TOKENS, batch)];
+        let class = CommitClass::Housekeeping;
+        db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
+    }
+    Ok(())
 }

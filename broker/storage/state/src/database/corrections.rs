@@ -1,13 +1,14 @@
 //! Tells how many corrections a partition has, and whether a topic has got all that repairs have committed.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use logmill_model::{DeploymentId, Offset, PartitionId, ShardId, TopicName};
 use logmill_wire::ReplayId;
 use serde::{Deserialize, Serialize};
 
-use super::Database;
-use super::peers::PeerRequest;
+use super::Reader;
+use super::peers::{PeerRequest, Peers};
 use crate::Error;
 use crate::internal::RepairPhase;
 
@@ -32,29 +33,28 @@ impl CorrectionsDelivery {
     }
 }
 
-impl Database {
+/// Reports which corrections the repairs have written to topics, and which they have yet to deliver.
+pub struct Corrections {
+    pub(super) reader: Reader,
+    pub(super) peers: Arc<Peers>,
+    pub(super) shard: ShardId,
+}
+
+impl Corrections {
     /// The end of the corrections of a local partition. It is zero if there have never been any.
-    pub fn corrections_end(&self, partition: PartitionId) -> Offset {
-        match self.views.catalog().corrections_partition(partition) {
-            Some(corrections) => self.log.end_offset(corrections),
+    pub fn end_offset(&self, partition: PartitionId) -> Offset {
+        match self.reader.views.catalog().corrections_partition(partition) {
+            Some(corrections) => self.reader.log.end_offset(corrections),
             None => Offset::ZERO,
         }
     }
 
-    /// The number of retained corrections in the local partitions of a topic.
-    pub(super) fn count_corrections(&self, topic: &TopicName) -> u64 {
-        let catalog = self.views.catalog();
-        let Some((_, corrections)) = catalog.corrections_of(topic) else { return 0 };
-        let ends = corrections.local_partitions().map(|partition| self.log.ends(partition));
-        ends.map(|ends| ends.start.distance_to(ends.end)).sum()
-    }
-
     /// The sources of a consumer that have corrections which its local lanes lack.
     pub fn stale_sources(&self, deployment: DeploymentId) -> BTreeSet<TopicName> {
-        let catalog = self.views.catalog();
+        let catalog = self.reader.views.catalog();
         let mut stale = BTreeSet::new();
-        for (lane, cursor) in self.views.lanes_of(deployment) {
-            if cursor.record.corrections_progress().is_stale(self.corrections_end(lane.source)) {
+        for (lane, cursor) in self.reader.views.lanes_of(deployment) {
+            if cursor.record.corrections_progress().is_stale(self.end_offset(lane.source)) {
                 stale.extend(catalog.topic_name(lane.source.topic).cloned());
             }
         }
@@ -62,9 +62,9 @@ impl Database {
     }
 
     /// How far this shard has come with the repairs that correct a topic.
-    pub fn corrections_delivery(&self, topic: &TopicName) -> CorrectionsDelivery {
+    pub fn delivery(&self, topic: &TopicName) -> CorrectionsDelivery {
         let mut delivery = CorrectionsDelivery::default();
-        let replays = self.views.replays();
+        let replays = self.reader.views.replays();
         for (id, repair) in replays.repairs() {
             if repair.corrected_topics.contains(topic) {
                 delivery.committed.insert(id);
@@ -78,10 +78,11 @@ impl Database {
         }
 
         // The queues are read last, since a repair is complete once its corrections are in them.
-        let catalog = self.views.catalog();
+        let catalog = self.reader.views.catalog();
         if let Some((_, corrections)) = catalog.corrections_of(topic) {
             delivery.has_undelivered |= corrections.partition_ids().any(|partition| {
-                catalog.forwarded_to(partition).is_some() && !self.log.ends(partition).is_empty()
+                catalog.forwarded_to(partition).is_some()
+                    && !self.reader.log.ends(partition).is_empty()
             });
         }
         delivery
@@ -92,19 +93,19 @@ impl Database {
     ///
     /// # Errors
     /// [`Error::CorrectionsPending`], [`Error::ShardUnavailable`].
-    pub async fn require_delivered_corrections(
+    pub async fn require_delivered(
         &self,
         topic: &TopicName,
         except: Option<ReplayId>,
     ) -> Result<(), Error> {
-        let shard_count = match self.views.catalog().corrections_of(topic) {
+        let shard_count = match self.reader.views.catalog().corrections_of(topic) {
             Some((_, corrections)) => corrections.layout.shard_count.max(1),
             None => return Ok(()),
         };
         let mut shards = Vec::new();
         for shard in (0..shard_count).map(ShardId) {
-            let mut delivery = if shard == self.shard() {
-                self.corrections_delivery(topic)
+            let mut delivery = if shard == self.shard {
+                self.delivery(topic)
             } else {
                 self.peers.call(shard, PeerRequest::corrections_delivery(topic.clone())).await?
             };

@@ -9,8 +9,8 @@ use logmill_model::limits::{SHARDS_MAX, SHARED_BATCH_BYTES_MAX};
 use logmill_model::{BatchBuilder, Offset, PartitionId, Record, ShardId};
 use tokio::time::Instant;
 
-use super::Database;
-use super::peers::{Definitions, PeerRequest, Replication};
+use super::Reader;
+use super::peers::{Definitions, PeerRequest, Peers, Replication};
 use crate::Error;
 use crate::internal::{CatalogRecord, ResourceName};
 
@@ -22,7 +22,7 @@ const PAGE_BYTES: usize = 4 << 20;
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(60);
 
 /// The revisions that other shards are copying, each with the time of its last use.
-pub(super) type Snapshots = BTreeMap<Offset, (Catalog, Instant)>;
+type Snapshots = BTreeMap<Offset, (Catalog, Instant)>;
 
 /// What a shard has received of the controller shard's catalog.
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub struct Followed {
     pub catalog: Arc<Catalog>,
     /// The end of that catalog; None before the first response.
     pub revision: Option<Offset>,
-    /// The resources that may have changed since they were last [taken](Database::take_followed).
+    /// The resources that may have changed since they were last [taken](ClusterDefinitions::take_followed).
     pub changed: BTreeSet<ResourceName>,
 }
 
@@ -61,25 +61,45 @@ impl Followed {
     }
 }
 
-impl Database {
+/// The catalog of the whole cluster. The controller shard serves it, and each other shard keeps a copy.
+pub struct ClusterDefinitions {
+    reader: Reader,
+    peers: Arc<Peers>,
+    shard: ShardId,
+    /// The copy of the controller shard's catalog. Unused in the controller shard.
+    followed: parking_lot::Mutex<Followed>,
+    snapshots: parking_lot::Mutex<Snapshots>,
+}
+
+impl ClusterDefinitions {
+    pub(super) fn new(reader: &Reader, peers: &Arc<Peers>, shard: ShardId) -> Self {
+        Self {
+            reader: reader.clone(),
+            peers: Arc::clone(peers),
+            shard,
+            followed: parking_lot::Mutex::default(),
+            snapshots: parking_lot::Mutex::default(),
+        }
+    }
+
     /// Reads the catalog of the whole cluster. Outside the controller shard, it may be a moment old, its topics
     /// have that shard's [layouts](crate::internal::TopicLayout::here), and it is incomplete right after a start.
-    pub fn with_definitions<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+    pub fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         let followed = self.followed.lock();
         let catalog = followed.revision.map(|_| Arc::clone(&followed.catalog));
         drop(followed);
         match catalog {
             Some(catalog) => read(&catalog),
-            None => read(&self.views.catalog()),
+            None => read(&self.reader.views.catalog()),
         }
     }
 
-    /// Brings the [definitions](Self::with_definitions) up to date. With a `report`, waits a few seconds for a change.
+    /// Brings the [definitions](Self::with_catalog) up to date. With a `report`, waits a few seconds for a change.
     ///
     /// # Errors
     /// [`Error::ShardUnavailable`]; [`Error::NoController`] if a snapshot was interrupted.
-    pub async fn fetch_definitions(&self, report: Option<Replication>) -> Result<(), Error> {
-        if self.is_controller() {
+    pub async fn fetch(&self, report: Option<Replication>) -> Result<(), Error> {
+        if self.shard == ShardId::CONTROLLER {
             return Ok(());
         }
         let since = self.followed.lock().revision;
@@ -108,8 +128,8 @@ impl Database {
     }
 
     /// In the controller shard: the changes since a revision, or else the first page of a snapshot.
-    pub async fn definitions_since(&self, since: Option<Offset>) -> Definitions {
-        let catalog = self.views.catalog();
+    pub async fn changes_since(&self, since: Option<Offset>) -> Definitions {
+        let catalog = self.reader.views.catalog();
         let revision = catalog.end();
         self.snapshots.lock().retain(|_, (_, used)| used.elapsed() < SNAPSHOT_KEPT);
         if let Some(records) = self.read_changes(since, revision).await {
@@ -142,7 +162,7 @@ impl Database {
         let mut records = Vec::new();
         while next < end {
             let batches =
-                self.read(PartitionId::CATALOG, next, SHARED_BATCH_BYTES_MAX).await.ok()?;
+                self.reader.read(PartitionId::CATALOG, next, SHARED_BATCH_BYTES_MAX).await.ok()?;
             for stored in &batches {
                 let base = stored.envelope.base_offset.0;
                 let batch = stored.batch.decompressed().ok()?;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use logmill_log::{Cluster, Contents};
 use logmill_model::{Csn, DeploymentId, Epoch, LaneId, PartitionId, ShardId};
 
-use super::Database;
 use crate::internal::{Delay, ResourceName};
+use crate::views::Views;
 use crate::{CatalogError, Error};
 
 /// This shard's view of the cluster, if there is one.
@@ -14,6 +14,7 @@ pub struct Directory {
     pub shard: ShardId,
     pub epoch: Epoch,
     pub cluster: Option<Arc<dyn Cluster>>,
+    pub(super) views: Arc<Views>,
 }
 
 impl Directory {
@@ -27,12 +28,10 @@ impl Directory {
         let cluster = self.cluster.as_ref();
         cluster.map(|cluster| Arc::clone(&cluster.contents().borrow())).unwrap_or_default()
     }
-}
 
-impl Database {
     /// Whether this shard commits the definitions, and stores the groups and tokens.
     pub fn is_controller(&self) -> bool {
-        self.shard() == ShardId::CONTROLLER
+        self.shard == ShardId::CONTROLLER
     }
 
     /// The other shards that may have parts of a commit, because it precedes the [split](crate::split) that created them.
@@ -40,17 +39,20 @@ impl Database {
         let Some(split) = self.views.split().filter(|split| csn <= split.csn) else {
             return Vec::new();
         };
-        let all = (0..self.directory.shard_count()).map(ShardId);
+        let all = (0..self.shard_count()).map(ShardId);
         all.filter(|other| {
-            *other != self.shard() && other.0.abs_diff(self.shard().0).is_multiple_of(split.parents)
+            *other != self.shard && other.0.abs_diff(self.shard.0).is_multiple_of(split.parents)
         })
         .collect()
     }
 
     /// How long the records of all other shards took to arrive in these partitions.
-    pub fn delays(&self, partitions: impl IntoIterator<Item = PartitionId>) -> Vec<Delay> {
+    pub fn forwarding_delays(
+        &self,
+        partitions: impl IntoIterator<Item = PartitionId>,
+    ) -> Vec<Delay> {
         let marks = partitions.into_iter().flat_map(|source| {
-            let shards = (0..self.directory.shard_count()).map(ShardId);
+            let shards = (0..self.shard_count()).map(ShardId);
             shards.map(move |shard| LaneId {
                 deployment: DeploymentId::forwarder(shard, source.topic),
                 source,
@@ -94,7 +96,7 @@ impl Database {
     /// [`Error::OtherShard`].
     pub fn require_part(&self, name: &ResourceName) -> Result<(), Error> {
         let shards = self.views.catalog().shards_of(name);
-        match shards.first().filter(|_| !shards.contains(&self.shard())) {
+        match shards.first().filter(|_| !shards.contains(&self.shard)) {
             Some(shard) => Err(Error::OtherShard { name: name.to_string(), shard: *shard }),
             None => Ok(()),
         }

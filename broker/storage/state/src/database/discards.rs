@@ -9,7 +9,7 @@ use std::sync::Arc;
 use logmill_model::{CommitClass, Offset, OffsetSet, PartitionId, RecordBatch};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::Database;
+use super::{Committer, DeliveryMeter, Reader};
 use crate::commit::{CommitPart, JointCommit};
 use crate::internal::DiscardsRecord;
 use crate::{Append, Commit, Error, Precondition, Rejection};
@@ -44,9 +44,11 @@ pub struct Extent {
     pub discarded: OffsetSet,
 }
 
-/// The requests of a shard.
-#[derive(Default)]
-pub(super) struct DiscardQueue {
+/// Discards the records of a shard, one commit at a time.
+pub struct Discarder {
+    reader: Reader,
+    committer: Committer,
+    meter: Arc<DeliveryMeter>,
     waiting: parking_lot::Mutex<Vec<Request>>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -131,16 +133,27 @@ impl Plan {
     }
 }
 
-impl Database {
+impl Discarder {
+    pub(super) fn new(reader: &Reader, committer: &Committer, meter: &Arc<DeliveryMeter>) -> Self {
+        Self {
+            reader: reader.clone(),
+            committer: committer.clone(),
+            meter: Arc::clone(meter),
+            waiting: parking_lot::Mutex::default(),
+            turn: Arc::default(),
+        }
+    }
+
     /// The records of a partition.
     ///
     /// # Errors
     /// [`Error::Quarantined`].
     pub fn extent(&self, partition: PartitionId) -> Result<Extent, Error> {
-        self.quarantine.require_discards()?;
+        self.reader.quarantine.require_discards()?;
         // In this order, no record appears that was discarded and then removed.
-        let discarded = self.views.discards().of(partition);
-        let offsets = self.log.start_offset(partition)..self.views.stable_end(partition);
+        let discarded = self.reader.views.discards().of(partition);
+        let offsets =
+            self.reader.log.start_offset(partition)..self.reader.views.stable_end(partition);
         Ok(Extent { offsets, discarded })
     }
 
@@ -154,14 +167,14 @@ impl Database {
         discards: Vec<Discard>,
     ) -> Result<Vec<u64>, Error> {
         if discards.iter().any(|discard| matches!(discard, Discard::Offsets(_))) {
-            self.check_delivery_room(partition.topic)?;
+            self.meter.check_room(partition.topic)?;
         }
         // This repeats only after the turn of another request has failed or was canceled.
         loop {
             let (reply, mut replied) = oneshot::channel();
             let request = Request { partition, discards: discards.clone(), reply };
-            self.discards.waiting.lock().push(request);
-            let _turn = self.discards.turn.lock().await;
+            self.waiting.lock().push(request);
+            let _turn = self.turn.lock().await;
             let mut counts = replied.try_recv();
             if counts == Err(oneshot::error::TryRecvError::Empty) {
                 match self.commit_discards().await {
@@ -185,12 +198,12 @@ impl Database {
         joint: &mut JointCommit,
         selections: Vec<(PartitionId, Vec<Offset>)>,
     ) -> Result<JointDiscards, Error> {
-        let turn = Arc::clone(&self.discards.turn).lock_owned().await;
-        let end = self.views.discards().end();
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let end = self.reader.views.discards().end();
         let mut plans = BTreeMap::new();
         let mut counts = Vec::new();
         for (partition, offsets) in selections {
-            self.check_delivery_room(partition.topic)?;
+            self.meter.check_room(partition.topic)?;
             counts.push(self.plan_for(&mut plans, partition)?.add(&Discard::Offsets(offsets)));
         }
         let records = records_of(&plans);
@@ -212,8 +225,8 @@ impl Database {
 
     /// Commits all waiting requests, and replies to them unless that fails.
     async fn commit_discards(&self) -> Result<(), Error> {
-        let requests = std::mem::take(&mut *self.discards.waiting.lock());
-        let mut end = self.views.discards().end();
+        let requests = std::mem::take(&mut *self.waiting.lock());
+        let mut end = self.reader.views.discards().end();
         let mut plans = BTreeMap::new();
         let mut replies = Vec::new();
         for Request { partition, discards, reply } in requests {
@@ -221,7 +234,7 @@ impl Database {
             replies.push((reply, Vec::from_iter(discards.iter().map(|discard| plan.add(discard)))));
         }
         for records in records_of(&plans).chunks(RECORDS_MAX) {
-            self.commit(commit_of(records, end)?).await?;
+            self.committer.commit(commit_of(records, end)?).await?;
             end.0 += records.len() as u64;
         }
         for (reply, counts) in replies {

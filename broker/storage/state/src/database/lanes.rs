@@ -9,12 +9,17 @@ use logmill_model::{
 };
 use logmill_wire::{LostOffsets, StartOffset};
 
-use super::{CatalogChange, Database};
+use super::{CatalogChange, Reader};
 use crate::internal::{CorrectionsProgress, CursorRecord, CursorsRecord, HistoryStart, Pass};
 use crate::views::cursors::{LaneCursor, revision_precondition};
 use crate::{CatalogError, Error};
 
-impl Database {
+/// Plans the cursors of a deployment's lanes, and compares cursors with the log to find lag and lost records.
+pub struct LaneCursors {
+    pub(super) reader: Reader,
+}
+
+impl LaneCursors {
     /// The offsets that a lane has lost, if its cursor is before a removed record. A cursor that may be
     /// outdated proves nothing. Only a module halts: queues and webhooks skip removed records by themselves.
     pub fn lost(&self, world: World, lane: LaneId, cursor: &LaneCursor) -> Option<LostOffsets> {
@@ -22,8 +27,9 @@ impl Database {
             return None;
         }
         let from = cursor.low_watermark();
-        let to = self.views.removed_end(lane.source);
-        let is_lost = from < to && self.quarantine.lane(lane).is_none() && !cursor.is_unknown();
+        let to = self.reader.views.removed_end(lane.source);
+        let is_lost =
+            from < to && self.reader.quarantine.lane(lane).is_none() && !cursor.is_unknown();
         is_lost.then_some(LostOffsets { from, to })
     }
 
@@ -37,12 +43,13 @@ impl Database {
         home: LaneId,
         cursor: &CursorRecord,
     ) -> Vec<(PartitionId, LostOffsets)> {
-        let progress = cursor.stream.as_deref().filter(|_| self.quarantine.lane(home).is_none());
+        let progress =
+            cursor.stream.as_deref().filter(|_| self.reader.quarantine.lane(home).is_none());
         let Some(progress) = progress else { return Vec::new() };
         let topics = tables.iter().filter_map(|name| catalog.topic(name));
         let lost = topics.flat_map(|topic| topic.table_partitions()).filter_map(|partition| {
             let from = progress.table_position(partition);
-            let to = self.views.removed_end(partition);
+            let to = self.reader.views.removed_end(partition);
             (Offset::ZERO < from && from < to).then_some((partition, LostOffsets { from, to }))
         });
         lost.collect()
@@ -50,7 +57,7 @@ impl Database {
 
     /// Creates a cursor for each new lane and deletes those of removed sources. Other lanes keep theirs.
     /// Returns where the lanes of the sources start. Those of a timers topic start at its end.
-    pub fn plan_lanes(
+    pub fn plan(
         &self,
         id: DeploymentId,
         settings: &DeploymentSpec,
@@ -62,14 +69,18 @@ impl Database {
             with_new_topics.lanes(id, &settings.on).into_iter().collect();
         let homes = BTreeSet::from_iter(with_new_topics.lanes(id, settings.timers()));
         // An existing deployment may have read a partition before, and may still have dead letters from it.
-        let exists = self.views.catalog().deployment_name(id).is_some();
+        let exists = self.reader.views.catalog().deployment_name(id).is_some();
         let new_cursor = |source: PartitionId, next: Offset| {
-            let end = self.log.end_offset(source);
-            let passes = (exists && end > Offset::ZERO).then(|| Pass::forgotten(end, self.now()));
+            let end = self.reader.log.end_offset(source);
+            let passes = (exists && end > Offset::ZERO)
+                .then(|| Pass::forgotten(end, self.reader.clock.now()));
             CursorRecord { passes, ..LaneCursor::new(1, next).record }
         };
-        for home in homes.iter().filter(|home| self.views.cursor(**home).is_none()) {
-            change.create_cursor(*home, new_cursor(home.source, self.log.end_offset(home.source)));
+        for home in homes.iter().filter(|home| self.reader.views.cursor(**home).is_none()) {
+            change.create_cursor(
+                *home,
+                new_cursor(home.source, self.reader.log.end_offset(home.source)),
+            );
         }
         // A source that is added again has decisions from before its removal.
         let history = Some(self.history_start(id))
@@ -77,7 +88,7 @@ impl Database {
         let from = settings.delivery().map_or(StartPosition::Latest, |delivery| delivery.from);
         let mut start = Vec::new();
         for lane in &wanted {
-            let (cursor, skipped) = match self.views.cursor(*lane) {
+            let (cursor, skipped) = match self.reader.views.cursor(*lane) {
                 Some(cursor) => (cursor, 0),
                 None => {
                     let source = lane.source;
@@ -89,7 +100,7 @@ impl Database {
                             Some(Box::new(self.corrections_at_start(source, next, from)));
                     }
                     change.create_cursor(*lane, cursor);
-                    let log = &self.log;
+                    let log = &self.reader.log;
                     let skipped = log.count_outside_losses(source, log.start_offset(source)..next);
                     (LaneCursor::new(1, next), skipped)
                 }
@@ -100,7 +111,7 @@ impl Database {
             })?;
             start.push(StartOffset { skipped, ..start_of(topic, *lane, &cursor) });
         }
-        for (lane, cursor) in self.views.lanes_of(id) {
+        for (lane, cursor) in self.reader.views.lanes_of(id) {
             if !wanted.contains(&lane) && !homes.contains(&lane) {
                 change.end_lane(lane, &cursor);
             }
@@ -115,7 +126,7 @@ impl Database {
         start: Offset,
         from: StartPosition,
     ) -> CorrectionsProgress {
-        let now = self.now();
+        let now = self.reader.clock.now();
         let reads_since = match from {
             StartPosition::Time(time) => time,
             StartPosition::Ago(ms) => now.minus_ms(ms),
@@ -128,8 +139,8 @@ impl Database {
             reads_since,
             ..CorrectionsProgress::default()
         };
-        if let Some(corrections) = self.views.catalog().corrections_partition(source) {
-            let ends = self.log.ends(corrections);
+        if let Some(corrections) = self.reader.views.catalog().corrections_partition(source) {
+            let ends = self.reader.log.ends(corrections);
             progress.applied = if from == StartPosition::Latest { ends.end } else { ends.start };
         }
         progress
@@ -138,14 +149,14 @@ impl Database {
     /// The start of a history that begins now, for a stopped lane that has handled this many records.
     pub fn history_start(&self, id: DeploymentId) -> HistoryStart {
         let decisions = PartitionId::decisions_of(id)
-            .map_or(Offset::ZERO, |partition| self.log.end_offset(partition));
-        HistoryStart { decisions, time: self.clock.now() }
+            .map_or(Offset::ZERO, |partition| self.reader.log.end_offset(partition));
+        HistoryStart { decisions, time: self.reader.clock.now() }
     }
 
     /// How many records of a lane's source have no outcome, without lost ones.
     pub fn lag(&self, lane: LaneId, cursor: &LaneCursor) -> u64 {
-        let untouched = cursor.record.next..self.log.end_offset(lane.source);
-        cursor.lag(self.log.count_outside_losses(lane.source, untouched))
+        let untouched = cursor.record.next..self.reader.log.end_offset(lane.source);
+        cursor.lag(self.reader.log.count_outside_losses(lane.source, untouched))
     }
 }
 

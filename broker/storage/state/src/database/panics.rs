@@ -16,7 +16,7 @@ use metrics::counter;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Database;
+use crate::commit::Sequencer;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub struct Panicked {
 
 /// The number of panics and the time of the last one, by task and deployment.
 #[derive(Default)]
-pub(super) struct RecentPanics(BTreeMap<(&'static str, Option<DeploymentName>), (u32, Instant)>);
+struct RecentPanics(BTreeMap<(&'static str, Option<DeploymentName>), (u32, Instant)>);
 
 impl RecentPanics {
     fn add(
@@ -65,7 +65,17 @@ impl RecentPanics {
     }
 }
 
-impl Database {
+/// Runs long-lived tasks, reports their panics, and restarts them.
+pub struct TaskSupervisor {
+    sequencer: Sequencer,
+    panics: parking_lot::Mutex<RecentPanics>,
+}
+
+impl TaskSupervisor {
+    pub(super) fn new(sequencer: Sequencer) -> Self {
+        Self { sequencer, panics: parking_lot::Mutex::default() }
+    }
+
     /// Runs the task that `start` creates, and a new one after each panic, until one returns or `stop` is
     /// canceled during the backoff.
     pub async fn supervise<F: Future<Output = ()>>(
@@ -145,6 +155,7 @@ mod tests {
 
     use super::*;
     use crate::clock::Clock;
+    use crate::database::Database;
     use crate::testing::Disk as _;
 
     #[test]
@@ -170,9 +181,9 @@ mod tests {
             let attempt = starts;
             async move { assert!(attempt > 2, "scripted") }
         };
-        db.supervise("retention", &CancellationToken::new(), start).await;
+        db.tasks.supervise("retention", &CancellationToken::new(), start).await;
         assert_eq!(starts, 3);
-        let panics = db.recent_panics();
+        let panics = db.tasks.recent_panics();
         assert_eq!((panics[0].task.as_str(), panics[0].count), ("retention", 2));
         db.sequencer.close().await.unwrap();
     }

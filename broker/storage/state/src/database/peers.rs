@@ -22,7 +22,7 @@ use logmill_wire::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{RwLock, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::corrections::CorrectionsDelivery;
 use crate::Error;
@@ -380,19 +380,15 @@ pub struct Peers {
     pub gate: Arc<RwLock<()>>,
     /// The output watermarks of other shards, for local topics.
     pub upstream: Mutex<HashMap<(TopicId, ShardId), Upstream>>,
-    /// For each table with remote partitions, when the last complete update of its copies began.
-    pub(super) table_updates: Mutex<HashMap<TopicId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
     is_current: watch::Sender<bool>,
 }
 
 impl Peers {
     pub(super) fn new(shard: ShardId) -> Self {
-        let (links, gate, upstream, table_updates) = Default::default();
         Self {
-            links,
-            gate,
-            upstream,
-            table_updates,
+            links: OnceLock::new(),
+            gate: Arc::default(),
+            upstream: Mutex::default(),
             is_current: watch::Sender::new(shard == ShardId::CONTROLLER),
         }
     }

@@ -4,14 +4,18 @@
 //! batch of an aborted one comes without its records, as after compaction. It passes removed offsets that had
 //! only markers and aborted records.
 
-use logmill_log::StoredBatch;
-use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch, Timestamp};
+use std::sync::Arc;
+
+use logmill_log::{Log, StoredBatch};
+use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch, StartPosition, Timestamp};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Database;
 use crate::Error;
+use crate::clock::Clock;
 use crate::limits::READ_TRIES_MAX;
-use crate::read_memory::Source;
+use crate::read_memory::{ReadMemory, Source};
+use crate::views::Views;
+use crate::views::quarantine::Quarantine;
 
 /// Which records of transactions a reader gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,9 +26,19 @@ pub enum Isolation {
     Uncommitted,
 }
 
-impl Database {
+/// Read-only access to a shard: the committed records of its log, and its views. Cheap to clone.
+#[derive(Clone)]
+pub struct Reader {
+    pub log: Arc<dyn Log>,
+    pub views: Arc<Views>,
+    pub quarantine: Arc<Quarantine>,
+    pub clock: Clock,
+    pub(super) memory: Arc<ReadMemory>,
+}
+
+impl Reader {
     /// Reads batches starting at `from`, from memory if they are cached. Returns at least one if `from` is
-    /// before the [stable end](crate::views::Views::stable_end). May wait for the memory of a large record,
+    /// before the [stable end](Views::stable_end). May wait for the memory of a large record,
     /// so drop any earlier one first.
     ///
     /// # Errors
@@ -60,7 +74,7 @@ impl Database {
         from: Offset,
         bytes_max: usize,
     ) -> Result<(Vec<StoredBatch>, Option<SemaphorePermit<'a>>), Error> {
-        let memory = &self.budgets.reads;
+        let memory = &self.memory;
         let mut reserved = None;
         for _ in 0..READ_TRIES_MAX {
             let mut removed = self.removed_ranges();
@@ -108,6 +122,46 @@ impl Database {
         };
         let Some(stored) = batches.first() else { return Ok(None) };
         Ok(stored.record_at(offset)?.map(|record| (stored.envelope, record)))
+    }
+
+    /// The current offset of a position. May read from disk.
+    pub async fn position(
+        &self,
+        partition: PartitionId,
+        at: StartPosition,
+    ) -> Result<Offset, Error> {
+        match at {
+            StartPosition::Time(time) => self.offset_at(partition, time).await,
+            StartPosition::Ago(ms) => {
+                self.offset_at(partition, self.clock.now().minus_ms(ms)).await
+            }
+            at => self.untimed_position(partition, at).map(Option::unwrap_or_default),
+        }
+    }
+
+    /// The current offset of a position; None if the position is a time, which has to be looked up in the
+    /// log.
+    fn untimed_position(
+        &self,
+        partition: PartitionId,
+        at: StartPosition,
+    ) -> Result<Option<Offset>, Error> {
+        let start = self.log.start_offset(partition);
+        let end = self.log.end_offset(partition);
+        match at {
+            StartPosition::Earliest => Ok(Some(start)),
+            // An open transaction is still to come.
+            StartPosition::Latest => Ok(Some(self.views.stable_end(partition))),
+            StartPosition::Offset(asked) if (start..=end).contains(&asked) => Ok(Some(asked)),
+            StartPosition::Offset(asked) => Err(Error::OffsetOutOfRange { asked, start, end }),
+            StartPosition::Time(_) | StartPosition::Ago(_) => Ok(None),
+        }
+    }
+
+    /// The first offset that was appended at this time or later; the end if there is none yet.
+    async fn offset_at(&self, partition: PartitionId, time: Timestamp) -> Result<Offset, Error> {
+        let found = self.log.offset_at(partition, time).await;
+        found.map_err(|error| Error::from_read(error, &self.views.catalog()))
     }
 
     async fn read_disk(

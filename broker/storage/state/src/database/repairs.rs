@@ -8,9 +8,10 @@ use logmill_model::{
 use logmill_wire::ReplayId;
 use serde::de::DeserializeOwned;
 
-use super::Database;
+use super::{Committer, Reader};
 use crate::internal::REPAIR_PAGE;
 use crate::internal::repairs::{CALLS_PAGE_HEADER, page_records};
+use crate::views::Views;
 use crate::{Append, Commit, Error};
 
 /// The bytes that a search of the pages reads at once.
@@ -43,49 +44,55 @@ impl HeldHistory {
     }
 }
 
-impl Database {
-    /// The holds of the repairs that have neither been committed nor ended. They follow from `_replays`, so they are in
-    /// force as soon as the views are recovered.
-    pub fn history_holds(&self) -> Vec<HeldHistory> {
-        let catalog = self.views.catalog();
-        let replays = self.views.replays();
-        let mut holds = Vec::new();
-        for (id, record, _) in replays.all() {
-            let Some(hold) = record.hold else { continue };
-            if record.state.has_ended() || replays.repair(id).is_some() {
-                continue;
-            }
-            let settings = &record.version.version.settings;
-            let id_of = |name| Some(catalog.topic(name)?.id);
-            let corrections =
-                settings.on.iter().filter_map(|source| Some(catalog.corrections_of(source)?.1.id));
-            holds.push(HeldHistory {
-                replay: id,
-                deployment: record.deployment,
-                name: record.name.clone(),
-                since: hold.since,
-                sources: settings.on.iter().filter_map(id_of).collect(),
-                topics: settings.managed_topics().filter_map(id_of).chain(corrections).collect(),
-            });
+/// The holds of the repairs that have neither been committed nor ended. They follow from `_replays`, so they are in
+/// force as soon as the views are recovered.
+pub fn history_holds(views: &Views) -> Vec<HeldHistory> {
+    let catalog = views.catalog();
+    let replays = views.replays();
+    let mut holds = Vec::new();
+    for (id, record, _) in replays.all() {
+        let Some(hold) = record.hold else { continue };
+        if record.state.has_ended() || replays.repair(id).is_some() {
+            continue;
         }
-        holds
+        let settings = &record.version.version.settings;
+        let id_of = |name| Some(catalog.topic(name)?.id);
+        let corrections =
+            settings.on.iter().filter_map(|source| Some(catalog.corrections_of(source)?.1.id));
+        holds.push(HeldHistory {
+            replay: id,
+            deployment: record.deployment,
+            name: record.name.clone(),
+            since: hold.since,
+            sources: settings.on.iter().filter_map(id_of).collect(),
+            topics: settings.managed_topics().filter_map(id_of).chain(corrections).collect(),
+        });
     }
+    holds
+}
 
+/// Writes and reads the pages in which repairs stage their changes, in each deployment's partition of `_repairs`.
+pub struct RepairPages {
+    pub(super) reader: Reader,
+    pub(super) committer: Committer,
+}
+
+impl RepairPages {
     /// The offset of a deployment's next page.
-    pub fn pages_end(&self, deployment: DeploymentId) -> Offset {
-        self.log.end_offset(partition(deployment))
+    pub fn end_offset(&self, deployment: DeploymentId) -> Offset {
+        self.reader.log.end_offset(partition(deployment))
     }
 
     /// Appends a page that was encoded as a [`REPAIR_PAGE`]. A deployment has one writer at a time.
     ///
     /// # Errors
     ///
-    /// Those of [`commit`](Self::commit). A part of the page may be durable.
+    /// Those of [`Committer::commit`]. A part of the page may be durable.
     pub async fn write_page(&self, deployment: DeploymentId, page: &Bytes) -> Result<(), Error> {
         for record in page_records(page) {
             let batch = RecordBatch::from_records([&record])?;
             let appends = vec![Append::new(partition(deployment), batch)];
-            self.commit(Commit { appends, ..Commit::default() }).await?;
+            self.committer.commit(Commit { appends, ..Commit::default() }).await?;
         }
         Ok(())
     }
@@ -95,7 +102,7 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// Those of [`commit`](Self::commit).
+    /// Those of [`Committer::commit`].
     pub async fn write_calls_page(
         &self,
         deployment: DeploymentId,
@@ -106,7 +113,7 @@ impl Database {
         let record = Record { key, value: Some(page.clone()), headers, ..Record::default() };
         let appends =
             vec![Append::new(partition(deployment), RecordBatch::from_records([&record])?)];
-        self.commit(Commit { appends, ..Commit::default() }).await?;
+        self.committer.commit(Commit { appends, ..Commit::default() }).await?;
         Ok(())
     }
 
@@ -122,9 +129,9 @@ impl Database {
     ) -> Result<Vec<Offset>, Error> {
         let partition = partition(deployment);
         let mut pages = Vec::new();
-        let mut next = self.log.offset_at(partition, time).await?;
-        while next < self.log.end_offset(partition) {
-            let batches = self.read(partition, next, PAGES_READ_BYTES).await?;
+        let mut next = self.reader.log.offset_at(partition, time).await?;
+        while next < self.reader.log.end_offset(partition) {
+            let batches = self.reader.read(partition, next, PAGES_READ_BYTES).await?;
             let Some(last) = batches.last() else { break };
             next = last.envelope.end_offset();
             for stored in &batches {
@@ -151,7 +158,7 @@ impl Database {
         next: &mut Offset,
     ) -> Result<Vec<T>, Error> {
         let mut page = Vec::new();
-        while let Some((_, record)) = self.record_at(partition(deployment), *next).await? {
+        while let Some((_, record)) = self.reader.record_at(partition(deployment), *next).await? {
             *next = next.next();
             page.extend_from_slice(&record.value.unwrap_or_default());
             if record.key.is_some() {

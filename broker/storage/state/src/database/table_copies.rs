@@ -1,13 +1,15 @@
 //! Copies the partitions of other shards that lanes read as tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use logmill_model::{CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TopicName};
+use logmill_model::{
+    CommitClass, Offset, PartitionId, ProducerIdentity, ShardId, TopicId, TopicName,
+};
 use tokio::time::Instant;
 
-use super::Database;
-use super::peers::{PeerRequest, TableChunk, TransactionRef, TransactionRequest};
+use super::peers::{PeerRequest, Peers, TableChunk, TransactionRef, TransactionRequest};
+use super::{Committer, Reader, TopicLookup, Trimmer};
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::Error;
@@ -18,12 +20,43 @@ use crate::{Append, Commit};
 const TABLE_BYTES_MAX: usize = 2 << 20;
 const TABLE_BATCHES_MAX: usize = 1000;
 
-impl Database {
+/// When the last complete update of a table's copies began. Locked during an update.
+type LastUpdate = tokio::sync::Mutex<Option<Instant>>;
+
+/// Keeps local copies of the table partitions that other shards store, and serves this shard's own to them.
+pub struct TableCopies {
+    reader: Reader,
+    committer: Committer,
+    topics: TopicLookup,
+    trimmer: Trimmer,
+    peers: Arc<Peers>,
+    /// The last update of each table that has remote partitions.
+    updates: parking_lot::Mutex<HashMap<TopicId, Arc<LastUpdate>>>,
+}
+
+impl TableCopies {
+    pub(super) fn new(
+        reader: &Reader,
+        committer: &Committer,
+        topics: &TopicLookup,
+        trimmer: &Trimmer,
+        peers: &Arc<Peers>,
+    ) -> Self {
+        Self {
+            reader: reader.clone(),
+            committer: committer.clone(),
+            topics: topics.clone(),
+            trimmer: trimmer.clone(),
+            peers: Arc::clone(peers),
+            updates: parking_lot::Mutex::default(),
+        }
+    }
+
     /// Reads partitions of a table for another shard, each from an offset or from its start.
     ///
     /// # Errors
     /// [`CatalogError::UnknownTopic`], [`Error::OtherShard`], [`Error::OffsetOutOfRange`]; those of reading.
-    pub async fn read_table(
+    pub async fn read_for_peer(
         &self,
         name: &TopicName,
         from: &[(u32, Offset)],
@@ -32,18 +65,22 @@ impl Database {
         let mut chunks = Vec::new();
         let mut batches_left = TABLE_BATCHES_MAX;
         for (partition, from) in from.iter().copied() {
-            let id = self.partition(name, partition)?;
-            let start = self.log.start_offset(id);
+            let id = self.topics.partition(name, partition)?;
+            let start = self.reader.log.start_offset(id);
             // Before the end, so that it accounts for each earlier transaction that is not listed.
-            let open = self.views.transactions().open_in(id);
-            let end = self.views.stable_end(id);
+            let open = self.reader.views.transactions().open_in(id);
+            let end = self.reader.views.stable_end(id);
             if from > end {
                 return Err(Error::OffsetOutOfRange { asked: from, start, end });
             }
             let mut batches = Vec::new();
             if from.max(start) < end && bytes_left > 0 && batches_left > 0 {
-                for stored in
-                    self.read(id, from.max(start), bytes_left).await?.iter().take(batches_left)
+                for stored in self
+                    .reader
+                    .read(id, from.max(start), bytes_left)
+                    .await?
+                    .iter()
+                    .take(batches_left)
                 {
                     bytes_left = bytes_left.saturating_sub(stored.bytes());
                     batches.push(stored.into());
@@ -60,15 +97,15 @@ impl Database {
     ///
     /// # Errors
     /// [`Error::ShardUnavailable`]; those of a commit.
-    pub async fn update_table_copies(self: &Arc<Self>, tables: &[TopicName]) -> Result<(), Error> {
+    pub async fn update(self: &Arc<Self>, tables: &[TopicName]) -> Result<(), Error> {
         let requested = Instant::now();
-        let catalog = self.views.catalog();
+        let catalog = self.reader.views.catalog();
         for name in tables {
             let Some(topic) = catalog.topic(name).filter(|topic| !topic.is_local()) else {
                 continue;
             };
             let updated = {
-                let mut updates = self.peers.table_updates.lock();
+                let mut updates = self.updates.lock();
                 updates.retain(|id, _| catalog.topic_name(*id).is_some());
                 Arc::clone(updates.entry(topic.id).or_default())
             };
@@ -76,7 +113,7 @@ impl Database {
             if updated.is_some_and(|began| began >= requested) {
                 continue;
             }
-            let db = Arc::clone(self);
+            let this = Arc::clone(self);
             let name = name.clone();
             let topic = Arc::clone(topic);
             // Spawned, so that a lane that stops leaves no commit in flight without the locks.
@@ -87,7 +124,7 @@ impl Database {
                     by_shard.entry(shard).or_default().push(id.table_copy())
                 });
                 let copies =
-                    by_shard.iter().map(|(shard, copies)| db.copy_table(*shard, &name, copies));
+                    by_shard.iter().map(|(shard, copies)| this.copy_table(*shard, &name, copies));
                 futures_util::future::join_all(copies)
                     .await
                     .into_iter()
@@ -110,8 +147,10 @@ impl Database {
         let mut ends = BTreeMap::<PartitionId, Offset>::new();
         let mut behind = copies.to_vec();
         while !behind.is_empty() {
-            let from: Vec<_> =
-                behind.iter().map(|copy| (copy.number(), self.log.end_offset(*copy))).collect();
+            let from: Vec<_> = behind
+                .iter()
+                .map(|copy| (copy.number(), self.reader.log.end_offset(*copy)))
+                .collect();
             let read = || {
                 self.peers
                     .call(shard, PeerRequest::table(name.clone(), from.clone(), TABLE_BYTES_MAX))
@@ -136,11 +175,13 @@ impl Database {
             let has_batches = !commit.appends.is_empty();
             if has_batches {
                 let _gate = self.peers.gate.read().await;
-                self.commit(commit).await?;
+                self.committer.commit(commit).await?;
             }
             self.trim_table(&behind, &chunks).await?;
             // Compaction may have removed the last records of a partition.
-            behind.retain(|copy| has_batches && Some(&self.log.end_offset(*copy)) < ends.get(copy));
+            behind.retain(|copy| {
+                has_batches && Some(&self.reader.log.end_offset(*copy)) < ends.get(copy)
+            });
         }
         Ok(())
     }
@@ -152,7 +193,7 @@ impl Database {
             chunks.iter().flat_map(|chunk| &chunk.open).copied().collect();
         let mut is_outdated = false;
         for (id, number) in open {
-            let local = self.views.transactions().participants.by_producer.get(&id).cloned();
+            let local = self.reader.views.transactions().participants.by_producer.get(&id).cloned();
             let Some(local) = local else { continue };
             // The next transaction begins only once all shards have the markers.
             is_outdated |= local.number > number;
@@ -172,7 +213,7 @@ impl Database {
         let starts = copies
             .iter()
             .zip(chunks)
-            .map(|(copy, chunk)| (*copy, chunk.start.min(self.log.end_offset(*copy))));
-        self.trim(starts).await
+            .map(|(copy, chunk)| (*copy, chunk.start.min(self.reader.log.end_offset(*copy))));
+        self.trimmer.trim(starts).await
     }
 }

@@ -5,14 +5,22 @@ use std::sync::Arc;
 use logmill_model::{Offset, PartitionId, TopicName};
 use logmill_wire::{PartitionDescription, TopicDescription, TopicPartition};
 
-use super::Database;
+use super::Reader;
 use crate::Error;
 use crate::internal::{SegmentsRecord, TopicRecord};
 
-impl Database {
-    pub fn topic(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
-        let topic = self.views.catalog().topic(name).cloned();
-        topic.ok_or_else(|| self.quarantine.no_topic(name))
+/// Resolves the names of a shard's topics to their records and partitions. Cheap to clone.
+#[derive(Clone)]
+pub struct TopicLookup {
+    pub(super) reader: Reader,
+    /// False in a standalone broker, whose descriptions of topics name no shard.
+    pub(super) is_clustered: bool,
+}
+
+impl TopicLookup {
+    pub fn get(&self, name: &TopicName) -> Result<Arc<TopicRecord>, Error> {
+        let topic = self.reader.views.catalog().topic(name).cloned();
+        topic.ok_or_else(|| self.reader.quarantine.no_topic(name))
     }
 
     /// A partition that groups read, in any shard.
@@ -26,7 +34,7 @@ impl Database {
     /// The id of one partition of a topic, if it exists and is in this shard.
     pub fn partition(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
         let id = self.partition_or_queue(name, index)?;
-        match self.topic(name)?.remote_shard(index) {
+        match self.get(name)?.remote_shard(index) {
             Some(shard) => {
                 Err(Error::OtherShard { name: format!("partition {index} of topic {name}"), shard })
             }
@@ -36,7 +44,7 @@ impl Database {
 
     /// Like [`partition`](Self::partition), but returns the forwarding queue for a partition of another shard.
     pub fn partition_or_queue(&self, name: &TopicName, index: u32) -> Result<PartitionId, Error> {
-        let topic = self.topic(name)?;
+        let topic = self.get(name)?;
         if index >= topic.partitions {
             return Err(Error::UnknownPartition {
                 topic: name.clone(),
@@ -48,9 +56,12 @@ impl Database {
     }
 
     /// The records that delete the start records of these partitions.
-    pub fn starts_of(&self, partitions: impl Iterator<Item = PartitionId>) -> Vec<SegmentsRecord> {
+    pub fn start_tombstones(
+        &self,
+        partitions: impl Iterator<Item = PartitionId>,
+    ) -> Vec<SegmentsRecord> {
         partitions
-            .filter(|partition| self.log.start_offset(*partition) > Offset::ZERO)
+            .filter(|partition| self.reader.log.start_offset(*partition) > Offset::ZERO)
             .map(|partition| SegmentsRecord::Start(partition, None))
             .collect()
     }
@@ -69,15 +80,15 @@ impl Database {
                 };
             }
             let id = PartitionId::new(topic.id, partition);
-            let start = self.log.start_offset(id);
-            let end = self.log.end_offset(id);
-            let records = self.log.count_outside_losses(id, start..end);
+            let start = self.reader.log.start_offset(id);
+            let end = self.reader.log.end_offset(id);
+            let records = self.reader.log.count_outside_losses(id, start..end);
             PartitionDescription {
                 partition,
                 start,
                 end,
-                stable_end: Some(self.views.stable_end(id)).filter(|stable| *stable < end),
-                bytes: self.log.partition_bytes(id),
+                stable_end: Some(self.reader.views.stable_end(id)).filter(|stable| *stable < end),
+                bytes: self.reader.log.partition_bytes(id),
                 lost: start.distance_to(end) - records,
             }
         });
@@ -90,12 +101,20 @@ impl Database {
             exchange: topic.exchange.clone(),
             partitions: partitions.collect(),
             placement: topic.layout.placement,
-            shard: self.directory.cluster.as_ref().map(|_| topic.layout.shard_of(0)),
+            shard: self.is_clustered.then(|| topic.layout.shard_of(0)),
             shards: if topic.is_spread() { topic.shards() } else { Vec::new() },
             webhook: topic.webhook.as_ref().map(|webhook| webhook.scheme),
             webhook_key: topic.webhook_key.clone(),
             owner: topic.owner.clone(),
             corrections: self.count_corrections(name),
         }
+    }
+
+    /// The number of retained corrections in the local partitions of a topic.
+    fn count_corrections(&self, topic: &TopicName) -> u64 {
+        let catalog = self.reader.views.catalog();
+        let Some((_, corrections)) = catalog.corrections_of(topic) else { return 0 };
+        let ends = corrections.local_partitions().map(|partition| self.reader.log.ends(partition));
+        ends.map(|ends| ends.start.distance_to(ends.end)).sum()
     }
 }

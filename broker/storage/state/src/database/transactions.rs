@@ -6,54 +6,53 @@ use logmill_catalog::Catalog;
 use logmill_model::{GroupName, PartitionId, RecordBatch};
 use logmill_wire::TopicPartition;
 
-use super::Database;
+use super::Reader;
 use crate::internal::{PendingOffset, TransactionsRecord};
+use crate::views::Views;
 use crate::{Append, Commit, Error, Precondition};
 
-impl Database {
-    /// The partitions for which an open transaction has an offset of this group.
-    pub fn pending_partitions(&self, group: &GroupName) -> BTreeSet<TopicPartition> {
-        let catalog = self.views.catalog();
-        let transactions = self.views.transactions();
-        let pending = transactions.active().filter_map(|(_, record)| record.groups.get(group));
-        let partition = |offset: &PendingOffset| TopicPartition {
-            topic: offset.topic.clone(),
-            partition: offset.partition,
-        };
-        let exists = |offset: &&PendingOffset| pending_partition(&catalog, offset).is_some();
-        pending.flatten().filter(exists).map(partition).collect()
-    }
+/// The partitions for which an open transaction has an offset of this group.
+pub fn pending_partitions(views: &Views, group: &GroupName) -> BTreeSet<TopicPartition> {
+    let catalog = views.catalog();
+    let transactions = views.transactions();
+    let pending = transactions.active().filter_map(|(_, record)| record.groups.get(group));
+    let partition = |offset: &PendingOffset| TopicPartition {
+        topic: offset.topic.clone(),
+        partition: offset.partition,
+    };
+    let exists = |offset: &&PendingOffset| pending_partition(&catalog, offset).is_some();
+    pending.flatten().filter(exists).map(partition).collect()
+}
 
-    /// Adds to a commit the removal of a group's pending offsets in these partitions, so that their
-    /// transactions cannot undo its changes. The commit then conflicts with other changes of those transactions.
-    pub fn supersede_pending(
-        &self,
-        group: &GroupName,
-        partitions: &BTreeSet<PartitionId>,
-        commit: &mut Commit,
-    ) -> Result<(), Error> {
-        // No transaction can commit.
-        if self.quarantine.require_transactions().is_err() {
-            return Ok(());
-        }
-        let catalog = self.views.catalog();
-        let is_superseded = |offset: &PendingOffset| {
-            pending_partition(&catalog, offset).is_some_and(|id| partitions.contains(&id))
-        };
-        let mut changed = Vec::new();
-        for (id, before) in self.views.transactions().active() {
-            let Some(offsets) = before.groups.get(group) else { continue };
-            if offsets.iter().any(is_superseded) {
-                let kept = offsets.iter().filter(|offset| !is_superseded(offset));
-                let mut record = before.clone();
-                record.revision += 1;
-                record.groups.insert(group.clone(), kept.cloned().collect());
-                let record = TransactionsRecord::Transaction(id.clone(), Some(Box::new(record)));
-                changed.push((before.revision, record));
-            }
-        }
-        if changed.is_empty() { Ok(()) } else { replace(commit, &changed) }
+/// Adds to a commit the removal of a group's pending offsets in these partitions, so that their
+/// transactions cannot undo its changes. The commit then conflicts with other changes of those transactions.
+pub fn supersede_pending(
+    reader: &Reader,
+    group: &GroupName,
+    partitions: &BTreeSet<PartitionId>,
+    commit: &mut Commit,
+) -> Result<(), Error> {
+    // No transaction can commit.
+    if reader.quarantine.require_transactions().is_err() {
+        return Ok(());
     }
+    let catalog = reader.views.catalog();
+    let is_superseded = |offset: &PendingOffset| {
+        pending_partition(&catalog, offset).is_some_and(|id| partitions.contains(&id))
+    };
+    let mut changed = Vec::new();
+    for (id, before) in reader.views.transactions().active() {
+        let Some(offsets) = before.groups.get(group) else { continue };
+        if offsets.iter().any(is_superseded) {
+            let kept = offsets.iter().filter(|offset| !is_superseded(offset));
+            let mut record = before.clone();
+            record.revision += 1;
+            record.groups.insert(group.clone(), kept.cloned().collect());
+            let record = TransactionsRecord::Transaction(id.clone(), Some(Box::new(record)));
+            changed.push((before.revision, record));
+        }
+    }
+    if changed.is_empty() { Ok(()) } else { replace(commit, &changed) }
 }
 
 /// The partition of a pending offset; None if its topic was deleted.

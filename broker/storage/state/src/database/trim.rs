@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use logmill_model::{CommitClass, Offset, PartitionId, RecordBatch, Timestamp};
 
-use super::Database;
+use super::{Committer, Reader};
 use crate::internal::{SegmentsRecord, StartRecord};
 use crate::{Append, Commit, Error};
 
@@ -16,7 +16,14 @@ use crate::{Append, Commit, Error};
 const READ_BYTES_MIN: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 1 << 20;
 
-impl Database {
+/// Removes the oldest records of partitions by moving their starts. Cheap to clone.
+#[derive(Clone)]
+pub struct Trimmer {
+    pub(super) reader: Reader,
+    pub(super) committer: Committer,
+}
+
+impl Trimmer {
     /// Durably moves the starts of partitions up to these offsets.
     ///
     /// # Errors
@@ -26,12 +33,12 @@ impl Database {
         starts: impl Iterator<Item = (PartitionId, Offset)>,
     ) -> Result<(), Error> {
         let moved: Vec<(PartitionId, Offset)> =
-            starts.filter(|(id, offset)| *offset > self.log.start_offset(*id)).collect();
+            starts.filter(|(id, offset)| *offset > self.reader.log.start_offset(*id)).collect();
         if moved.is_empty() {
             return Ok(());
         }
         let commit = self.trim_commit(&moved).await?;
-        self.commit(commit).await.map(drop)
+        self.committer.commit(commit).await.map(drop)
     }
 
     /// The commit that moves the starts of partitions to these offsets. May read from disk.
@@ -51,7 +58,7 @@ impl Database {
         for &(partition, offset) in starts {
             let (from, last_ts) = Box::pin(self.empty_from(partition, offset)).await;
             let empty_from = (from < offset).then_some(from);
-            let last_ts = last_ts.or_else(|| self.views.last_removed_ts(partition));
+            let last_ts = last_ts.or_else(|| self.reader.views.last_removed_ts(partition));
             let start = StartRecord { offset, empty_from, last_ts };
             records.push((partition, start));
         }
@@ -76,10 +83,12 @@ impl Database {
         partition: PartitionId,
         mut end: Offset,
     ) -> (Offset, Option<Timestamp>) {
-        if partition.topic.is_internal() || self.views.catalog().forwarded_to(partition).is_some() {
+        if partition.topic.is_internal()
+            || self.reader.views.catalog().forwarded_to(partition).is_some()
+        {
             return (end, None);
         }
-        let removed = self.views.removed_empty(partition);
+        let removed = self.reader.views.removed_empty(partition);
         let mut step = 1_u64;
         while end > removed.end {
             let first = Offset(end.0.saturating_sub(step)).max(removed.end);
@@ -108,7 +117,7 @@ impl Database {
         let mut next = offsets.start;
         let mut bytes_max = READ_BYTES_MIN;
         while next < offsets.end {
-            let batches = self.read(partition, next, bytes_max).await?;
+            let batches = self.reader.read(partition, next, bytes_max).await?;
             if batches.is_empty() {
                 return Ok((offsets.end, last_ts));
             }

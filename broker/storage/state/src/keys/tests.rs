@@ -31,7 +31,7 @@ fn key(number: u64) -> StoredKey {
 
 async fn append(db: &Database, partition: PartitionId, records: &[Record]) {
     let appends = vec![Append::new(partition, RecordBatch::from_records(records).unwrap())];
-    db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+    db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
 }
 
 /// Claims [`KEYS`] keys, a millisecond apart per commit.
@@ -78,7 +78,9 @@ async fn each_key_is_recovered_once_although_its_source_or_its_page_is_lost() {
         let window = db.keys.claims(DEPLOYMENT).unwrap();
         assert_eq!(window.loss(), None);
         assert_eq!(window.state.lock().table.list.len(), KEYS as usize);
-        assert!((0..KEYS).map(key).all(|key| window.get(key.fingerprint, db.now()) == Some(key)));
+        assert!(
+            (0..KEYS).map(key).all(|key| window.get(key.fingerprint, db.clock.now()) == Some(key))
+        );
         db.sequencer.close().await.unwrap();
     }
 }
@@ -100,8 +102,8 @@ async fn a_released_key_is_free_until_it_is_claimed_again_and_recovery_keeps_tha
 
     for _ in 0..2 {
         let window = db.keys.claims(DEPLOYMENT).unwrap();
-        assert_eq!(window.get(freed.fingerprint, db.now()), None);
-        assert_eq!(window.get(reclaimed.fingerprint, db.now()), Some(new_claim));
+        assert_eq!(window.get(freed.fingerprint, db.clock.now()), None);
+        assert_eq!(window.get(reclaimed.fingerprint, db.clock.now()), Some(new_claim));
         assert_eq!(window.scan().count(), KEYS as usize + entries.len());
         db.sequencer.close().await.unwrap();
         db = open(&storage);

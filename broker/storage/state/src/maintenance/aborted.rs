@@ -184,7 +184,7 @@ mod tests {
             end(producer(7), TransactionResult::Commit),
         ]);
         for commit in commits {
-            db.commit(commit).await.unwrap();
+            db.committer.commit(commit).await.unwrap();
         }
         db
     }
@@ -237,7 +237,7 @@ mod tests {
         overwrite.appends[0].batch = RecordBatch::from_records([&record]).unwrap();
         commits.extend(std::iter::repeat_n(overwrite, 60));
         for commit in commits {
-            db.commit(commit).await.unwrap();
+            db.committer.commit(commit).await.unwrap();
         }
         assert!(db.log.read_tail(partition(0), Offset(0), 1).is_some());
         let mut sweep = RangeSweep::default();
@@ -259,8 +259,8 @@ mod tests {
         let ((), empty) = tokio::join!(maintain(stop.clone()), sweeping);
         assert_eq!(empty.expect("the sweep finds the range"), [range(7, 0)]);
 
-        db.commit(remove_range(range(7, 0))).await.unwrap();
-        assert!(db.record_at(partition(0), Offset(0)).await.unwrap().is_none());
+        db.committer.commit(remove_range(range(7, 0))).await.unwrap();
+        assert!(db.reader.record_at(partition(0), Offset(0)).await.unwrap().is_none());
         db.sequencer.close().await.unwrap();
     }
 }

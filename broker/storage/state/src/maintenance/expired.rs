@@ -40,7 +40,7 @@ pub async fn pass(db: &Database) -> Result<usize, Error> {
         // It is unknown which topics were deleted.
         return Ok(0);
     }
-    db.clear_remaining_orphans().await?;
+    db.catalog_writer.clear_remaining_orphans().await?;
     let catalog = db.views.catalog();
     let start_of = |partition: PartitionId| {
         if partition.topic == TopicId::REQUESTS {
@@ -60,7 +60,7 @@ pub async fn pass(db: &Database) -> Result<usize, Error> {
     for (partition, records) in db.views.expired(&start_of) {
         let append = Append::new(partition, RecordBatch::from_records(&records)?);
         let class = CommitClass::Housekeeping;
-        db.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
+        db.committer.commit(Commit { appends: vec![append], class, ..Commit::default() }).await?;
         deleted += records.len();
     }
     Ok(deleted)

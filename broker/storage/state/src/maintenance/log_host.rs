@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use logmill_log::{CompactionRules, CompactionTimes, LogHost, NotCommitted, TaskFuture};
+use logmill_catalog::DeploymentSet;
+use logmill_log::{
+    CompactionRules, CompactionTimes, LogHost, NotCommitted, StateHistory, TaskFuture,
+};
 use logmill_model::{CommitClass, Csn, Offset, PartitionId, Timestamp, TopicId};
 use tokio::sync::watch;
 
+use crate::database::repairs::history_holds;
 use crate::database::{CatalogChange, Database};
 use crate::internal::SegmentsRecord;
 use crate::{Error, Outcome};
@@ -19,7 +23,7 @@ impl LogHost for Database {
         let change = CatalogChange { segments, class, ..CatalogChange::default() };
         Box::pin(async move {
             let commit = change.into_commit(Offset::ZERO).map_err(rejected)?;
-            self.commit(commit).await.map(drop).map_err(|error| match error {
+            self.committer.commit(commit).await.map(drop).map_err(|error| match error {
                 Error::Unknown | Error::ShuttingDown => NotCommitted::Unknown,
                 error => rejected(error),
             })
@@ -61,7 +65,7 @@ impl LogHost for Database {
         });
         let mut topics: BTreeMap<TopicId, CompactionTimes> = topics.collect();
         let now = self.clock.confirmed_now();
-        for hold in self.history_holds() {
+        for hold in history_holds(&self.views) {
             // The cleaner reads its own clock a moment later, which the slack allows for.
             let held_ms = hold.since.ms_until(now).saturating_add(HOLD_SLACK_MS);
             for source in hold.sources {
@@ -73,13 +77,28 @@ impl LogHost for Database {
         let (csn, transactions) = self.views.transaction_index();
         // After a loss, the index may lack a transaction of any entry.
         let transactions_csn = self.quarantine.require_transactions().map_or(Csn::ZERO, |()| csn);
-        let state_since = self.retained_state();
+        let state_since = retained_state(self);
         CompactionRules { state_since, topics, transactions, transactions_csn }
     }
 
     fn policies(&self) -> watch::Receiver<()> {
-        self.policies.subscribe()
+        self.catalog_writer.policies.subscribe()
     }
+}
+
+/// What compaction must retain: the history of each deployment, and all that its cache lacks.
+fn retained_state(db: &Database) -> StateHistory {
+    let catalog = db.views.catalog();
+    let states = db.states.lock().clone();
+    let mut history = StateHistory::from(db.state_history.default_since());
+    for (_, record) in catalog.deployments_in(DeploymentSet::Modules) {
+        let Some(partition) = PartitionId::state_of(record.id) else { continue };
+        let flushed = states.get(&partition).and_then(|state| state.progress().flushed_time);
+        let since = db.state_history.needed_since(record.id);
+        let since = flushed.map_or(since, |flushed| since.min(flushed.minus_ms(1)));
+        history.by_partition.insert(partition, since);
+    }
+    history
 }
 
 fn rejected(why: impl ToString) -> NotCommitted {

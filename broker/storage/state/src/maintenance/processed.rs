@@ -3,7 +3,7 @@
 //!
 //! The readers are lanes and consumer groups. Tables, replays and redrives also retain records, but do not cause a
 //! removal. **No reader is left before the new start**: a pass checks the starts again while it excludes
-//! [new holds](Database::hold_starts) and changes of the catalog, and commits them before it admits either.
+//! [new holds](crate::database::StartHolds::hold_starts) and changes of the catalog, and commits them before it admits either.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,8 +12,8 @@ use logmill_model::{GroupName, LaneId, Offset, PartitionId, ShardId, TopicId, To
 
 use super::Pass;
 use crate::Error;
-use crate::database::Database;
 use crate::database::transactions::pending_partition;
+use crate::database::{Database, Trimmer};
 use crate::limits::STARTS_MAX;
 
 /// Returns the topics that the members of each group subscribe to.
@@ -28,8 +28,8 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
     let is_partial = planned.len() > STARTS_MAX;
     planned.truncate(STARTS_MAX);
     // This may read from disk, for which changes of the catalog must not wait.
-    let mut records = db.start_records(&planned).await;
-    let (_exclusive, held) = db.begin_removal().await;
+    let mut records = db.trimmer.start_records(&planned).await;
+    let (_exclusive, held) = db.holds.begin_removal().await;
     let allowed = starts(db, subscriptions, &held);
     records.retain(|(partition, start)| {
         start.offset > db.log.start_offset(*partition)
@@ -38,7 +38,7 @@ pub async fn pass(db: &Database, subscriptions: &Subscriptions) -> Result<Pass, 
     if records.is_empty() {
         return Ok(Pass::Held);
     }
-    db.commit(Database::starts_commit(records)?).await?;
+    db.committer.commit(Trimmer::starts_commit(records)?).await?;
     Ok(if is_partial { Pass::Partial } else { Pass::Complete })
 }
 
@@ -153,7 +153,7 @@ fn starts(
     held: &HashSet<TopicName>,
 ) -> HashMap<PartitionId, Offset> {
     // Only the controller shard knows the groups, and only if their offsets are intact.
-    if db.shard() != ShardId::CONTROLLER
+    if db.directory.shard != ShardId::CONTROLLER
         || db.quarantine.everything().is_some()
         || db.quarantine.groups().is_some()
         || db.quarantine.require_transactions().is_err()

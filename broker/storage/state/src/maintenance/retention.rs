@@ -5,7 +5,7 @@
 //! way. A start is never computed again: a restart or a new policy continues from the committed one.
 //! **Retention removes whole batches, and never a record that is younger than the time limit or within the
 //! size limit.** It stops at the first open transaction, since no reader can get past that yet, and at the
-//! records that an unfinished repair [holds](Database::history_holds).
+//! records that an unfinished repair [holds](history_holds).
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::Pass;
 use super::processed::{self, Subscriptions};
 use crate::database::Database;
-use crate::database::repairs::HeldHistory;
+use crate::database::repairs::{HeldHistory, history_holds};
 use crate::internal::{DeploymentRecord, RepairPhase, ReplaysRecord, TopicRecord};
 use crate::limits::{
     AGE_CHECK_MS_MAX, AUDIT_BYTES, CORRECTIONS_KEPT_MS_MIN, SENT_REQUESTS_BYTES, STARTS_MAX,
@@ -44,14 +44,14 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let mut retention = Retention::default();
-    let mut policies = db.policies.subscribe();
+    let mut policies = db.catalog_writer.policies.subscribe();
     // The commits for which the last passes were complete.
     let mut complete_at = None;
     loop {
         policies.mark_unchanged();
         db.clock.save_boot_time();
         db.keys.expire(db.entry_time());
-        db.meter_topics();
+        db.delivery_meter.update_accounts();
         let applied = Some(db.views.applied());
         let mut wait = interval;
         if complete_at != applied || retention.is_age_due(db.clock.confirmed_now()) {
@@ -106,12 +106,12 @@ impl Retention {
         let mut commit = match starts.is_empty() {
             true if forgotten.is_empty() => return Ok(Pass::Complete),
             true => Commit { class: CommitClass::Housekeeping, ..Commit::default() },
-            false => db.trim_commit(&starts).await?,
+            false => db.trimmer.trim_commit(&starts).await?,
         };
         commit
             .appends
             .extend(forgotten.into_iter().map(|batch| Append::new(PartitionId::REPLAYS, batch)));
-        let committed = db.commit(commit).await;
+        let committed = db.committer.commit(commit).await;
         if committed.is_err() || starts.len() == STARTS_MAX {
             // Some expired records remain: check all ages again in the next pass.
             *self = Self::default();
@@ -231,7 +231,7 @@ impl Retention {
         let id = catalog.deployment(name)?.id;
         let timers = catalog.topic(catalog.settings(name)?.timers()?)?;
         let first = PartitionId::new(timers.id, 0);
-        self.cutoff(first, Some(db.state_retained_since_of(id).ms_until(now)), now)?;
+        self.cutoff(first, Some(db.state_history.retained_since(id).ms_until(now)), now)?;
         let rule = Self::history_rule(db, catalog, name, first)?;
         Some(RetentionRule { partitions: 0..timers.partitions, reader: Some(id), ..rule })
     }
@@ -254,7 +254,7 @@ impl Retention {
             .filter_map(|topic| catalog.topic(topic))
             .filter(|topic| topic.id != history.topic);
         let stream = catalog.settings(name)?.stream();
-        let since = stream.map(|_| db.state_retained_since_of(deployment.id));
+        let since = stream.map(|_| db.state_history.retained_since(deployment.id));
         let sources: Vec<PartitionId> = on.flat_map(|topic| topic.local_partitions()).collect();
         Some(RetentionRule {
             topic: history.topic,
@@ -275,7 +275,7 @@ impl Retention {
         now: Timestamp,
     ) -> Option<RetentionRule> {
         let (lane, _) = db.views.requests_lane(deployment.id)?;
-        let keep_ms = db.state_retained_since_of(deployment.id).ms_until(now);
+        let keep_ms = db.state_history.retained_since(deployment.id).ms_until(now);
         let cutoff = self.cutoff(lane.source, Some(keep_ms), now)?;
         Some(RetentionRule {
             topic: lane.source.topic,
@@ -330,7 +330,7 @@ async fn starts(
     rules: &[RetentionRule],
 ) -> Vec<(PartitionId, Offset)> {
     let log = &*db.log;
-    let holds = db.history_holds();
+    let holds = history_holds(&db.views);
     let mut starts = Vec::new();
     for rule in rules {
         let Ok(oldest) = rule.oldest_source(log).await else { continue };

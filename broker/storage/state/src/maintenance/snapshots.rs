@@ -44,7 +44,8 @@ impl SnapshotTask {
     pub async fn save(&self) -> Option<u64> {
         let task = self.clone();
         // Encoding millions of records would block other tasks.
-        let save = async move { task.db.catch_panic("snapshots", None, task.save_now()).await };
+        let save =
+            async move { task.db.tasks.catch_panic("snapshots", None, task.save_now()).await };
         offload(Box::pin(save)).await?.ok()?
     }
 

@@ -47,7 +47,7 @@ impl StateTask {
         dir: PathBuf,
         budget: Arc<StateBudget>,
     ) -> Self {
-        let (log, space) = (Arc::clone(&db.log), db.space.clone());
+        let (log, space) = (Arc::clone(&db.log), db.committer.watch_disk_level());
         let scratch = unique_name("scratch");
         let cache = Cache { budget, dir, scratch, log, objects, cluster, space };
         let cache = Arc::clone(db.cache.get_or_init(|| Arc::new(cache)));
@@ -57,8 +57,8 @@ impl StateTask {
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         // Supervised separately, so that a panic of one does not drop a flush.
-        let flushing = self.db.supervise("state flushes", &stop, || self.flush_until(&stop));
-        let maintaining = self.db.supervise("state checkpoints", &stop, || self.maintain());
+        let flushing = self.db.tasks.supervise("state flushes", &stop, || self.flush_until(&stop));
+        let maintaining = self.db.tasks.supervise("state checkpoints", &stop, || self.maintain());
         tokio::join!(flushing, stop.run_until_cancelled(Box::pin(maintaining)));
     }
 
@@ -194,7 +194,8 @@ impl StateTask {
         let consumers = self.consumers();
         objects.retain(|partition, _| only.is_none_or(|only| only == *partition));
         for (partition, objects) in objects {
-            let since = consumers.get(&partition).map(|(_, id)| self.db.state_needed_since_of(*id));
+            let since =
+                consumers.get(&partition).map(|(_, id)| self.db.state_history.needed_since(*id));
             checkpoint::prune(&self.cache, partition, objects, since).await?;
         }
         Ok(())

@@ -172,7 +172,8 @@ impl Site {
 impl Broker {
     async fn append(&self, partition: PartitionId, records: &[Record]) -> (Offset, Csn) {
         let appends = vec![Append::new(partition, RecordBatch::from_records(records).unwrap())];
-        let committed = self.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        let committed =
+            self.db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
         (committed.base_offsets[0], committed.csn)
     }
 

@@ -122,7 +122,7 @@ async fn final_outcome(
             let text = "the record is too old to look up its outcome; read without waiting for it";
             return Err(Error::InvalidParameter(text.to_owned()));
         }
-        let batches = db.read(decisions, next, TRACE_READ_BYTES).await?;
+        let batches = db.reader.read(decisions, next, TRACE_READ_BYTES).await?;
         let Some(last) = batches.last() else { break };
         next = last.envelope.end_offset();
         for stored in &batches {
@@ -154,7 +154,7 @@ fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Deci
 
 /// When a record was appended, which is before all its decisions; zero if its batch is removed.
 async fn append_time(db: &Database, position: RecordPosition) -> Result<Timestamp, Error> {
-    let envelope = match db.read(position.partition, position.offset, 1).await {
+    let envelope = match db.reader.read(position.partition, position.offset, 1).await {
         Err(StateError::OffsetOutOfRange { .. }) => None,
         batches => batches?.first().map(|stored| stored.envelope),
     };

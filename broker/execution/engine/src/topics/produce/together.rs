@@ -48,7 +48,7 @@ impl Topics {
     ) -> Option<Producing> {
         // Routers and bindings would report their failures twice. A size limit, which their destinations may also have,
         // is checked once per commit.
-        let is_limited = self.db.views.catalog().can_be_full(self.db.topic(topic).ok()?.id);
+        let is_limited = self.db.views.catalog().can_be_full(self.db.topics.get(topic).ok()?.id);
         if is_limited || !self.only_stores(topic) || !can_share_commit(batches) {
             return None;
         }

@@ -36,7 +36,7 @@ impl TracedProduce {
         batches: &[Produce],
     ) -> Result<Option<Self>, Error> {
         let Some(tracer) = &topics.supervisor.lane_services().tracer else { return Ok(None) };
-        let started = (topics.db.now(), Instant::now());
+        let started = (topics.db.clock.now(), Instant::now());
         let mut traced = Vec::new();
         for Produce { partition, batch, .. } in batches {
             let records =

@@ -102,7 +102,7 @@ pub(super) fn summarize(job: &Job, analysis: &Analysis, summary: &mut RepairSumm
     // Another repair has corrected a source meanwhile, or this one has an end.
     for (source, _) in corrected_sources(&job.db, job.record.deployment) {
         let read_end = analysis.inputs.of(source).map_or(Offset::ZERO, |input| input.end);
-        if read_end < job.db.corrections_end(source) {
+        if read_end < job.db.corrections.end_offset(source) {
             summary
                 .corrected_sources
                 .extend(job.db.views.catalog().topic_name(source.topic).cloned());

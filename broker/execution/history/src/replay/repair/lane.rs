@@ -228,7 +228,7 @@ impl<'a> LaneRepair<'a> {
 
     /// Logs the contents of the restart points so far, and adds the points to `list`.
     pub(super) fn log_restart_points(&mut self, job: &Job, list: &mut Pages) -> Result<()> {
-        let next_page = || job.db.pages_end(job.record.deployment);
+        let next_page = || job.db.repair_pages.end_offset(job.record.deployment);
         for (point, mut entries) in self.restart_points.drain(..) {
             let start = next_page();
             entries.write(job)?;

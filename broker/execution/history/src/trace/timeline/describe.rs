@@ -288,7 +288,9 @@ impl Search<'_> {
         let Some(partition) = id.and_then(PartitionId::decisions_of) else { return Ok(false) };
         let found = find_in_commit(db, partition, place.csn, place.ts, 0).await?;
         let Some(offset) = found else { return Ok(false) };
-        let Some((_, record)) = db.record_at(partition, offset).await? else { return Ok(false) };
+        let Some((_, record)) = db.reader.record_at(partition, offset).await? else {
+            return Ok(false);
+        };
         let stream = DecisionsRecord::decode(record.value.as_deref())?.stream;
         Ok(stream.is_some_and(|stream| stream.swept.unwrap_or(stream.settled).get(clock) >= due_ts))
     }
@@ -312,7 +314,7 @@ impl Search<'_> {
             }
             let Source::State(index) = *source else { continue };
             let consumer = &scope.consumers[index];
-            let since = db.state_since_of(consumer.id);
+            let since = db.state_history.configured_since(consumer.id);
             let versions = scope.versions(consumer.name);
             if self.range.start < since
                 && db.log.end_offset(*partition) > Offset::ZERO

@@ -202,7 +202,7 @@ impl Search<'_> {
             if let Some(next) = self.oldest_changes.insert(slot, at)
                 && let Some(TimelineKind::State { before, change: next_change, .. }) =
                     self.events.get_mut(&next)
-                && next.ts >= self.traces.db.state_since_of(consumer.id)
+                && next.ts >= self.traces.db.state_history.configured_since(consumer.id)
                 && !self.reader.damaged.contains(&stored.partition)
             {
                 before.clone_from(&after);

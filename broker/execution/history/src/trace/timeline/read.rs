@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
         }
         self.budget.check()?;
         for (offset, time) in [(&mut unread.start, times.start), (&mut unread.end, times.end)] {
-            match self.db.position(partition, StartPosition::Time(time)).await {
+            match self.db.reader.position(partition, StartPosition::Time(time)).await {
                 Ok(found) => *offset = found,
                 // The range stays wider, and reading it reports the corruption.
                 Err(error) if error.corrupt().is_some() => {}

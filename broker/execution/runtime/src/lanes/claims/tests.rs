@@ -51,7 +51,7 @@ impl Bench {
 
 async fn append(db: &Database, partition: PartitionId, records: &[Record]) {
     let appends = vec![Append::new(partition, RecordBatch::from_records(records).unwrap())];
-    db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+    db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
 }
 
 fn at(index: u32, offset: u64) -> RecordPosition {

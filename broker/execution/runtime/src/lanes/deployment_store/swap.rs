@@ -80,7 +80,7 @@ impl DeploymentStore {
         {
             let mut next = repair.swap.start;
             while next < repair.swap.end {
-                let steps = db.read_page(self.deployment(), &mut next).await?;
+                let steps = db.repair_pages.read_page(self.deployment(), &mut next).await?;
                 self.apply_steps(db, steps).await?;
             }
             let phase = RepairPhase::Publishing(repair.amendments.start, 0);
@@ -163,7 +163,7 @@ impl DeploymentStore {
         if requests.is_empty() {
             return Ok(());
         }
-        db.discard(partition, vec![Discard::Offsets(requests.clone())]).await?;
+        db.discards.discard(partition, vec![Discard::Offsets(requests.clone())]).await?;
 
         for offsets in requests.chunks(WITHDRAWN_PER_COMMIT) {
             let Some((lane, cursor)) = db.views.requests_lane(self.deployment()) else { break };
@@ -185,7 +185,7 @@ impl DeploymentStore {
             .into_iter()
             .map(|batch| Append::new(partition, batch))
             .collect();
-        db.commit(Commit { appends, ..Commit::default() }).await?;
+        db.committer.commit(Commit { appends, ..Commit::default() }).await?;
         Ok(())
     }
 }
@@ -199,7 +199,7 @@ async fn write_outputs(db: &Database, outputs: &[RecordWrite]) -> Result<(), Err
     }
     let appends = Vec::from_iter(batches.into_appends(&db.schedule_ids));
     if !appends.is_empty() {
-        db.commit(Commit { appends, ..Commit::default() }).await?;
+        db.committer.commit(Commit { appends, ..Commit::default() }).await?;
     }
     Ok(())
 }
@@ -240,7 +240,7 @@ async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), E
 
         appends.extend(marking.appends);
         let preconditions = vec![marking.precondition];
-        match db.commit(Commit { appends, preconditions, ..Commit::default() }).await {
+        match db.committer.commit(Commit { appends, preconditions, ..Commit::default() }).await {
             // Dead letters of another deployment were marked first.
             Err(error) if error.is_conflict() => {}
             result => return Ok(result.map(drop)?),
@@ -256,11 +256,15 @@ async fn commit_cursor(
     let batches = RecordBatch::pack(changes.records(lane).map(|record| record.encode()))?;
     let appends = batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch));
     let preconditions = vec![changes.precondition(lane)];
-    db.commit(Commit { appends: appends.collect(), preconditions, ..Commit::default() }).await?;
+    db.committer
+        .commit(Commit { appends: appends.collect(), preconditions, ..Commit::default() })
+        .await?;
     Ok(())
 }
 
 async fn commit(db: &Database, records: &[ReplaysRecord]) -> Result<(), Error> {
-    db.commit(Commit { appends: ReplaysRecord::appends(records)?, ..Commit::default() }).await?;
+    db.committer
+        .commit(Commit { appends: ReplaysRecord::appends(records)?, ..Commit::default() })
+        .await?;
     Ok(())
 }

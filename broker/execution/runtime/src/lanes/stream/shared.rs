@@ -48,7 +48,7 @@ impl SharedByLanes {
         name: DeploymentName,
         shards: Vec<ShardId>,
     ) {
-        let is_local = |lane: u32| shard_of_partition(&shards, lane) == db.shard();
+        let is_local = |lane: u32| shard_of_partition(&shards, lane) == db.directory.shard;
         loop {
             let mut report = self.report();
             report.activities.retain(|(lane, _)| is_local(*lane));

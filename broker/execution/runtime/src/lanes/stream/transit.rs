@@ -104,7 +104,7 @@ impl Transit {
             let local = catalog.topic(name).into_iter().flat_map(|topic| topic.local_partitions());
             partitions.extend(local.filter(|id| is_relay || id.index % self.lanes == lane));
         }
-        self.db.delays(partitions)
+        self.db.directory.forwarding_delays(partitions)
     }
 
     /// Runs the requested rounds, forever.
@@ -128,7 +128,7 @@ impl Transit {
 
     /// Asks the shards that can commit records for the deployment. Also returns the topics in which those arrive.
     async fn round(&self) -> Result<(Arrived, Vec<TopicId>), ShardId> {
-        let (topics, mut shards, has_relay) = self.db.with_definitions(|all| {
+        let (topics, mut shards, has_relay) = self.db.definitions.with_catalog(|all| {
             let entrances = all.entrances(&self.sources);
             let topics = entrances.iter().filter_map(|name| Some(all.topic(name)?.id));
             let sources = self.sources.iter().cloned().map(ResourceName::Topic);
@@ -142,8 +142,8 @@ impl Transit {
         // It has all topics, and the cron entries.
         shards.insert(ShardId::CONTROLLER);
         // Through a relay, a record may return to this shard, or move on to one that has already responded.
-        shards.retain(|shard| has_relay || *shard != self.db.shard());
-        let asked = self.db.now();
+        shards.retain(|shard| has_relay || *shard != self.db.directory.shard);
+        let asked = self.db.clock.now();
         let mut ages = Vec::new();
         for _ in 0..=u8::from(has_relay) {
             ages.extend(try_join_all(shards.iter().map(|shard| self.ask(*shard, &topics))).await?);
@@ -157,8 +157,10 @@ impl Transit {
 
     /// The age of a shard's oldest record for this one. As a duration, it needs no common clock.
     async fn ask(&self, shard: ShardId, topics: &[TopicId]) -> Result<(u64, ShardId), ShardId> {
-        let request =
-            self.db.peers.call(shard, PeerRequest::in_transit(self.db.shard(), topics.to_vec()));
+        let request = self
+            .db
+            .peers
+            .call(shard, PeerRequest::in_transit(self.db.directory.shard, topics.to_vec()));
         match timeout(TRANSIT_DEADLINE, request).await {
             Ok(Ok(age_ms)) => Ok((age_ms, shard)),
             failure => {

@@ -62,12 +62,12 @@ pub(super) fn slowest_writer_among(
     let Some(id) = catalog.topic(topic).map(|topic| topic.id) else {
         return Upstream::NoWriter;
     };
-    db.with_definitions(|all| {
+    db.definitions.with_catalog(|all| {
         let reported = db.peers.upstream.lock();
         let mut slowest = local;
         for name in writers(all, topic) {
             let shards = all.shards_of(&ResourceName::Deployment(name.clone()));
-            for shard in shards.iter().filter(|shard| **shard != db.shard()) {
+            for shard in shards.iter().filter(|shard| **shard != db.directory.shard) {
                 let report =
                     reported.get(&(id, *shard)).filter(|report| **report != Upstream::NoWriter);
                 let unknown = || Upstream::At(OutputWatermark::default(), name.clone());
@@ -116,7 +116,7 @@ fn slowest_local_among(db: &Database, topic: &TopicName, counted: Counted<'_>) -
         else {
             continue;
         };
-        if !record.shards.contains(&db.shard()) {
+        if !record.shards.contains(&db.directory.shard) {
             continue;
         }
         let stream = version.settings.stream().filter(|stream| !stream.event_time.is_none());

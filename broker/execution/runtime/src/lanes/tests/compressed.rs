@@ -62,7 +62,7 @@ async fn a_run_decompresses_a_limited_number_of_bytes() {
     }
     let module = module(|_, _| Ok(Verdict::Done(vec![])));
     let mut lane = bench.lane(&module);
-    let batches = bench.db.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
+    let batches = bench.db.reader.read(SOURCE, Offset(0), READ_BYTES_MAX).await.unwrap();
     assert_eq!(batches.len(), 21, "one read returns all batches");
     let Continue(batches) = lane.read(&[]).await else { panic!("the read was interrupted") };
     let result = lane.next_run().execute(batches).result;

@@ -222,7 +222,12 @@ async fn a_new_lane_inherits_no_parked_records_from_one_that_ended() {
     };
     append(CursorsRecord::Cursor(LANE, None)).await;
     // As a deploy does before it creates a lane.
-    bench.db.change_catalog(|_| Ok::<_, Error>((CatalogChange::default(), ()))).await.unwrap();
+    bench
+        .db
+        .catalog_writer
+        .change(|_| Ok::<_, Error>((CatalogChange::default(), ())))
+        .await
+        .unwrap();
     append(CursorsRecord::Cursor(LANE, Some(LaneCursor::new(1, Offset(0)).record))).await;
     assert!(bench.db.views.cursor(LANE).unwrap().parked_records.is_empty());
     bench.close().await;

@@ -344,7 +344,12 @@ async fn redriven_dead_letters_are_open_again_when_their_lane_ends() {
     bench.redrive(&bench.dead_letters()[..4]).await.unwrap();
     assert_eq!(bench.open_dead_letters().len(), 6);
     bench.append(PartitionId::CURSORS, &[CursorsRecord::Cursor(LANE, None).encode()]).await;
-    bench.db.change_catalog(|_| Ok::<_, Error>((CatalogChange::default(), ()))).await.unwrap();
+    bench
+        .db
+        .catalog_writer
+        .change(|_| Ok::<_, Error>((CatalogChange::default(), ())))
+        .await
+        .unwrap();
     assert_eq!(bench.open_dead_letters().len(), 10);
     bench.close().await;
 }
@@ -478,10 +483,10 @@ async fn a_redrive_adds_no_hop_to_a_record() {
     for hops in [HOPS_MAX, HOPS_MAX + 1] {
         let append = Append::new(SOURCE, RecordBatch::from_records([&input(hops.into())]).unwrap());
         let appends = vec![Append { hops, ..append }];
-        bench.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+        bench.db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
     }
     let hops = |partition| {
-        let read = wait(bench.db.read(partition, Offset(0), 1 << 20)).unwrap();
+        let read = wait(bench.db.reader.read(partition, Offset(0), 1 << 20)).unwrap();
         read.iter().map(|stored| stored.envelope.hops).collect::<Vec<_>>()
     };
     let reject = module(|_, _| Ok(Verdict::DeadLetter("bad".into())));

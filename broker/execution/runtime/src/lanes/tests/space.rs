@@ -10,7 +10,12 @@ impl Bench {
     async fn propose(&self, class: CommitClass) -> Result<(), Error> {
         let record = Record { value: Some(vec![1; 1000].into()), ..Record::default() };
         let appends = vec![Append::new(OUT, RecordBatch::from_records([&record]).unwrap())];
-        Ok(self.db.commit(Commit { appends, class, ..Commit::default() }).await.map(drop)?)
+        Ok(self
+            .db
+            .committer
+            .commit(Commit { appends, class, ..Commit::default() })
+            .await
+            .map(drop)?)
     }
 
     /// Fills the disk until commits of this class are rejected.
@@ -27,7 +32,7 @@ impl Bench {
     }
 
     fn level(&self) -> DiskLevel {
-        self.db.space_level()
+        self.db.committer.disk_level()
     }
 
     pub(super) fn waits(&self) -> Option<String> {

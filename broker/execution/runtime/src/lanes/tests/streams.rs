@@ -138,8 +138,9 @@ async fn outputs(
     restarts: &[u64],
 ) -> BTreeMap<bytes::Bytes, Vec<Record>> {
     prepare(&bench, seed).await;
-    let is_settled =
-        |source| bench.db.lag(input(source), &bench.db.views.cursor(input(source)).unwrap()) == 0;
+    let is_settled = |source| {
+        bench.db.lanes.lag(input(source), &bench.db.views.cursor(input(source)).unwrap()) == 0
+    };
     for stop_at in restarts {
         bench
             .run_lane_until(stream_lane(&bench, module), |_| output_watermark(&bench) >= *stop_at)

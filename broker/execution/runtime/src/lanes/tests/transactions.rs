@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use logmill_model::{ProducerIdentity, StreamSpec, TransactionRole};
 use logmill_state::clock::Clock;
+use logmill_state::database::backlog::{Backlog, Lookup};
 use logmill_state::internal::{ParticipantRecord, TransactionResult, TransactionsRecord};
 use logmill_state::testing::MockClock;
 
@@ -31,7 +32,7 @@ async fn begin(bench: &Bench, producer: u64) {
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
     let transaction = Some((ProducerIdentity { id: producer, epoch: 0 }, TransactionRole::Copies));
     let appends = vec![Append { transaction, ..Append::new(SOURCE, batch) }];
-    bench.db.commit(Commit { appends, ..Commit::default() }).await.unwrap();
+    bench.db.committer.commit(Commit { appends, ..Commit::default() }).await.unwrap();
 }
 
 #[tokio::test]
@@ -42,8 +43,8 @@ async fn a_lane_passes_markers_and_aborted_records_without_counting_them() {
     begin(&bench, 1).await;
     bench.run(&module, 1).await;
     assert!(!bench.lane(&module).has_available());
-    let backlog = bench.db.backlog(SOURCE, Offset(1)).await;
-    assert!(backlog.age_ms(bench.db.now()).is_some(), "its lag has an age");
+    let backlog = Backlog::find(&bench.db.reader, Lookup::Storage, SOURCE, Offset(1)).await;
+    assert!(backlog.age_ms(bench.db.clock.now()).is_some(), "its lag has an age");
     store(&bench, 1, Some(TransactionResult::Abort)).await;
     // This run has only empty batches.
     bench.run(&module, 3).await;
@@ -53,7 +54,7 @@ async fn a_lane_passes_markers_and_aborted_records_without_counting_them() {
     let seen: Vec<_> = module.seen.lock().iter().map(|message| message.offset).collect();
     assert_eq!(seen, [Some(Offset(0)), Some(Offset(3))]);
     let cursor = bench.db.views.cursor(LANE).unwrap();
-    assert_eq!(bench.db.lag(LANE, &cursor), 0);
+    assert_eq!(bench.db.lanes.lag(LANE, &cursor), 0);
     assert_eq!(cursor.record.counts, Counts { done: 2, ..Counts::default() });
     bench.close().await;
 }

@@ -36,7 +36,7 @@ impl QueueLane {
         if self.workers.is_handoff_pending() {
             return false;
         }
-        if !self.driver.db.space_level().admits(CommitClass::Progress) {
+        if !self.driver.db.committer.disk_level().admits(CommitClass::Progress) {
             self.reader.pause.begin(&self.driver.status, "disk full".to_owned().into());
             return false;
         }

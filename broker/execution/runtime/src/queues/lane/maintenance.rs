@@ -146,7 +146,7 @@ impl QueueLane {
         }
 
         self.sweeps.begin_sweep();
-        let has_disk_space = self.driver.db.space_level().admits(CommitClass::Progress);
+        let has_disk_space = self.driver.db.committer.disk_level().admits(CommitClass::Progress);
         let wait_ms = if has_disk_space { self.sweep().await } else { QUEUE_SWEEP_MS_MAX };
         self.sweeps.schedule(wait_ms);
         self.commit().await

@@ -33,7 +33,7 @@ impl SweepTimer {
             next_at: Instant::now() + wait,
             rests_until: None,
             source: driver.db.views.watch(driver.id.source),
-            policies: driver.db.policies.subscribe(),
+            policies: driver.db.catalog_writer.policies.subscribe(),
         }
     }
 

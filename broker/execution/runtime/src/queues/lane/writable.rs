@@ -28,7 +28,7 @@ pub(super) fn check_writable(
 /// Checks that a topic exists, and that the disk, its forwarding queues, its partitions and its
 /// bounded queues have room.
 fn check_room(db: &Database, catalog: &Catalog, name: &TopicName) -> Result<(), WaitReason> {
-    if !db.space_level().admits(CommitClass::Produce) {
+    if !db.committer.disk_level().admits(CommitClass::Produce) {
         return Err("disk full".to_owned().into());
     }
     let Some(topic) = catalog.topic(name) else {

@@ -1,7 +1,6 @@
 //! Tests which records of transactions the shared reader returns.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -11,7 +10,7 @@ use logmill_wire::{ErrorCode, Fault};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::clock::Clock;
+use crate::database::Database;
 use crate::internal::TransactionResult;
 use crate::testing::Disk as _;
 use crate::testing::transactions::{
@@ -33,7 +32,7 @@ async fn open_transactions_in(store: &MemoryStore) -> Arc<Database> {
     }
     commits.push(plain(0));
     for commit in commits {
-        db.commit(commit).await.unwrap();
+        db.committer.commit(commit).await.unwrap();
     }
     db
 }
@@ -43,8 +42,8 @@ async fn open_transactions_in(store: &MemoryStore) -> Arc<Database> {
 async fn with_slow_reads() -> Arc<Database> {
     let store = MemoryStore::default();
     let db = open_transactions_in(&store).await;
-    db.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
-    db.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
+    db.committer.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
+    db.committer.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
     store.log.slow_down_reads();
     db
 }
@@ -52,12 +51,12 @@ async fn with_slow_reads() -> Arc<Database> {
 /// Removes the aborted range of producer 7. It counts as a removal each time.
 async fn remove_aborted(db: &Database) {
     let range = AbortedRange { partition: partition(0), producer: 7, first: Offset(1) };
-    db.commit(remove_range(range)).await.unwrap();
+    db.committer.commit(remove_range(range)).await.unwrap();
 }
 
 /// The number of records of each batch from an offset on. Each batch has one offset.
 async fn counts(db: &Database, isolation: Isolation, from: u64) -> Vec<u32> {
-    let read = db.read_limited(&db.reads, isolation, partition(0), Offset(from), 1 << 20);
+    let read = db.reader.read_limited(&db.reads, isolation, partition(0), Offset(from), 1 << 20);
     read.await.unwrap().0.iter().map(|stored| stored.batch.record_count()).collect()
 }
 
@@ -69,12 +68,12 @@ async fn a_reader_stops_at_the_oldest_open_transaction() {
     assert_eq!(counts(&db, Isolation::Uncommitted, 0).await, [1; 4]);
     for from in 1..4 {
         assert!(counts(&db, Isolation::Committed, from).await.is_empty(), "{from}");
-        assert!(db.record_at(partition(0), Offset(from)).await.unwrap().is_none(), "{from}");
+        assert!(db.reader.record_at(partition(0), Offset(from)).await.unwrap().is_none(), "{from}");
     }
-    db.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
+    db.committer.commit(end(producer(8), TransactionResult::Commit)).await.unwrap();
     assert_eq!(counts(&db, Isolation::Committed, 0).await, [1]);
     assert_eq!(*stable_end.borrow(), Offset(1));
-    db.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
+    db.committer.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
     assert_eq!(counts(&db, Isolation::Committed, 0).await, [1, 1, 1, 1, 0, 0]);
     assert_eq!(*stable_end.borrow(), Offset(6));
 }
@@ -89,21 +88,21 @@ async fn only_the_batches_of_an_aborted_transaction_come_without_records() {
         transactional(producer(7), 0),
         end(producer(7), TransactionResult::Commit),
     ] {
-        db.commit(commit).await.unwrap();
+        db.committer.commit(commit).await.unwrap();
     }
     assert_eq!(counts(&db, Isolation::Committed, 0).await, [1, 0, 1, 1, 0, 0, 1, 0]);
     assert_eq!(counts(&db, Isolation::Uncommitted, 0).await, [1, 1, 1, 1, 0, 0, 1, 0]);
-    assert!(db.record_at(partition(0), Offset(1)).await.unwrap().is_none());
-    assert!(db.record_at(partition(0), Offset(2)).await.unwrap().is_some());
+    assert!(db.reader.record_at(partition(0), Offset(1)).await.unwrap().is_none());
+    assert!(db.reader.record_at(partition(0), Offset(2)).await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn a_reader_passes_a_gap_before_an_open_transaction() {
     let db = with_open_transactions().await;
-    db.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
+    db.committer.commit(end(producer(7), TransactionResult::Commit)).await.unwrap();
     // What the log returns for offset 0 once compaction has removed the first two batches.
     let rest = db.log.read(partition(0), Offset(2), 1 << 20).await.unwrap();
-    let batches = db.committed(partition(0), Offset(0), rest, 0).unwrap().unwrap();
+    let batches = db.reader.committed(partition(0), Offset(0), rest, 0).unwrap().unwrap();
     assert_eq!(batches.len(), 1);
     let envelope = batches[0].envelope;
     assert_eq!((envelope.end_offset(), envelope.records), (Offset(2), 0));
@@ -113,20 +112,20 @@ async fn a_reader_passes_a_gap_before_an_open_transaction() {
 #[tokio::test]
 async fn a_read_is_repeated_if_an_aborted_range_is_removed_during_it() {
     let db = with_open_transactions().await;
-    db.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
-    let removed = db.removed_ranges();
+    db.committer.commit(end(producer(7), TransactionResult::Abort)).await.unwrap();
+    let removed = db.reader.removed_ranges();
     let stale = db.log.read(partition(0), Offset(0), 1 << 20).await.unwrap();
     let (range, _) = db.views.transactions().index.aborted().next().unwrap();
-    db.commit(remove_range(range)).await.unwrap();
-    assert!(db.committed(partition(0), Offset(0), stale, removed).unwrap().is_none());
+    db.committer.commit(remove_range(range)).await.unwrap();
+    assert!(db.reader.committed(partition(0), Offset(0), stale, removed).unwrap().is_none());
 }
 
 #[tokio::test]
 async fn a_read_that_is_interrupted_each_time_fails_with_a_retryable_error() {
     let db = with_slow_reads().await;
-    let mut read = pin!(db.read(partition(0), Offset(2), 1));
+    let mut read = pin!(db.reader.read(partition(0), Offset(2), 1));
     let mut limited =
-        pin!(db.read_limited(&db.reads, Isolation::Committed, partition(0), Offset(2), 1));
+        pin!(db.reader.read_limited(&db.reads, Isolation::Committed, partition(0), Offset(2), 1));
     for _ in 0..READ_TRIES_MAX {
         assert!(read.as_mut().now_or_never().is_none());
         assert!(limited.as_mut().now_or_never().is_none());
@@ -137,7 +136,7 @@ async fn a_read_that_is_interrupted_each_time_fails_with_a_retryable_error() {
         let fault = Fault::from(error);
         assert_eq!((fault.code, fault.retryable), (ErrorCode::Unavailable, true));
     }
-    assert!(db.record_at(partition(0), Offset(2)).await.unwrap().is_some());
+    assert!(db.reader.record_at(partition(0), Offset(2)).await.unwrap().is_some());
 }
 
 #[tokio::test]
@@ -145,7 +144,7 @@ async fn a_removal_during_the_wait_for_a_permit_does_not_repeat_the_read() {
     let db = with_slow_reads().await;
     let permits = Semaphore::new(0);
     let mut read =
-        pin!(db.read_limited(&permits, Isolation::Committed, partition(0), Offset(2), 1));
+        pin!(db.reader.read_limited(&permits, Isolation::Committed, partition(0), Offset(2), 1));
     assert!(read.as_mut().now_or_never().is_none());
     remove_aborted(&db).await;
     permits.add_permits(1);
@@ -157,7 +156,7 @@ async fn a_removal_during_the_wait_for_a_permit_does_not_repeat_the_read() {
 #[tokio::test]
 async fn a_committed_batch_that_is_trimmed_during_a_read_keeps_its_records() {
     let db = with_slow_reads().await;
-    let mut read = pin!(db.read(partition(0), Offset(0), 1 << 20));
+    let mut read = pin!(db.reader.read(partition(0), Offset(0), 1 << 20));
     assert!(read.as_mut().now_or_never().is_none());
     db.log.trim(partition(0), Offset(6));
     let batches = read.await.unwrap();
@@ -168,7 +167,7 @@ async fn a_committed_batch_that_is_trimmed_during_a_read_keeps_its_records() {
 #[tokio::test]
 async fn a_read_is_out_of_range_if_its_batches_and_their_range_are_removed_during_it() {
     let db = with_slow_reads().await;
-    let mut read = pin!(db.read(partition(0), Offset(0), 1 << 20));
+    let mut read = pin!(db.reader.read(partition(0), Offset(0), 1 << 20));
     assert!(read.as_mut().now_or_never().is_none());
     db.log.trim(partition(0), Offset(6));
     remove_aborted(&db).await;

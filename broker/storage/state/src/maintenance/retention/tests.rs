@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::Clock;
-use crate::database::backlog::Backlog;
+use crate::database::backlog::{Backlog, Lookup};
 use crate::internal::{CatalogRecord, CursorsRecord, TransactionResult, VersionRecord};
 use crate::testing::transactions as txn;
 use crate::testing::{Disk as _, MockClock, wait};
@@ -39,7 +39,7 @@ impl Bench {
     async fn append(&self, partition: PartitionId, records: &[Record]) {
         let append = Append::new(partition, RecordBatch::from_records(records).unwrap());
         let commit = Commit { appends: vec![append], ..Commit::default() };
-        self.db.commit(commit).await.unwrap();
+        self.db.committer.commit(commit).await.unwrap();
     }
 
     async fn set(&self, policy: TopicPolicy) {
@@ -58,14 +58,14 @@ impl Bench {
     /// Begins a transaction with this number of batches, each of one record.
     async fn begin(&self, producer: u64, batches: usize) {
         let producer = txn::producer(producer);
-        self.db.commit(txn::begin(producer, 1)).await.unwrap();
+        self.db.committer.commit(txn::begin(producer, 1)).await.unwrap();
         for _ in 0..batches {
-            self.db.commit(txn::transactional(producer, 0)).await.unwrap();
+            self.db.committer.commit(txn::transactional(producer, 0)).await.unwrap();
         }
     }
 
     async fn end(&self, producer: u64, result: TransactionResult) {
-        self.db.commit(txn::end(txn::producer(producer), result)).await.unwrap();
+        self.db.committer.commit(txn::end(txn::producer(producer), result)).await.unwrap();
     }
 
     async fn pass(&self) {
@@ -443,8 +443,8 @@ async fn assert_removed_end(bench: &Bench, removed_end: u64) {
     assert_eq!(start, end);
     let lane = LaneId { deployment: DeploymentId(3), source: PARTITION };
     for from in (0..end.0).map(Offset) {
-        let lost = db.lost(World::Consumer, lane, &LaneCursor::new(1, from));
-        let read = db.read(PARTITION, from, 1).await;
+        let lost = db.lanes.lost(World::Consumer, lane, &LaneCursor::new(1, from));
+        let read = db.reader.read(PARTITION, from, 1).await;
         if from.0 < removed_end {
             assert_eq!(lost.map(|lost| lost.to), Some(Offset(removed_end)), "{from}");
             assert!(matches!(read, Err(Error::OffsetOutOfRange { .. })), "{from}");
@@ -452,7 +452,11 @@ async fn assert_removed_end(bench: &Bench, removed_end: u64) {
             assert_eq!(lost, None, "{from}");
             let envelope = read.unwrap()[0].envelope;
             assert_eq!((envelope.records, envelope.end_offset()), (0, end), "{from}");
-            assert_eq!(db.backlog(PARTITION, from).await, Backlog::Empty, "{from}");
+            assert_eq!(
+                Backlog::find(&db.reader, Lookup::Storage, PARTITION, from).await,
+                Backlog::Empty,
+                "{from}"
+            );
         }
     }
 }
@@ -474,13 +478,13 @@ fn removed_markers_and_aborted_records_are_no_loss() {
         // A deletion continues the removed offsets without records, and a restart keeps them.
         bench.begin(9, 1).await;
         bench.end(9, TransactionResult::Abort).await;
-        bench.db.trim([(PARTITION, Offset(9))].into_iter()).await.unwrap();
+        bench.db.trimmer.trim([(PARTITION, Offset(9))].into_iter()).await.unwrap();
         bench.close().await;
         let bench = Bench::open(&storage, &mock_clock);
         assert_removed_end(&bench, 2).await;
 
         bench.produce(10).await;
-        bench.db.trim([(PARTITION, Offset(10))].into_iter()).await.unwrap();
+        bench.db.trimmer.trim([(PARTITION, Offset(10))].into_iter()).await.unwrap();
         assert_removed_end(&bench, 10).await;
         bench.close().await;
     });
@@ -535,7 +539,7 @@ async fn a_complete_repair_is_removed_whole_with_its_records_or_its_deployment()
     }
     let repairs = || bench.db.views.replays().repairs().count();
     for (source_start, start, kept) in [(0, 1, 2), (2, 1, 2), (3, 3, 1), (5, 3, 1)] {
-        bench.db.trim([(PARTITION, Offset(source_start))].into_iter()).await.unwrap();
+        bench.db.trimmer.trim([(PARTITION, Offset(source_start))].into_iter()).await.unwrap();
         bench.pass().await;
         assert_eq!((bench.db.log.start_offset(pages), repairs()), (Offset(start), kept));
     }

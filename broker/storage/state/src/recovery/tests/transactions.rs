@@ -156,8 +156,8 @@ async fn a_loss_of_transaction_state_fails_reads_of_transactional_batches_and_ho
     storage.set_contents(&path, &bytes);
     let (log, state) = storage.open_log().unwrap();
     let db = Database::start(log, state, Clock::machine(), Duration::MAX, None).db;
-    let read = db.read(partition(0), Offset(0), 1).await;
+    let read = db.reader.read(partition(0), Offset(0), 1).await;
     assert!(matches!(read, Err(Error::Quarantined(_))), "{read:?}");
-    assert_eq!(db.read(partition(1), Offset(0), 1).await.unwrap().len(), 1);
+    assert_eq!(db.reader.read(partition(1), Offset(0), 1).await.unwrap().len(), 1);
     assert_eq!(db.compaction_rules().transactions_csn, Csn::ZERO);
 }
