@@ -26,8 +26,8 @@ use logmill_model::{
 };
 use logmill_runtime::rules::Rules;
 use logmill_runtime::supervisor::Supervisor;
-use logmill_state::database::Database;
 use logmill_state::database::peers::Source;
+use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{
     AttemptOutcome, DecisionsRecord, RecordPosition, RecordedAttempt, StoredOutput,
 };
@@ -80,7 +80,7 @@ impl Traces {
         if !(start..end).contains(&offset) {
             return Err(StateError::OffsetOutOfRange { asked: offset, start, end }.into());
         }
-        require_committed(db, source, offset).await?;
+        require_committed(&db.reader, source, offset).await?;
         let catalog = db.views.catalog();
         let mut waiting = Vec::new();
         // The expressions that have yet to see the record, each with its index in `waiting`.
@@ -100,7 +100,7 @@ impl Traces {
             waiting.push(found);
         }
         if !expressions.is_empty()
-            && let Some((_, record)) = read_record(db, source, offset, quota).await?
+            && let Some((_, record)) = read_record(&db.reader, source, offset, quota).await?
         {
             for (index, expression) in expressions {
                 waiting[index].unselected = is_unselected(&expression, topic, &record)?;
@@ -125,8 +125,11 @@ impl Traces {
         }
         is_whole &= !links.is_cut;
         let is_dlq = catalog.active_settings().any(|(_, settings)| settings.dlq() == Some(topic));
-        let stored =
-            if is_dlq && !is_copy { read_record(db, source, offset, quota).await? } else { None };
+        let stored = if is_dlq && !is_copy {
+            read_record(&db.reader, source, offset, quota).await?
+        } else {
+            None
+        };
         let is_dead_letter =
             stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
         let position = RecordPosition { partition: source, offset };
@@ -142,11 +145,11 @@ impl Traces {
         quota: &ScanQuota,
     ) -> Result<Option<Source>, Error> {
         let db = &self.db;
-        let envelope = envelope_at(db, partition, offset).await?;
+        let envelope = envelope_at(&db.reader, partition, offset).await?;
         let Some(envelope) = envelope else { return Ok(None) };
         let csn = envelope.csn;
         let ts = envelope.append_ts;
-        let Some(first) = find_in_commit(db, partition, csn, ts, 0).await? else {
+        let Some(first) = find_in_commit(&db.reader, partition, csn, ts, 0).await? else {
             return Ok(None);
         };
         let found = self.decisions_in_commit(partition, (csn, ts), quota).await?;
@@ -176,7 +179,9 @@ impl Traces {
         let catalog = db.views.catalog();
         for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
             let Some(decisions) = PartitionId::decisions_of(record.id) else { continue };
-            let Some(at) = find_in_commit(db, decisions, csn, ts, 0).await? else { continue };
+            let Some(at) = find_in_commit(&db.reader, decisions, csn, ts, 0).await? else {
+                continue;
+            };
             let batches = db.reader.read(decisions, at, 1).await?;
             quota.charge(batches.iter().map(batch_bytes).sum());
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
@@ -356,13 +361,14 @@ impl Search<'_> {
                     (partition, found.ok())
                 }
                 StoredOutput::DuplicateOf(partition, offset) => (partition, Some(offset)),
-                StoredOutput::At(position) if http || topic.is_some() => {
-                    (partition, find_in_commit(self.db, partition, csn, ts, position).await?)
-                }
+                StoredOutput::At(position) if http || topic.is_some() => (
+                    partition,
+                    find_in_commit(&self.db.reader, partition, csn, ts, position).await?,
+                ),
                 StoredOutput::At(_) => (partition, None),
             };
             let record = match offset.filter(|_| http) {
-                Some(offset) => read_record(self.db, partition, offset, self.quota).await?,
+                Some(offset) => read_record(&self.db.reader, partition, offset, self.quota).await?,
                 None => None,
             };
             let request = record.map(|(_, record)| {
@@ -441,18 +447,18 @@ fn search_bytes_max(quota: &ScanQuota) -> usize {
 
 /// Rejects an offset at which a transaction leaves readers no record.
 async fn require_committed(
-    db: &Database,
+    reader: &Reader,
     partition: PartitionId,
     offset: Offset,
 ) -> Result<(), Error> {
-    let is_stable = offset < db.views.stable_end(partition);
-    let envelope = envelope_at(db, partition, offset).await?;
+    let is_stable = offset < reader.views.stable_end(partition);
+    let envelope = envelope_at(reader, partition, offset).await?;
     let what = match envelope.filter(|envelope| envelope.base_offset <= offset) {
         _ if !is_stable => "is in or behind an open transaction; trace it once that has ended",
         Some(envelope) if envelope.transaction.is_some_and(TransactionRole::is_marker) => {
             "marks the end of a transaction, and has no record"
         }
-        Some(envelope) if db.views.transactions().index.is_aborted(partition, &envelope) => {
+        Some(envelope) if reader.views.transactions().index.is_aborted(partition, &envelope) => {
             "is part of an aborted transaction, so no deployment gets its record"
         }
         _ => return Ok(()),
@@ -462,11 +468,11 @@ async fn require_committed(
 
 /// The envelope of the batch at an offset, or else of the next one; None if there is none.
 async fn envelope_at(
-    db: &Database,
+    reader: &Reader,
     partition: PartitionId,
     offset: Offset,
 ) -> Result<Option<Envelope>, Error> {
-    match db.reader.read(partition, offset, 1).await {
+    match reader.read(partition, offset, 1).await {
         Err(StateError::OffsetOutOfRange { .. }) => Ok(None),
         batches => Ok(batches?.into_iter().next().map(|stored| stored.envelope)),
     }
@@ -474,12 +480,12 @@ async fn envelope_at(
 
 /// Reads a record and charges it to the quota; None if it was removed.
 async fn read_record(
-    db: &Database,
+    reader: &Reader,
     partition: PartitionId,
     offset: Offset,
     quota: &ScanQuota,
 ) -> Result<Option<(Envelope, Record)>, Error> {
-    let found = db.reader.record_at(partition, offset).await?;
+    let found = reader.record_at(partition, offset).await?;
     if let Some((_, Record { key, value, headers, .. })) = &found {
         let payload = [key, value].into_iter().flatten().map(Bytes::len);
         let headers = headers.iter().map(|header| header.name.len() + header.value.len());
@@ -490,16 +496,16 @@ async fn read_record(
 
 /// The offset of a commit's `position`th record in a partition; None if it was removed.
 pub(crate) async fn find_in_commit(
-    db: &Database,
+    reader: &Reader,
     partition: PartitionId,
     csn: Csn,
     ts: Timestamp,
     mut position: u64,
 ) -> Result<Option<Offset>, Error> {
-    let mut next = db.log.offset_at(partition, ts).await?;
-    let end = db.log.end_offset(partition);
+    let mut next = reader.log.offset_at(partition, ts).await?;
+    let end = reader.log.end_offset(partition);
     while next < end {
-        let batches = db.reader.read(partition, next, TRACE_READ_BYTES).await?;
+        let batches = reader.read(partition, next, TRACE_READ_BYTES).await?;
         let Some(last) = batches.last() else { break };
         next = last.envelope.end_offset();
         for StoredBatch { envelope, .. } in &batches {

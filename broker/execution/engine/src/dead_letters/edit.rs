@@ -33,7 +33,8 @@ impl DeadLetters {
             return Err(logmill_model::Error::RecordTooLarge { index: 0, bytes, max }.into());
         }
         let dlq = self.dlq_to_change(&edit.name, edit.partition)?;
-        let mut found = dlq.find(&self.db, [edit.offset].into(), |dead_letter| dead_letter).await?;
+        let mut found =
+            dlq.find(&self.db.reader, [edit.offset].into(), |dead_letter| dead_letter).await?;
         let dead_letter = match found.remove(&edit.offset) {
             Some(Lookup::Letter(dead_letter)) => dead_letter,
             Some(Lookup::Unreadable(why)) => return Err(dlq.not_editable(edit.offset, &why)),

@@ -9,7 +9,7 @@ use logmill_model::{
     DeadLetter, DeliverySpec, DeploymentName, EventTime, Offset, PartitionId, Record, RecordBatch,
     TopicName,
 };
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::{DeploymentRecord, RepairPhase};
 
 use crate::dead_letters::DeadLetters;
@@ -122,8 +122,8 @@ impl Dlq {
 
     /// Checks that no open transaction hides an offset. One may have begun before the topic became a
     /// dead-letter topic.
-    pub(super) fn require_stable(&self, db: &Database, offset: Offset) -> Result<(), Error> {
-        match db.views.first_open(self.partition) {
+    pub(super) fn require_stable(&self, reader: &Reader, offset: Offset) -> Result<(), Error> {
+        match reader.views.first_open(self.partition) {
             Some(first) if first <= offset => Err(Error::LettersRejected(format!(
                 "an open transaction blocks {}/{} from offset {first}; try again when it has ended (`logmill status` names it)",
                 self.topic, self.partition.index
@@ -136,14 +136,14 @@ impl Dlq {
     /// large.
     pub(super) async fn find<T>(
         &self,
-        db: &Database,
+        reader: &Reader,
         mut wanted: BTreeSet<Offset>,
         keep: impl Fn(DeadLetterEntry) -> T,
     ) -> Result<BTreeMap<Offset, Lookup<T>>, Error> {
         let mut found = BTreeMap::new();
         while let Some(offset) = wanted.pop_first() {
-            self.require_stable(db, offset)?;
-            let stored = match db.reader.read(self.partition, offset, 1).await {
+            self.require_stable(reader, offset)?;
+            let stored = match reader.read(self.partition, offset, 1).await {
                 Ok(batches) => batches.into_iter().next(),
                 Err(StateError::OffsetOutOfRange { .. }) => None,
                 Err(error) => {

@@ -32,7 +32,7 @@ impl DeadLetters {
     ) -> Result<DeadLettersMarked, Error> {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
-        let found = dlq.find(&self.db, wanted, |_| ()).await?;
+        let found = dlq.find(&self.db.reader, wanted, |_| ()).await?;
         let mut marked = DeadLettersMarked::default();
         let mut dead_letters = Vec::new();
         for (offset, found) in found {

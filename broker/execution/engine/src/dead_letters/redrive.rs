@@ -82,7 +82,7 @@ impl DeadLetters {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let _hold = self.db.holds.hold_starts(vec![dlq.topic.clone()]).await;
-        let found = dlq.find(&self.db, wanted, RedriveInfo::from).await?;
+        let found = dlq.find(&self.db.reader, wanted, RedriveInfo::from).await?;
         let mut marked = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {

@@ -9,7 +9,7 @@ use logmill_model::limits::DEAD_LETTERS_PAGE_MAX;
 use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, SnsMessageType, TopicName};
 use logmill_runtime::limits::READ_BYTES_MAX;
 use logmill_runtime::notifications::message_type;
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
 
@@ -44,7 +44,7 @@ impl DeadLetters {
         let mut page = DeadLettersPage::default();
         let mut bytes = 0;
         while next < to && page.dead_letters.len() < max && bytes < SCAN_BYTES_MAX {
-            match dlq.require_stable(db, next) {
+            match dlq.require_stable(&db.reader, next) {
                 Ok(()) => {}
                 Err(error) if page.dead_letters.is_empty() => return Err(error),
                 // The next page reports it.
@@ -69,7 +69,7 @@ impl DeadLetters {
             }
             for stored in batches {
                 bytes += stored.bytes();
-                next = dlq.summaries(db, &stored, next..to, max, &mut page.dead_letters);
+                next = dlq.summaries(&db.reader, &stored, next..to, max, &mut page.dead_letters);
                 if next < stored.envelope.end_offset() {
                     break;
                 }
@@ -120,7 +120,7 @@ impl DeadLetters {
             let is_confirmation = |entry: DeadLetterEntry| {
                 message_type(&entry.record) != SnsMessageType::Notification
             };
-            let found = dlq.find(&self.db, open, is_confirmation).await?;
+            let found = dlq.find(&self.db.reader, open, is_confirmation).await?;
             if !found.values().all(|letter| matches!(letter, Lookup::Letter(true))) {
                 return Ok(false);
             }
@@ -146,7 +146,7 @@ impl Dlq {
     /// at.
     fn summaries(
         &self,
-        db: &Database,
+        reader: &Reader,
         stored: &StoredBatch,
         range: Range<Offset>,
         max: usize,
@@ -164,7 +164,7 @@ impl Dlq {
                 return offset;
             }
             let Some(provenance) = self.provenance(&record) else { continue };
-            let status = db
+            let status = reader
                 .views
                 .dead_letters()
                 .status(RecordPosition { partition: self.partition, offset });

@@ -141,12 +141,12 @@ impl Reports {
         let late = |_| Error::NotProcessed { deployment: name.clone(), record: record.clone() };
         let (lane, cursor) =
             timeout(Duration::from_millis(wait_ms), processed).await.map_err(late)??;
-        let lookup = Lookup::new(&self.db, name, lane, cursor, record.offset)?;
+        let lookup = Lookup::new(&self.db.reader, name, lane, cursor, record.offset)?;
         if lookup.is_known_done() {
             return Ok(());
         }
         let _permit = self.state_queries.acquire().await;
-        let Some((outcome, reason)) = lookup.failure(&self.db).await? else { return Ok(()) };
+        let Some((outcome, reason)) = lookup.failure(&self.db.reader).await? else { return Ok(()) };
         Err(Error::RecordFailed {
             deployment: name.clone(),
             record: record.clone(),

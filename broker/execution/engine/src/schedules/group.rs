@@ -9,7 +9,7 @@ use logmill_model::{
     CommitClass, Idempotency, Offset, PartitionId, Record, RecordBatch, ScheduleId, Timestamp,
     TopicId, TopicName,
 };
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::{ScheduleLocation, ScheduleRecord, SchedulesRecord};
 use logmill_state::schedule_ids::{Lock, Locks};
 use logmill_state::{Append, Commit};
@@ -77,7 +77,7 @@ impl Group {
         };
         let topic = db.topics.get(&name)?;
         let partitions = topic.partitions;
-        let mut found = self.read(db).await?;
+        let mut found = self.read(&db.reader).await?;
         self.places.retain(|place| found.contains_key(&place.id));
         if self.places.is_empty() {
             return Ok(Box::pin(async { Ok(()) }));
@@ -120,7 +120,7 @@ impl Group {
     /// Reads the records from the log, in the order of their offsets.
     async fn read(
         &mut self,
-        db: &Database,
+        reader: &Reader,
     ) -> Result<HashMap<ScheduleId, (ScheduleRecord, Record)>, Error> {
         let mut wanted: BTreeMap<Offset, ScheduleId> =
             self.places.iter().map(|place| (place.offset, place.id)).collect();
@@ -131,7 +131,7 @@ impl Group {
         {
             let near = wanted.range(next..Offset(next.0.saturating_add(NEAR)));
             let bytes_max = if near.take(2).count() > 1 { SCHEDULE_READ_BYTES } else { 1 };
-            let read = db.reader.read(PartitionId::SCHEDULES, next, bytes_max).await;
+            let read = reader.read(PartitionId::SCHEDULES, next, bytes_max).await;
             let batches = match read {
                 Ok(batches) => batches,
                 Err(error)

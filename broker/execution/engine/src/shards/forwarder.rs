@@ -384,13 +384,13 @@ impl Forwarder {
         let current = Watermarks::from_iter(
             route.timed.iter().map(|id| (*id, slowest_local_writer(db, &route.topics[id]))),
         );
-        let mut read = merge.read(db, self.positions()).await?;
+        let mut read = merge.read(&db.reader, self.positions()).await?;
         let mut _permit = None;
         if read.0.iter().any(|(_, batch)| batch.is_large()) {
             // Each topic has a forwarder, so they must not all hold a large record while they wait.
             drop(read);
             _permit = self.large_requests.acquire().await.ok();
-            read = merge.read(db, self.positions()).await?;
+            read = merge.read(&db.reader, self.positions()).await?;
         }
         let (batches, is_complete) = read;
         let mut upstream = if is_complete {

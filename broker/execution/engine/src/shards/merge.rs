@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use logmill_log::StoredBatch;
 use logmill_model::{Csn, Offset, PartitionId};
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::database::peers::SentBatch;
 
 use crate::Error;
@@ -23,14 +23,14 @@ impl Merge {
     /// that were durable before the call.
     pub(super) async fn read(
         &mut self,
-        db: &Database,
+        reader: &Reader,
         from: Vec<(PartitionId, Offset)>,
     ) -> Result<(Vec<(PartitionId, SentBatch)>, bool), Error> {
         // A later commit may follow one in a queue that was found empty.
-        let cut = db.log.durable_csn();
+        let cut = reader.log.durable_csn();
         let mut unread = BTreeMap::new();
         for (queue, next) in
-            from.into_iter().filter(|(queue, next)| *next < db.log.end_offset(*queue))
+            from.into_iter().filter(|(queue, next)| *next < reader.log.end_offset(*queue))
         {
             let front = self.fronts.get(&queue).filter(|(offset, _)| *offset <= next);
             unread.insert(
@@ -47,7 +47,7 @@ impl Merge {
                 return Ok((batches, false));
             }
             if buffer.is_empty() {
-                buffer = db.reader.read(queue, next, share).await?.into();
+                buffer = reader.read(queue, next, share).await?.into();
             }
             let Some(stored) = buffer.pop_front() else { continue };
             let csn = stored.envelope.csn;
@@ -61,7 +61,7 @@ impl Merge {
                 buffer.clear();
             }
             self.fronts.insert(queue, (next, csn));
-            if next < db.log.end_offset(queue) {
+            if next < reader.log.end_offset(queue) {
                 unread.insert((csn, queue), (next, buffer));
             }
         }

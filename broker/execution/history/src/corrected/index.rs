@@ -7,7 +7,7 @@ use logmill_model::{
     Correction, CorrectionKind, EncodedRecord, Envelope, Offset, PartitionId, Place, RecordBatch,
     Timestamp, Unplaceable, serialize_as_array,
 };
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Reader};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::CORRECTIONS_READ_BYTES;
@@ -100,7 +100,7 @@ impl CorrectionIndex {
         };
         let mut unread = offsets;
         while !unread.is_empty() {
-            let page = read_page(db, corrections, &mut unread).await?;
+            let page = read_page(&db.reader, corrections, &mut unread).await?;
             let adding = tokio::task::spawn_blocking(move || {
                 page.into_iter()
                     .try_for_each(|(offset, correction)| index.add(offset, correction))?;
@@ -194,13 +194,13 @@ impl CorrectionIndex {
 
 /// Passes the corrections at these offsets of a partition of `TOPIC.corrections` to `visit`, in order.
 pub(crate) async fn for_each_correction(
-    db: &Database,
+    reader: &Reader,
     corrections: PartitionId,
     mut offsets: Range<Offset>,
     mut visit: impl FnMut(Correction),
 ) -> Result<(), Error> {
     while !offsets.is_empty() {
-        for (_, correction) in read_page(db, corrections, &mut offsets).await? {
+        for (_, correction) in read_page(reader, corrections, &mut offsets).await? {
             visit(correction);
         }
     }
@@ -209,11 +209,11 @@ pub(crate) async fn for_each_correction(
 
 /// Reads the first corrections of a range, and removes their offsets from it.
 async fn read_page(
-    db: &Database,
+    reader: &Reader,
     corrections: PartitionId,
     unread: &mut Range<Offset>,
 ) -> Result<Vec<(Offset, Correction)>, Error> {
-    let batches = match db.reader.read(corrections, unread.start, CORRECTIONS_READ_BYTES).await {
+    let batches = match reader.read(corrections, unread.start, CORRECTIONS_READ_BYTES).await {
         // Retention has removed the first corrections, together with their records.
         Err(StateError::OffsetOutOfRange { start, .. }) if start > unread.start => {
             unread.start = start;

@@ -7,7 +7,7 @@ use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
     BatchBuilder, Envelope, Offset, PartitionId, RecordBatch, StartPosition, Timestamp, TopicName,
 };
-use logmill_state::database::{Database, Isolation};
+use logmill_state::database::{Database, Isolation, Reader};
 use logmill_wire::{CorrectedRead, CorrectedSnapshot};
 
 use super::{CorrectedRecord, CorrectionIndex, CorrectionIndexes, InsertionKey};
@@ -172,7 +172,7 @@ async fn take_snapshot(
         StartPosition::Ago(ms) => db.clock.now().minus_ms(ms),
         StartPosition::Latest => db.clock.now(),
         StartPosition::Earliest => Timestamp::ZERO,
-        StartPosition::Offset(offset) => time_of_predecessor(db, partition, offset).await?,
+        StartPosition::Offset(offset) => time_of_predecessor(&db.reader, partition, offset).await?,
     };
     // An added record is removed with the records around it.
     let retained = db.views.last_removed_ts(partition).unwrap_or_default();
@@ -181,16 +181,16 @@ async fn take_snapshot(
 
 /// A lower bound for the times of the records that are inserted before an offset; zero if no record precedes it.
 async fn time_of_predecessor(
-    db: &Database,
+    reader: &Reader,
     partition: PartitionId,
     offset: Offset,
 ) -> Result<Timestamp, Error> {
     // A forwarded record arrives after its commit, and an added one has the time of its commit.
     const FORWARDING_MS_MAX: u64 = 60_000;
-    if offset <= db.log.start_offset(partition) {
+    if offset <= reader.log.start_offset(partition) {
         return Ok(Timestamp::ZERO);
     }
-    let batches = db.reader.read(partition, Offset(offset.0 - 1), 1).await?;
+    let batches = reader.read(partition, Offset(offset.0 - 1), 1).await?;
     let previous = batches.first().filter(|first| first.envelope.base_offset < offset);
     Ok(previous.map_or(Timestamp::ZERO, |it| it.envelope.append_ts.minus_ms(FORWARDING_MS_MAX)))
 }

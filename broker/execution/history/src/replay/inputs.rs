@@ -75,7 +75,8 @@ impl Unapplied {
             unapplied.since = Some(Timestamp::ZERO);
         }
         let offsets = progress.applied..end;
-        for_each_correction(db, corrections, offsets, |it| unapplied.add(progress, &it)).await?;
+        for_each_correction(&db.reader, corrections, offsets, |it| unapplied.add(progress, &it))
+            .await?;
         Ok(unapplied)
     }
 

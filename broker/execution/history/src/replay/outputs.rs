@@ -19,8 +19,8 @@ use logmill_model::{
 use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_runtime::requests::origin::ORIGIN_HEADER;
 use logmill_runtime::spans;
-use logmill_state::database::Database;
 use logmill_state::database::peers::{PeerRequest, SentBatch};
+use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{RecordWrite, ReplayOutputs, ScheduleRecord};
 use tokio::runtime::Handle;
 
@@ -160,7 +160,7 @@ pub(super) async fn end_of_outputs(
     };
 
     let deadline = Instant::now() + PENDING_MAX;
-    while has_queued(db, partition, end).await? {
+    while has_queued(&db.reader, partition, end).await? {
         if Instant::now() > deadline {
             return Err(StateError::OutputsPending.into());
         }
@@ -174,9 +174,9 @@ pub(super) async fn end_of_outputs(
 }
 
 /// Whether the forwarding queue of a partition has a batch of a commit up to `until`.
-async fn has_queued(db: &Database, partition: PartitionId, until: Csn) -> Result<bool> {
+async fn has_queued(reader: &Reader, partition: PartitionId, until: Csn) -> Result<bool> {
     loop {
-        match db.reader.read(partition, db.log.start_offset(partition), 1).await {
+        match reader.read(partition, reader.log.start_offset(partition), 1).await {
             // The first batch has just been forwarded.
             Err(StateError::OffsetOutOfRange { .. }) => {}
             queued => return Ok(queued?.first().is_some_and(|first| first.envelope.csn <= until)),
@@ -538,7 +538,7 @@ impl DestinationRead<'_> {
             reader.next = found.into_iter().fold(reader.next, Offset::max);
         }
         // The forwarding queue is read first: a batch that has left it by then has arrived in the other shard.
-        let mut is_pending = has_queued(db, partition, until).await?;
+        let mut is_pending = has_queued(&db.reader, partition, until).await?;
         for chunk in db
             .peers
             .call(

@@ -8,7 +8,7 @@ use logmill_model::{
     DeploymentId, DeploymentName, DeploymentSpec, LaneId, Offset, PartitionId, Right,
     StartPosition, StreamSpec, Timestamp, TopicName,
 };
-use logmill_state::database::Database;
+use logmill_state::database::{Database, Reader};
 use logmill_state::internal::{
     RecordedOrder, RepairRecord, ReplayInput, ReplayLane, ReplayRange, RestartPoint,
 };
@@ -106,18 +106,18 @@ pub(super) async fn plan(
 
 /// The time of the oldest record, restart point or beginning of these lanes, or else the current time. No attempt is older than its
 /// record.
-pub(super) async fn oldest_time(db: &Database, lanes: &[ReplayLane]) -> Result<Timestamp> {
-    let mut oldest = db.clock.now();
+pub(super) async fn oldest_time(reader: &Reader, lanes: &[ReplayLane]) -> Result<Timestamp> {
+    let mut oldest = reader.clock.now();
     for lane in lanes {
         if let Some(point) = &lane.restart {
             oldest = oldest.min(point.time);
         }
         oldest = oldest.min(lane.begins_at.unwrap_or(oldest));
         for input in &lane.inputs {
-            let ends = db.log.ends(input.source);
+            let ends = reader.log.ends(input.source);
             let from = input.from.max(ends.start);
             if from < ends.end
-                && let Some(first) = db.reader.read(input.source, from, 1).await?.first()
+                && let Some(first) = reader.read(input.source, from, 1).await?.first()
             {
                 oldest = oldest.min(first.envelope.append_ts);
             }

@@ -175,7 +175,7 @@ impl Resolver<'_> {
         }
         // A candidate is also tried on the state of the lanes that have no record in the period.
         order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
-        order.since = plan::oldest_time(db, &order.lanes).await?;
+        order.since = plan::oldest_time(&db.reader, &order.lanes).await?;
 
         let record = ReplayRecord {
             deployment: deployment.id,
@@ -266,7 +266,7 @@ impl Resolver<'_> {
                 Ok(created_ts.minus_ms(CORRECTION_SKEW_MS))
             }
             StartPosition::Earliest | StartPosition::Latest | StartPosition::Offset(_) => {
-                plan::oldest_time(db, lanes).await
+                plan::oldest_time(&db.reader, lanes).await
             }
         }
     }

@@ -54,7 +54,8 @@ impl Traces {
         if !table.reachable(topic).iter().any(|name| window_of(name).is_some()) {
             return Ok(true);
         }
-        let Some((envelope, record)) = read_record(&self.db, source, offset, quota).await? else {
+        let Some((envelope, record)) = read_record(&self.db.reader, source, offset, quota).await?
+        else {
             return Ok(true);
         };
         let has_key = record.control(Idempotency::HEADER).is_some_and(|key| !key.is_empty());

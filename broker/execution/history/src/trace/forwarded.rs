@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use logmill_catalog::Catalog;
 use logmill_model::{Csn, Envelope, Offset, PartitionId, RecordBatch, ShardId, Timestamp};
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::database::peers::{
     CommitQuery, Direction, ForwardedRecord, Links, PeerRequest, Received, Source, TraceRequest,
 };
@@ -51,7 +51,7 @@ impl<'a> Lineage<'a> {
         offset: Offset,
     ) -> Result<Links, Error> {
         let traces = self.traces;
-        let envelope = envelope_at(&traces.db, partition, offset).await?;
+        let envelope = envelope_at(&traces.db.reader, partition, offset).await?;
         let Some(envelope) = envelope else { return Ok(Links::default()) };
         let routed = self.routed_record(partition, offset).await?;
         // Routing may restart the count of hops.
@@ -112,7 +112,7 @@ impl<'a> Lineage<'a> {
             return Ok(Links::default());
         };
         // The writer's shard has made the copies, unless the topic has a dedupe window.
-        if let Some(envelope) = envelope_at(db, partition, offset).await?
+        if let Some(envelope) = envelope_at(&db.reader, partition, offset).await?
             && envelope.origin().is_some()
             && catalog.dedupe_window_ms(partition).is_none()
             && search.is_copied_from(topic)?
@@ -149,7 +149,7 @@ impl<'a> Lineage<'a> {
         let target = catalog.forwarded_to(queue).zip(catalog.topic_name(queue.topic));
         let Some((to, topic)) = target else { return unknown };
         // Before the request: a record that has left the queue by then has arrived.
-        let is_waiting = is_queued(db, queue, (csn, ts)).await?;
+        let is_waiting = is_queued(&db.reader, queue, (csn, ts)).await?;
         let max = decisions.stored_in(queue);
         let query = CommitQuery {
             topic: topic.clone(),
@@ -200,7 +200,7 @@ impl<'a> Lineage<'a> {
         let db = &self.traces.db;
         let topic = db.views.catalog().topic_name(partition.topic).cloned();
         let Some(topic) = topic else { return Ok(Links::cut()) };
-        let stored = read_record(db, partition, offset, self.quota).await?;
+        let stored = read_record(&db.reader, partition, offset, self.quota).await?;
         let record = ForwardedRecord {
             topic,
             partition: partition.index,
@@ -231,7 +231,7 @@ impl<'a> Lineage<'a> {
             .filter(|(_, record)| record.world.has_lanes())
             .filter_map(|(_, record)| PartitionId::decisions_of(record.id))
             .collect();
-        let commit_ts = commit_time(&traces.db, &logs, sent.csn).await?;
+        let commit_ts = commit_time(&traces.db.reader, &logs, sent.csn).await?;
         if direction == Direction::Source
             && let Some(ts) = commit_ts
             && let Some((name, decisions)) =
@@ -408,11 +408,11 @@ fn counting_quota(bytes_max: usize) -> (ScanQuota, Arc<AtomicUsize>) {
 
 /// Whether a forwarding queue still has records of a commit. They may have arrived nevertheless.
 pub(super) async fn is_queued(
-    db: &Database,
+    reader: &Reader,
     queue: PartitionId,
     (csn, ts): (Csn, Timestamp),
 ) -> Result<bool, Error> {
-    match find_in_commit(db, queue, csn, ts, 0).await {
+    match find_in_commit(reader, queue, csn, ts, 0).await {
         Err(Error::State(StateError::OffsetOutOfRange { .. })) => Ok(true),
         found => Ok(found?.is_some()),
     }
@@ -420,16 +420,16 @@ pub(super) async fn is_queued(
 
 /// The time of a commit, if one of these partitions still has a batch of it.
 pub(super) async fn commit_time(
-    db: &Database,
+    reader: &Reader,
     partitions: &[PartitionId],
     csn: Csn,
 ) -> Result<Option<Timestamp>, Error> {
     for partition in partitions {
         let (mut start, mut end) =
-            (db.log.start_offset(*partition), db.views.stable_end(*partition));
+            (reader.log.start_offset(*partition), reader.views.stable_end(*partition));
         while start < end {
             let middle = Offset(start.0 + start.distance_to(end) / 2);
-            match envelope_at(db, *partition, middle).await? {
+            match envelope_at(reader, *partition, middle).await? {
                 Some(envelope) if envelope.csn == csn => return Ok(Some(envelope.append_ts)),
                 Some(envelope) if envelope.csn > csn => end = middle.min(envelope.base_offset),
                 Some(envelope) => start = middle.next().max(envelope.end_offset()),

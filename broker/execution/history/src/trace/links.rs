@@ -72,7 +72,8 @@ impl<'a> LinkSearch<'a> {
         catalog: &'a Catalog,
         position: Position,
     ) -> Result<Option<Self>, Error> {
-        let found = read_record(&lineage.traces.db, position.0, position.1, lineage.quota).await?;
+        let found =
+            read_record(&lineage.traces.db.reader, position.0, position.1, lineage.quota).await?;
         let Some((envelope, record)) = found else { return Ok(None) };
         let search = Self {
             lineage,
@@ -165,7 +166,7 @@ impl<'a> LinkSearch<'a> {
             }
         }
         partitions.truncate(TRACE_PARTITIONS_MAX);
-        match commit_time(&self.lineage.traces.db, &partitions, self.csn).await? {
+        match commit_time(&self.lineage.traces.db.reader, &partitions, self.csn).await? {
             Some(ts) => (self.ts, self.is_ts_guessed) = (ts, false),
             None => self.may_lack_records = true,
         }
@@ -391,7 +392,7 @@ impl<'a> LinkSearch<'a> {
         for (queue, shard) in queues {
             shards.insert(shard);
             // Before the requests: a record that has left its queue by then has arrived.
-            let is_waiting = is_queued(db, queue, (self.csn, self.ts)).await?;
+            let is_waiting = is_queued(&db.reader, queue, (self.csn, self.ts)).await?;
             self.may_lack_records |= is_waiting;
         }
         let mut calls = Vec::new();

@@ -21,7 +21,7 @@ impl Lineage<'_> {
         if !catalog.active_settings().any(|(_, settings)| settings.dead_letter_route().is_some()) {
             return Ok(None);
         }
-        let found = read_record(db, partition, offset, self.quota).await?;
+        let found = read_record(&db.reader, partition, offset, self.quota).await?;
         Ok(found
             .map(|(_, record)| record)
             .filter(|record| record.control(DeathHistory::HEADER).is_some()))
@@ -49,7 +49,8 @@ impl Lineage<'_> {
         }
         let mut equal = Vec::new();
         for position in failed {
-            let found = read_record(db, position.partition, position.offset, self.quota).await?;
+            let found =
+                read_record(&db.reader, position.partition, position.offset, self.quota).await?;
             // One that was removed may be the source.
             if found.is_none_or(|(_, record)| {
                 record.value == copy.value && record.create_ts == copy.create_ts

@@ -1,34 +1,32 @@
 //! Reads a lane's records: from its source partition, or from their dead letters if they were
 //! redriven.
 
-use std::sync::Arc;
-
 use logmill_log::StoredBatch;
 use logmill_model::{Envelope, Offset, PartitionId, Record, RecordBatch};
 use logmill_state::corrupt::ADVICE;
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::LostOffsets;
 
 use crate::{Error, StateError};
 
 pub(crate) struct SourceReader {
-    db: Arc<Database>,
+    reader: Reader,
     source: PartitionId,
 }
 
 impl SourceReader {
-    pub(super) fn new(db: &Arc<Database>, source: PartitionId) -> Self {
-        Self { db: Arc::clone(db), source }
+    pub(super) fn new(reader: Reader, source: PartitionId) -> Self {
+        Self { reader, source }
     }
 
     /// The first offset from which the source can be read without a loss.
     pub(crate) fn start(&self) -> Offset {
-        self.db.views.removed_end(self.source)
+        self.reader.views.removed_end(self.source)
     }
 
     pub(crate) fn end(&self) -> Offset {
-        self.db.views.stable_end(self.source)
+        self.reader.views.stable_end(self.source)
     }
 
     pub(crate) fn position(&self, offset: Offset) -> RecordPosition {
@@ -37,7 +35,7 @@ impl SourceReader {
 
     /// The unreadable offsets that start at `from`, if an operator has accepted their loss.
     pub(crate) fn accepted_loss(&self, from: Offset) -> Option<LostOffsets> {
-        let to = self.db.log.after_accepted(self.source, from);
+        let to = self.reader.log.after_accepted(self.source, from);
         (to > from).then_some(LostOffsets { from, to })
     }
 
@@ -47,7 +45,7 @@ impl SourceReader {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Vec<StoredBatch>, Error> {
-        Ok(self.db.reader.read(self.source, from, bytes_max).await?)
+        Ok(self.reader.read(self.source, from, bytes_max).await?)
     }
 
     /// Reads the batch of a record, or a later one if the record no longer exists. Returns `None`
@@ -56,7 +54,7 @@ impl SourceReader {
         &self,
         position: RecordPosition,
     ) -> Result<Option<StoredBatch>, Error> {
-        match self.db.reader.read(position.partition, position.offset, 1).await {
+        match self.reader.read(position.partition, position.offset, 1).await {
             Ok(batches) => Ok(batches.into_iter().next()),
             Err(StateError::OffsetOutOfRange { .. }) => Ok(None),
             Err(error) => Err(error.into()),

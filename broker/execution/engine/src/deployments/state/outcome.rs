@@ -2,7 +2,7 @@
 
 use logmill_history::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use logmill_model::{DeploymentName, LaneId, Offset, PartitionId, Timestamp};
-use logmill_state::database::Database;
+use logmill_state::database::Reader;
 use logmill_state::internal::{CursorRecord, DecisionsRecord, RecordPosition};
 use logmill_wire::Decision;
 
@@ -21,19 +21,19 @@ pub(super) struct Lookup {
 
 impl Lookup {
     pub(super) fn new(
-        db: &Database,
+        reader: &Reader,
         name: &DeploymentName,
         lane: LaneId,
         cursor: CursorRecord,
         offset: Offset,
     ) -> Result<Self, Error> {
-        let catalog = db.views.catalog();
+        let catalog = reader.views.catalog();
         let settings = super::active_settings(&catalog, name, lane.deployment)?;
         // The state of a stream module outlives the cursors of its sources.
         let start = match settings.timers().and_then(|timers| catalog.topic(timers)) {
             Some(timers) => {
                 let source = PartitionId::new(timers.id, lane.source.index % timers.partitions);
-                let home = db.views.cursor(LaneId { source, ..lane });
+                let home = reader.views.cursor(LaneId { source, ..lane });
                 home.and_then(|home| home.record.history_start)
             }
             None => cursor.history_start.clone(),
@@ -66,15 +66,16 @@ impl Lookup {
     /// As [`final_outcome`].
     pub(super) async fn failure(
         &self,
-        db: &Database,
+        reader: &Reader,
     ) -> Result<Option<(&'static str, String)>, Error> {
         let Some(decisions) = PartitionId::decisions_of(self.lane.deployment) else {
             return Ok(None);
         };
         let position = RecordPosition { partition: self.lane.source, offset: self.offset };
-        let append_ts = append_time(db, position).await?;
-        let from = db.log.offset_at(decisions, append_ts).await?.max(self.state_start);
-        let decision = final_outcome(db, decisions, from, position, self.cursor.reset_ts).await?;
+        let append_ts = append_time(reader, position).await?;
+        let from = reader.log.offset_at(decisions, append_ts).await?.max(self.state_start);
+        let decision =
+            final_outcome(reader, decisions, from, position, self.cursor.reset_ts).await?;
         if let Some(decision) = decision {
             let is_dead_letter = matches!(decision, Decision::DeadLettered(_));
             let outcome = if is_dead_letter { "dead-lettered" } else { "dropped" };
@@ -84,11 +85,11 @@ impl Lookup {
             return Ok(Some(("lost", "removed before it was processed".to_owned())));
         }
         // Decisions are removed with their records. Checked after the search, which retention may overtake.
-        let is_stored = self.offset >= db.log.start_offset(position.partition);
+        let is_stored = self.offset >= reader.log.start_offset(position.partition);
         // A source that was added later may have been removed before, and its decisions with it.
         let is_added =
             self.cursor.history_start.as_ref().is_some_and(|own| own.decisions > self.state_start);
-        let is_complete = db.log.start_offset(decisions) <= self.state_start
+        let is_complete = reader.log.start_offset(decisions) <= self.state_start
             || (is_stored && !self.is_compacted && !is_added);
         if !self.is_module || !is_complete {
             return Ok(None);
@@ -108,13 +109,13 @@ impl Lookup {
 /// # Errors
 /// [`Error::InvalidParameter`] if the outcome is not within the decisions that a trace reads.
 async fn final_outcome(
-    db: &Database,
+    reader: &Reader,
     decisions: PartitionId,
     mut next: Offset,
     position: RecordPosition,
     reset_ts: Option<Timestamp>,
 ) -> Result<Option<Decision>, Error> {
-    let end = db.log.end_offset(decisions);
+    let end = reader.log.end_offset(decisions);
     let mut bytes = 0;
     let mut outcome = None;
     while next < end {
@@ -122,7 +123,7 @@ async fn final_outcome(
             let text = "the record is too old to look up its outcome; read without waiting for it";
             return Err(Error::InvalidParameter(text.to_owned()));
         }
-        let batches = db.reader.read(decisions, next, TRACE_READ_BYTES).await?;
+        let batches = reader.read(decisions, next, TRACE_READ_BYTES).await?;
         let Some(last) = batches.last() else { break };
         next = last.envelope.end_offset();
         for stored in &batches {
@@ -153,8 +154,8 @@ fn outcome_in(commit: &DecisionsRecord, position: RecordPosition) -> Option<Deci
 }
 
 /// When a record was appended, which is before all its decisions; zero if its batch is removed.
-async fn append_time(db: &Database, position: RecordPosition) -> Result<Timestamp, Error> {
-    let envelope = match db.reader.read(position.partition, position.offset, 1).await {
+async fn append_time(reader: &Reader, position: RecordPosition) -> Result<Timestamp, Error> {
+    let envelope = match reader.read(position.partition, position.offset, 1).await {
         Err(StateError::OffsetOutOfRange { .. }) => None,
         batches => batches?.first().map(|stored| stored.envelope),
     };

@@ -223,7 +223,7 @@ impl Search<'_> {
         let quota = ScanQuota::unlimited();
         let lineage = Lineage::new(self.traces, &quota);
         let links = Box::pin(lineage.source(partition, offset)).await?;
-        let envelope = envelope_at(&self.traces.db, partition, offset).await?;
+        let envelope = envelope_at(&self.traces.db.reader, partition, offset).await?;
         let is_forwarded = envelope.is_some_and(|envelope| envelope.origin().is_some());
         let writer =
             match links.source {
@@ -257,7 +257,7 @@ impl Search<'_> {
         let db = &self.traces.db;
         let id = self.scope.catalog.deployment(name).map(|record| record.id);
         let Some(partition) = id.and_then(PartitionId::decisions_of) else { return Ok(false) };
-        if find_in_commit(db, partition, place.csn, place.ts, 0).await?.is_some() {
+        if find_in_commit(&db.reader, partition, place.csn, place.ts, 0).await?.is_some() {
             return Ok(false);
         }
         // Retention may have removed them, unless older ones remain.
@@ -286,7 +286,7 @@ impl Search<'_> {
         let Some((due_ts, clock)) = entry.due_ts.zip(entry.clock) else { return Ok(false) };
         let id = self.scope.catalog.deployment(name).map(|record| record.id);
         let Some(partition) = id.and_then(PartitionId::decisions_of) else { return Ok(false) };
-        let found = find_in_commit(db, partition, place.csn, place.ts, 0).await?;
+        let found = find_in_commit(&db.reader, partition, place.csn, place.ts, 0).await?;
         let Some(offset) = found else { return Ok(false) };
         let Some((_, record)) = db.reader.record_at(partition, offset).await? else {
             return Ok(false);
