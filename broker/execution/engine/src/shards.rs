@@ -150,8 +150,8 @@ impl PeerHandler for Shards {
     async fn forward(&self, records: Forward) -> Result<Vec<(PartitionId, Offset)>, Error> {
         // Spawned, so that a lost link leaves no commit in flight without the gate.
         let rules = Arc::clone(&self.topics.supervisor.rules);
-        let marks = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
-        marks.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
+        let received = tokio::spawn(receive::receive(Arc::clone(&self.db), rules, records)).await;
+        received.map_err(|_| StateError::Panicked("appending forwarded records panicked"))?
     }
 
     async fn in_transit(&self, to: ShardId, topics: Vec<TopicId>) -> Result<u64, Error> {

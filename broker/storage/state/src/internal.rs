@@ -87,7 +87,7 @@ pub use cursor::{
     HistoryStart, Lease, LeasePart, LeasedRecord, Lessee, OpenSet, ParkedCalls, ParkedRecord, Pass,
     RecordPosition, Requeued, StreamProgress, WatermarkAdvance,
 };
-pub use dead_letters::{DeadLetterMarks, DeadLettersRecord};
+pub use dead_letters::{DeadLettersRecord, StatusBlock};
 pub use decisions::{
     AttemptCalls, AttemptOutcome, DecisionRange, DecisionsRecord, DuplicateOutput, RecordedAttempt,
     RecordedCalls, RecordedClaim, RecordedDeadLetter, StoredOutput, StreamDecisions,

@@ -4,7 +4,7 @@ use logmill_model::{DeploymentName, Offset, RecordSource, Timestamp, named_enum}
 use serde::{Deserialize, Serialize};
 
 named_enum! {
-    /// The status of a dead letter. Its index is its mark in `_letters`.
+    /// The status of a dead letter. Its index is its two-bit code in `_letters`.
     #[derive(Default)]
     DeadLetterStatus {
         /// Neither redriven nor purged.

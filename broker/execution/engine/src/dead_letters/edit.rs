@@ -20,7 +20,7 @@ use crate::{Error, StateError};
 const SUPERSEDED: &str = "it is superseded, because its record was processed again after a reset; if the record failed again, edit its newest dead letter";
 
 impl DeadLetters {
-    /// Appends a copy of an open dead letter with another value, and marks the original as purged, in one
+    /// Appends a copy of an open dead letter with another value, and purges the original, in one
     /// commit. Returns the offset of the copy in the same partition.
     ///
     /// # Errors
@@ -67,15 +67,17 @@ impl DeadLetters {
         // A dead-letter topic is never route-only, so nothing is unrouted.
         let (_copying, _) = rules.apply(&rules.table(), &mut written, OnFailure::Store).await?;
         for _ in 0..DEAD_LETTERS_TRIES_MAX {
-            let marking = {
-                let marks = self.db.views.dead_letters();
-                match marks.status(position) {
-                    DeadLetterStatus::Open => marks.mark([position], DeadLetterStatus::Purged)?,
+            let status_change = {
+                let statuses = self.db.views.dead_letters();
+                match statuses.status(position) {
+                    DeadLetterStatus::Open => {
+                        statuses.change_status([position], DeadLetterStatus::Purged)?
+                    }
                     status => return Err(dlq.not_editable(offset, &not_open_reason(status))),
                 }
             };
-            let appends = written.iter().cloned().chain(marking.appends).collect();
-            let preconditions = vec![marking.precondition];
+            let appends = written.iter().cloned().chain(status_change.appends).collect();
+            let preconditions = vec![status_change.precondition];
             let commit = Commit { appends, preconditions, ..Commit::default() };
             match self.db.committer.commit(commit).await {
                 Ok(committed) => return Ok(committed.base_offsets[0]),

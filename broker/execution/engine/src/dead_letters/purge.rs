@@ -18,7 +18,7 @@ pub(super) const NOT_A_DEAD_LETTER: &str =
     "it is not a dead letter of this deployment, or no longer exists";
 
 impl DeadLetters {
-    /// Marks these dead letters as purged if they are open. Their records stay until retention
+    /// Purges these dead letters if they are open. Their records stay until retention
     /// removes them.
     ///
     /// # Errors
@@ -33,21 +33,21 @@ impl DeadLetters {
         let wanted = requested_offsets(offsets)?;
         let dlq = self.dlq_to_change(name, partition)?;
         let found = dlq.find(&self.db.reader, wanted, |_| ()).await?;
-        let mut marked = DeadLettersMarked::default();
+        let mut report = DeadLettersMarked::default();
         let mut dead_letters = Vec::new();
         for (offset, found) in found {
             match found {
                 // A dead letter that cannot be read can still be purged.
                 Lookup::Letter(()) | Lookup::Unreadable(_) => dead_letters.push(offset),
                 Lookup::Other => {
-                    SkippedDeadLetters::add(&mut marked.skipped, NOT_A_DEAD_LETTER, offset)
+                    SkippedDeadLetters::add(&mut report.skipped, NOT_A_DEAD_LETTER, offset)
                 }
             }
         }
         let _control = self.lock(&dlq).await?;
-        marked.marked = purge(&self.db, &dlq, &dead_letters).await?;
-        marked.not_open = dead_letters.len() as u64 - marked.marked;
-        Ok(marked)
+        report.marked = purge(&self.db, &dlq, &dead_letters).await?;
+        report.not_open = dead_letters.len() as u64 - report.marked;
+        Ok(report)
     }
 }
 
@@ -55,19 +55,19 @@ async fn purge(db: &Database, dlq: &Dlq, dead_letters: &[Offset]) -> Result<u64,
     let mut conflict = Error::State(StateError::ShuttingDown);
     for _ in 0..DEAD_LETTERS_TRIES_MAX {
         let positions = dead_letters.iter().map(|offset| dlq.position(*offset));
-        let (count, marking) = {
-            let marks = db.views.dead_letters();
+        let (count, status_change) = {
+            let statuses = db.views.dead_letters();
             let is_open =
-                |position: &RecordPosition| marks.status(*position) == DeadLetterStatus::Open;
+                |position: &RecordPosition| statuses.status(*position) == DeadLetterStatus::Open;
             let open: Vec<RecordPosition> = positions.filter(is_open).collect();
             if open.is_empty() {
                 return Ok(0);
             }
-            (open.len() as u64, marks.mark(open, DeadLetterStatus::Purged)?)
+            (open.len() as u64, statuses.change_status(open, DeadLetterStatus::Purged)?)
         };
         let commit = Commit {
-            appends: marking.appends,
-            preconditions: vec![marking.precondition],
+            appends: status_change.appends,
+            preconditions: vec![status_change.precondition],
             class: CommitClass::Progress,
         };
         match db.committer.commit(commit).await {

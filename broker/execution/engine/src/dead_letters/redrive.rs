@@ -1,6 +1,6 @@
 //! Sends dead letters back to their deployment.
 //!
-//! One commit marks a dead letter as redriven and parks its record on the lane that it came from. A running
+//! One commit sets a dead letter's status to redriven and parks its record on the lane that it came from. A running
 //! lane commits that itself, between two runs. For a stopped or halted lane it happens here, under
 //! the lock of its deployment. The lane's cursor also decides whether a reset has superseded a dead letter.
 
@@ -83,20 +83,20 @@ impl DeadLetters {
         let dlq = self.dlq_to_change(name, partition)?;
         let _hold = self.db.holds.hold_starts(vec![dlq.topic.clone()]).await;
         let found = dlq.find(&self.db.reader, wanted, RedriveInfo::from).await?;
-        let mut marked = DeadLettersMarked::default();
+        let mut report = DeadLettersMarked::default();
         let mut by_lane = BTreeMap::<_, Vec<_>>::new();
         for (offset, found) in found {
             let has_pinned_calls = matches!(&found, Lookup::Letter(info) if info.has_pinned_calls);
             if has_pinned_calls && !options.force && self.would_be_purged(&dlq, offset, &found) {
-                SkippedDeadLetters::add(&mut marked.skipped, SUPERSEDED_WITH_CALLS, offset);
+                SkippedDeadLetters::add(&mut report.skipped, SUPERSEDED_WITH_CALLS, offset);
                 continue;
             }
             let are_calls_lost = self.are_calls_lost(&dlq, &found).await?;
             match self.candidate(&dlq, offset, &found, are_calls_lost, options) {
                 Ok((lane, candidate)) => by_lane.entry(lane).or_default().push(candidate),
-                Err(Skip::NotOpen) => marked.not_open += 1,
+                Err(Skip::NotOpen) => report.not_open += 1,
                 Err(Skip::Reason(why)) => {
-                    SkippedDeadLetters::add(&mut marked.skipped, &why, offset)
+                    SkippedDeadLetters::add(&mut report.skipped, &why, offset)
                 }
             }
         }
@@ -111,14 +111,14 @@ impl DeadLetters {
                 // A rejection would claim that nothing has changed, although earlier lanes have
                 // committed. The client retries these, and then gets the error if it persists.
                 Err(error)
-                    if marked.marked + marked.superseded > 0
+                    if report.marked + report.superseded > 0
                         && !matches!(error, Error::State(StateError::Unknown)) =>
                 {
                     tracing::debug!(%error, "a redrive was applied in part");
                     for candidate in &candidates {
                         let why = "its lane could not accept it; try again";
                         SkippedDeadLetters::add(
-                            &mut marked.no_room,
+                            &mut report.no_room,
                             why,
                             candidate.position.offset,
                         );
@@ -128,10 +128,10 @@ impl DeadLetters {
                 outcomes => outcomes?,
             };
             for (candidate, outcome) in candidates.iter().zip(outcomes) {
-                count(&mut marked, candidate.position.offset, outcome);
+                count(&mut report, candidate.position.offset, outcome);
             }
         }
-        Ok(marked)
+        Ok(report)
     }
 
     /// Whether a dead letter lists pinned calls whose history no longer exists.
@@ -314,16 +314,16 @@ impl DeadLetters {
 }
 
 /// Adds the outcome of the dead letter at this offset.
-fn count(marked: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome) {
+fn count(report: &mut DeadLettersMarked, offset: Offset, outcome: RedriveOutcome) {
     match outcome {
-        RedriveOutcome::Accepted => marked.marked += 1,
-        RedriveOutcome::NotOpen => marked.not_open += 1,
-        RedriveOutcome::Superseded => marked.superseded += 1,
+        RedriveOutcome::Accepted => report.marked += 1,
+        RedriveOutcome::NotOpen => report.not_open += 1,
+        RedriveOutcome::Superseded => report.superseded += 1,
         RedriveOutcome::Uncertain => {
-            SkippedDeadLetters::add(&mut marked.skipped, UNCERTAIN, offset)
+            SkippedDeadLetters::add(&mut report.skipped, UNCERTAIN, offset)
         }
-        RedriveOutcome::NoRoom(why) => SkippedDeadLetters::add(&mut marked.no_room, &why, offset),
-        RedriveOutcome::Busy(why) => SkippedDeadLetters::add(&mut marked.busy, why, offset),
+        RedriveOutcome::NoRoom(why) => SkippedDeadLetters::add(&mut report.no_room, &why, offset),
+        RedriveOutcome::Busy(why) => SkippedDeadLetters::add(&mut report.busy, why, offset),
     }
 }
 

@@ -134,8 +134,8 @@ impl DeadLetters {
         let readable = self.db.log.outside_losses(id, range).into_iter();
         let dead_letters = self.db.views.dead_letters();
         let open = readable.map(|range| {
-            let marked = dead_letters.marked(id, range.start, range.end);
-            range.start.distance_to(range.end).saturating_sub(marked)
+            let not_open = dead_letters.count_not_open(id, range.start, range.end);
+            range.start.distance_to(range.end).saturating_sub(not_open)
         });
         open.sum()
     }

@@ -108,11 +108,11 @@ impl Group {
                 })),
             }
         }
-        let marks = self.places.iter().map(|place| match place.id.has_key() {
+        let completions = self.places.iter().map(|place| match place.id.has_key() {
             true => SchedulesRecord::Delivered(place.id, place.topic, now).encode(),
             false => SchedulesRecord::Deleted(place.id).encode(),
         });
-        others.push(deletion(marks)?);
+        others.push(deletion(completions)?);
         let durable = topics.produce_with(&name, produced, Source::Schedule(others)).await?;
         Ok(Box::pin(async move { durable.await.map(drop) }))
     }

@@ -444,8 +444,8 @@ impl Forwarder {
             batches,
             upstream,
         };
-        let marks = db.peers.call(route.to, PeerRequest::forward(forward)).await?;
-        if marks.iter().any(|(queue, mark)| *mark > db.log.end_offset(*queue)) {
+        let received = db.peers.call(route.to, PeerRequest::forward(forward)).await?;
+        if received.iter().any(|(queue, end)| *end > db.log.end_offset(*queue)) {
             let cause = "it has received records that this shard does not have; restore all shards from one backup";
             return Err(StateError::ShardUnavailable {
                 shard: route.to,
@@ -454,11 +454,11 @@ impl Forwarder {
             }
             .into());
         }
-        let forwarded = marks
+        let forwarded = received
             .iter()
-            .map(|(queue, mark)| next(db, &self.acknowledged, *queue).distance_to(*mark));
+            .map(|(queue, end)| next(db, &self.acknowledged, *queue).distance_to(*end));
         metrics::counter!("logmill_forwarded_records_total").increment(forwarded.sum());
-        self.acknowledged.send_modify(|all| all.extend(marks));
+        self.acknowledged.send_modify(|all| all.extend(received));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Appends the records that another shard has forwarded.
 //!
-//! The *mark* of a forwarding queue is the first offset that is not appended here yet. It is a cursor, and moves
+//! The *receive cursor* of another shard's forwarding queue has the first offset that is not appended here yet. It moves
 //! in the commit that appends the records, on the condition that it has not moved since it was read. So a
 //! repeated request, or one from a former owner of the other shard, appends nothing twice.
 //!
@@ -28,7 +28,7 @@ use logmill_state::{Append, Commit, Precondition, Rejection};
 use crate::limits::RECEIVED_BYTES_MAX;
 use crate::{CatalogError, Error, StateError};
 
-/// How long after it is built a commit may be sequenced, in milliseconds, plus one for each of its marks. These state
+/// How long after it is built a commit may be sequenced, in milliseconds, plus one for each of its receive cursors. These state
 /// when it has arrived.
 const SEQUENCING_MS: u64 = 20;
 
@@ -38,10 +38,10 @@ struct Receiving<'a> {
     rules: &'a Rules,
     table: Arc<RoutingTable>,
     forward: &'a Forward,
-    /// The marks of its queues, including those in `proposed`.
-    marks: BTreeMap<PartitionId, CursorRecord>,
+    /// The receive cursors of its queues, including those in `proposed`.
+    cursors: BTreeMap<PartitionId, CursorRecord>,
     proposed: Vec<(CommitHandle, Reach)>,
-    /// The number of its batches that are before the marks.
+    /// The number of its batches that are before the receive cursors.
     done: usize,
     /// Whether any of its records are.
     has_progress: bool,
@@ -51,7 +51,7 @@ struct Receiving<'a> {
 #[derive(Default)]
 struct Part {
     appends: Vec<Append>,
-    /// For each of their queues: when the sender committed the first, and the new mark.
+    /// For each of their queues: when the sender committed the first, and the next offset to receive.
     queues: BTreeMap<PartitionId, (Timestamp, Offset)>,
     /// Their size with their copies.
     bytes: usize,
@@ -60,7 +60,7 @@ struct Part {
     awaits_routing: bool,
 }
 
-/// Appends the first records of a request, and returns the marks of its queues.
+/// Appends the first records of a request, and returns the next offset to receive from each of its queues.
 ///
 /// # Errors
 /// The first record cannot be appended, because its topic is missing or full, or one of its bindings is paused.
@@ -71,25 +71,25 @@ pub(super) async fn receive(
 ) -> Result<Vec<(PartitionId, Offset)>, Error> {
     db.peers.wait_until_current().await?;
     let _gate = db.peers.gate.read().await;
-    let (marks, proposed, done, has_progress) = Default::default();
+    let (cursors, proposed, done, has_progress) = Default::default();
     let mut receiving = Receiving {
         db: &db,
         rules: &rules,
         table: rules.table(),
         forward: &forward,
-        marks,
+        cursors,
         proposed,
         done,
         has_progress,
     };
     let result = receiving.propose_all().await;
-    let Receiving { table, marks, proposed, done, has_progress, .. } = receiving;
+    let Receiving { table, cursors, proposed, done, has_progress, .. } = receiving;
     for (handle, reach) in proposed {
         let committed = db.committer.outcome(handle).await?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
     }
-    // Otherwise the sender needs the marks, and its next request gets the error.
+    // Otherwise the sender needs the offsets, and its next request gets the error.
     if !has_progress {
         result?;
     }
@@ -103,7 +103,7 @@ pub(super) async fn receive(
             }
         }
     }
-    Ok(marks.into_iter().map(|(queue, mark)| (queue, mark.next)).collect())
+    Ok(cursors.into_iter().map(|(queue, cursor)| (queue, cursor.next)).collect())
 }
 
 impl Receiving<'_> {
@@ -132,16 +132,16 @@ impl Receiving<'_> {
         let mut batches = Vec::new();
         for (queue, sent) in &self.forward.batches {
             let (envelope, batch) = sent.check()?;
-            if let Some(mark) = self.db.views.cursor(self.lane(*queue)) {
-                self.has_progress |= mark.record.next >= envelope.end_offset();
-                self.marks.insert(*queue, mark.record);
+            if let Some(cursor) = self.db.views.cursor(self.lane(*queue)) {
+                self.has_progress |= cursor.record.next >= envelope.end_offset();
+                self.cursors.insert(*queue, cursor.record);
             }
             batches.push((*queue, envelope, batch));
         }
         let mut room = RECEIVED_BYTES_MAX;
         loop {
             let is_done = |(queue, envelope, _): &&(_, Envelope, _)| {
-                self.marks.get(queue).is_some_and(|mark| mark.next >= envelope.end_offset())
+                self.cursors.get(queue).is_some_and(|cursor| cursor.next >= envelope.end_offset())
             };
             self.done += batches[self.done..].iter().take_while(is_done).count();
             if self.done == batches.len() || (room == 0 && self.has_progress) {
@@ -175,9 +175,9 @@ impl Receiving<'_> {
                 break;
             }
             let topic = self.topic_of(*queue)?;
-            let planned = part.queues.get(queue).map(|(_, mark)| *mark);
+            let planned = part.queues.get(queue).map(|(_, next)| *next);
             let next = planned
-                .or_else(|| Some(self.marks.get(queue)?.next))
+                .or_else(|| Some(self.cursors.get(queue)?.next))
                 .unwrap_or(envelope.base_offset);
             if next >= envelope.end_offset() {
                 continue;
@@ -218,7 +218,7 @@ impl Receiving<'_> {
         Ok(part)
     }
 
-    /// Proposes records together with their copies and marks. Waits only for a rejection.
+    /// Proposes records together with their copies and receive cursors. Waits only for a rejection.
     async fn propose(
         &mut self,
         Part { mut appends, queues, awaits_routing, .. }: Part,
@@ -239,23 +239,23 @@ impl Receiving<'_> {
         commit.preconditions.push(Precondition::Deadline(deadline));
         let mut moved = Vec::new();
         for (queue, (committed, next)) in queues {
-            let mark = self.marks.get(&queue);
-            commit.preconditions.push(revision_precondition(self.lane(queue), mark));
+            let cursor = self.cursors.get(&queue);
+            commit.preconditions.push(revision_precondition(self.lane(queue), cursor));
             // The sender's clock may be ahead of this one.
             let committed = committed.minus_ms(now.ms_until(self.forward.sent_ts));
-            let known = mark.and_then(|mark| mark.delays.as_deref()).unwrap_or_default();
+            let known = cursor.and_then(|cursor| cursor.delays.as_deref()).unwrap_or_default();
             let delays = Some(Delay::add(known, committed, deadline));
-            let revision = mark.map_or(1, |mark| mark.revision + 1);
+            let revision = cursor.map_or(1, |cursor| cursor.revision + 1);
             moved.push((
                 queue,
                 CursorRecord { revision, delays, ..LaneCursor::new(1, next).record },
             ));
         }
-        let cursors = moved.iter().map(|(queue, mark)| {
-            CursorsRecord::Cursor(self.lane(*queue), Some(mark.clone())).encode()
+        let cursor_records = moved.iter().map(|(queue, cursor)| {
+            CursorsRecord::Cursor(self.lane(*queue), Some(cursor.clone())).encode()
         });
         commit.appends.extend(
-            RecordBatch::pack(cursors)?
+            RecordBatch::pack(cursor_records)?
                 .into_iter()
                 .map(|batch| Append::new(PartitionId::CURSORS, batch)),
         );
@@ -264,7 +264,7 @@ impl Receiving<'_> {
             return Ok(self.db.committer.outcome(handle).await.map(drop)?);
         }
         self.proposed.push((handle, reach));
-        self.marks.extend(moved);
+        self.cursors.extend(moved);
         self.has_progress = true;
         Ok(())
     }

@@ -366,13 +366,13 @@ impl Analysis {
     }
 
     /// Whether a dead letter was redriven, edited or purged since the analysis began.
-    pub(super) fn has_new_marks(&self, db: &Database) -> bool {
+    pub(super) fn has_status_changes(&self, db: &Database) -> bool {
         let current = db.views.dead_letters();
         self.dead_letter_partitions.keys().any(|&partition| {
             let start = db.log.start_offset(partition);
             let end = Offset(u64::MAX);
-            current.marked(partition, start, end)
-                != self.initial_statuses.marked(partition, start, end)
+            current.count_not_open(partition, start, end)
+                != self.initial_statuses.count_not_open(partition, start, end)
         })
     }
 

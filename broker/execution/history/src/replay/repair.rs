@@ -352,7 +352,9 @@ impl<'a> Repair<'a> {
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
-        if self.analysis.has_new_marks(&self.job.db) || self.analysis.redrives > redrives_before {
+        if self.analysis.has_status_changes(&self.job.db)
+            || self.analysis.redrives > redrives_before
+        {
             return Err(Error::Outdated);
         }
         self.replay_lanes(round)

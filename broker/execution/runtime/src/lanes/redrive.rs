@@ -1,8 +1,8 @@
 //! Redrives dead letters. Each record is parked again at its source offset, so it precedes all
 //! later unsettled records with the same key.
 //!
-//! Marking a dead letter and parking its record are one commit, conditional on the lane's cursor
-//! and the end of `_letters`. A dead letter is thus redriven once, and never marked without being
+//! Changing a dead letter's status and parking its record are one commit, conditional on the lane's cursor
+//! and the end of `_letters`. A dead letter is thus redriven once, and never counts as redriven without being
 //! handled. The same commit purges the dead letters that are superseded.
 
 use logmill_model::{CommitClass, LaneId};
@@ -86,26 +86,26 @@ pub async fn redrive(
     delivery: &mut Delivery,
     candidates: &[RedriveCandidate],
 ) -> Result<Vec<RedriveOutcome>, Error> {
-    let (outcomes, marking) = {
+    let (outcomes, status_change) = {
         let dead_letters = db.views.dead_letters();
         let is_open = |position| dead_letters.status(position) == DeadLetterStatus::Open;
         let outcomes = delivery.redrive(candidates, is_open);
-        let marks =
+        let statuses =
             candidates.iter().zip(&outcomes).filter_map(|(candidate, outcome)| match outcome {
                 RedriveOutcome::Accepted => Some((candidate.position, DeadLetterStatus::Redriven)),
                 RedriveOutcome::Superseded => Some((candidate.position, DeadLetterStatus::Purged)),
                 _ => None,
             });
-        let marks: Vec<_> = marks.collect();
-        if marks.is_empty() {
+        let statuses: Vec<_> = statuses.collect();
+        if statuses.is_empty() {
             return Ok(outcomes);
         }
-        (outcomes, dead_letters.mark_each(marks)?)
+        (outcomes, dead_letters.change_statuses(statuses)?)
     };
     let changes = delivery.commit();
     let commit = Commit {
-        preconditions: vec![changes.precondition(lane), marking.precondition],
-        appends: append_cursors(&[(lane, changes)]).chain(marking.appends).collect(),
+        preconditions: vec![changes.precondition(lane), status_change.precondition],
+        appends: append_cursors(&[(lane, changes)]).chain(status_change.appends).collect(),
         class: CommitClass::Produce,
     };
     db.committer.commit(commit).await?;

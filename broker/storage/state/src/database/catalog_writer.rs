@@ -18,7 +18,7 @@ use crate::limits::{
 };
 use crate::views::Views;
 use crate::views::catalog::CatalogCopy;
-use crate::views::dead_letters::Marking;
+use crate::views::dead_letters::StatusChange;
 use crate::views::quarantine::Quarantine;
 use crate::{Append, Commit, Error, Precondition, Rejection};
 
@@ -30,8 +30,8 @@ pub struct CatalogChange {
     pub cursors: Vec<CursorsRecord>,
     /// Records for `_segments`.
     pub segments: Vec<SegmentsRecord>,
-    /// New marks on dead letters.
-    pub dead_letters: Option<Marking>,
+    /// New statuses of dead letters.
+    pub dead_letters: Option<StatusChange>,
     pub preconditions: Vec<Precondition>,
     /// [`CommitClass::Produce`] if it adds data. Deletions and pauses are
     /// [`CommitClass::Housekeeping`], so that an operator can free space even on a full disk.

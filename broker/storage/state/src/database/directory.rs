@@ -51,14 +51,17 @@ impl Directory {
         &self,
         partitions: impl IntoIterator<Item = PartitionId>,
     ) -> Vec<Delay> {
-        let marks = partitions.into_iter().flat_map(|source| {
+        let receive_cursors = partitions.into_iter().flat_map(|source| {
             let shards = (0..self.shard_count()).map(ShardId);
             shards.map(move |shard| LaneId {
                 deployment: DeploymentId::forwarder(shard, source.topic),
                 source,
             })
         });
-        marks.filter_map(|mark| self.views.cursor(mark)?.record.delays).flatten().collect()
+        receive_cursors
+            .filter_map(|lane| self.views.cursor(lane)?.record.delays)
+            .flatten()
+            .collect()
     }
 
     /// Converts an unknown-name error into a redirect, since only the controller shard has all names.

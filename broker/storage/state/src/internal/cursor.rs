@@ -64,7 +64,7 @@ pub struct CursorRecord {
     pub last_lost: Option<Box<Range<Offset>>>,
     /// Its passes since backward resets, oldest first. The last one is the current one.
     pub passes: Option<Box<[Pass]>>,
-    /// In the mark of another shard's forwarding queue: how long its records were in transit.
+    /// In the receive cursor of another shard's forwarding queue: how long its records were in transit.
     pub delays: Option<Box<[Delay]>>,
     /// In a source of a consumer: how far repairs have applied the partition's corrections. `None` stands for the default.
     pub corrections: Option<Box<CorrectionsProgress>>,

@@ -1,12 +1,12 @@
 //! `_letters`: the status of dead letters.
 //!
-//! Dead letters are open by default; redriven and purged ones are marked. A record has the marks
-//! for [`DeadLetterMarks::BLOCK_OFFSETS`] offsets of a partition, so millions of dead letters take
+//! Dead letters are open by default; a redrive or a purge changes their status. A record has the statuses
+//! for [`StatusBlock::BLOCK_OFFSETS`] offsets of a partition, so millions of dead letters take
 //! two bits each in the log and in memory.
 //!
 //! # Layout of a value, version 1
 //!
-//! | at | bytes | marks |
+//! | at | bytes | field |
 //! |---:|---:|---|
 //! | 0 | 1 | type, 22 |
 //! | 1 | 1 | version, 1 |
@@ -20,35 +20,35 @@ use logmill_wire::DeadLetterStatus;
 
 use super::{Kind, PARTITION_BYTES, get_partition, put_partition};
 
-const MARKS: Kind = Kind(22, "letters record");
+const STATUSES: Kind = Kind(22, "letters record");
 const KEY_BYTES: usize = PARTITION_BYTES + 8;
-const MARKS_PER_BYTE: u64 = 4;
-/// The lower bit of each mark in a byte.
+const STATUSES_PER_BYTE: u64 = 4;
+/// The lower bit of each status in a byte.
 const LOWER: u8 = 0b0101_0101;
 
-/// The marks of one block of a partition.
+/// The statuses of one block of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct DeadLetterMarks {
-    /// Has no trailing zero byte, and no mark but those of [`DeadLetterStatus::ALL`].
+pub struct StatusBlock {
+    /// Has no trailing zero byte, and no status code but those of [`DeadLetterStatus::ALL`].
     packed: Vec<u8>,
 }
 
-/// A record of `_letters`: the marks of a block; None if the block has no dead letters left.
+/// A record of `_letters`: the statuses of a block; None if the block has no dead letters left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLettersRecord {
     /// The partition of the dead-letter topic.
     pub partition: PartitionId,
     /// The number of the block, from 0.
     pub block: u64,
-    /// The marks.
-    pub marks: Option<DeadLetterMarks>,
+    /// The statuses.
+    pub statuses: Option<StatusBlock>,
 }
 
-impl DeadLetterMarks {
+impl StatusBlock {
     /// Number of offsets per block.
     pub const BLOCK_OFFSETS: u64 = 4096;
-    /// Maximum size of a block's marks, in bytes.
-    pub const BYTES_MAX: usize = (Self::BLOCK_OFFSETS / MARKS_PER_BYTE) as usize;
+    /// Maximum size of a block's statuses, in bytes.
+    pub const BYTES_MAX: usize = (Self::BLOCK_OFFSETS / STATUSES_PER_BYTE) as usize;
 
     /// The block of an offset.
     pub fn block_of(offset: Offset) -> u64 {
@@ -58,8 +58,8 @@ impl DeadLetterMarks {
     /// The status of the dead letter at this offset of the block.
     pub fn status(&self, offset: Offset) -> DeadLetterStatus {
         let (byte, shift) = Self::locate(offset);
-        let mark = self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11);
-        DeadLetterStatus::ALL[usize::from(mark)]
+        let code = self.packed.get(byte).map_or(0, |byte| (byte >> shift) & 0b11);
+        DeadLetterStatus::ALL[usize::from(code)]
     }
 
     /// Sets the status of the dead letter at this offset of the block.
@@ -75,29 +75,29 @@ impl DeadLetterMarks {
     }
 
     /// Counts the dead letters that are not open, in a range of positions within the block.
-    pub fn marked(&self, within: Range<u64>) -> u64 {
+    pub fn count_not_open(&self, within: Range<u64>) -> u64 {
         let bytes = self.packed.iter().zip(0_u64..);
-        let marked = bytes.map(|(byte, at)| {
-            let first = at * MARKS_PER_BYTE;
-            let marks = (byte | (byte >> 1)) & LOWER;
-            if within.start <= first && first + MARKS_PER_BYTE <= within.end {
-                return u64::from(marks.count_ones());
+        let counts = bytes.map(|(byte, at)| {
+            let first = at * STATUSES_PER_BYTE;
+            let not_open = (byte | (byte >> 1)) & LOWER;
+            if within.start <= first && first + STATUSES_PER_BYTE <= within.end {
+                return u64::from(not_open.count_ones());
             }
-            let inside = (0..MARKS_PER_BYTE).filter(|slot| within.contains(&(first + slot)));
-            inside.map(|slot| u64::from((marks >> (2 * slot)) & 1)).sum()
+            let inside = (0..STATUSES_PER_BYTE).filter(|slot| within.contains(&(first + slot)));
+            inside.map(|slot| u64::from((not_open >> (2 * slot)) & 1)).sum()
         });
-        marked.sum()
+        counts.sum()
     }
 
-    /// Size of the marks, in bytes.
+    /// Size of the statuses, in bytes.
     pub fn bytes(&self) -> usize {
         self.packed.len()
     }
 
     fn locate(offset: Offset) -> (usize, u32) {
         let index = offset.0 % Self::BLOCK_OFFSETS;
-        let byte = usize::try_from(index / MARKS_PER_BYTE).expect("a block has few bytes");
-        (byte, 2 * u32::try_from(index % MARKS_PER_BYTE).expect("a byte has four marks"))
+        let byte = usize::try_from(index / STATUSES_PER_BYTE).expect("a block has few bytes");
+        (byte, 2 * u32::try_from(index % STATUSES_PER_BYTE).expect("a byte has four statuses"))
     }
 }
 
@@ -107,7 +107,7 @@ impl DeadLettersRecord {
         let mut key = Vec::with_capacity(KEY_BYTES);
         put_partition(&mut key, self.partition);
         key.put_u64(self.block);
-        let value = self.marks.as_ref().map(|marks| MARKS.value(&marks.packed));
+        let value = self.statuses.as_ref().map(|statuses| STATUSES.value(&statuses.packed));
         Record { key: Some(key.into()), value, ..Record::default() }
     }
 
@@ -118,24 +118,24 @@ impl DeadLettersRecord {
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let mut key = key
             .filter(|key| key.len() == KEY_BYTES)
-            .ok_or_else(|| MARKS.bad("invalid key length"))?;
+            .ok_or_else(|| STATUSES.bad("invalid key length"))?;
         let partition = get_partition(&mut key);
         let block = key.get_u64();
-        if block > DeadLetterMarks::block_of(Offset(u64::MAX)) {
-            return Err(MARKS.bad("block out of range"));
+        if block > StatusBlock::block_of(Offset(u64::MAX)) {
+            return Err(STATUSES.bad("block out of range"));
         }
-        let Some(value) = value else { return Ok(Self { partition, block, marks: None }) };
-        let packed = MARKS.body(value)?;
-        if packed.len() > DeadLetterMarks::BYTES_MAX {
-            return Err(MARKS.bad("too many marks"));
+        let Some(value) = value else { return Ok(Self { partition, block, statuses: None }) };
+        let packed = STATUSES.body(value)?;
+        if packed.len() > StatusBlock::BYTES_MAX {
+            return Err(STATUSES.bad("too many marks"));
         }
         if packed.iter().any(|byte| byte & (byte >> 1) & LOWER != 0) {
-            return Err(MARKS.bad("unknown mark"));
+            return Err(STATUSES.bad("unknown mark"));
         }
         if packed.last() == Some(&0) {
-            return Err(MARKS.bad("trailing zero bytes"));
+            return Err(STATUSES.bad("trailing zero bytes"));
         }
-        Ok(Self { partition, block, marks: Some(DeadLetterMarks { packed: packed.to_vec() }) })
+        Ok(Self { partition, block, statuses: Some(StatusBlock { packed: packed.to_vec() }) })
     }
 }
 
@@ -146,20 +146,20 @@ mod tests {
 
     use super::*;
 
-    const ALL: Range<u64> = 0..DeadLetterMarks::BLOCK_OFFSETS;
+    const ALL: Range<u64> = 0..StatusBlock::BLOCK_OFFSETS;
 
     fn decoded(record: &Record) -> Result<DeadLettersRecord, Error> {
         DeadLettersRecord::decode(record.key.as_deref(), record.value.as_deref())
     }
 
     #[test]
-    fn marks_have_golden_bytes() {
-        let mut marks = DeadLetterMarks::default();
-        marks.set(Offset(4096 + 1), DeadLetterStatus::Redriven);
-        marks.set(Offset(4096 + 3), DeadLetterStatus::Purged);
-        marks.set(Offset(4096 + 8), DeadLetterStatus::Redriven);
+    fn statuses_have_golden_bytes() {
+        let mut statuses = StatusBlock::default();
+        statuses.set(Offset(4096 + 1), DeadLetterStatus::Redriven);
+        statuses.set(Offset(4096 + 3), DeadLetterStatus::Purged);
+        statuses.set(Offset(4096 + 8), DeadLetterStatus::Redriven);
         let partition = PartitionId::new(TopicId(0x0102), 3);
-        let mut dead_letters = DeadLettersRecord { partition, block: 1, marks: Some(marks) };
+        let mut dead_letters = DeadLettersRecord { partition, block: 1, statuses: Some(statuses) };
         let record = dead_letters.encode();
         assert_eq!(
             record.key.as_deref(),
@@ -167,7 +167,7 @@ mod tests {
         );
         assert_eq!(record.value.as_deref(), Some(&b"\x16\x01\x84\0\x01"[..]));
         assert_eq!(decoded(&record), Ok(dead_letters.clone()));
-        dead_letters.marks = None;
+        dead_letters.statuses = None;
         assert_eq!(dead_letters.encode().value, None);
         assert_eq!(decoded(&dead_letters.encode()), Ok(dead_letters));
         let key = record.key.as_deref();
@@ -184,16 +184,19 @@ mod tests {
 
     #[test]
     fn redriven_dead_letters_take_two_bits_each() {
-        let mut marks = DeadLetterMarks::default();
-        (0..4096).for_each(|at| marks.set(Offset(at), DeadLetterStatus::Redriven));
-        assert_eq!((marks.bytes(), marks.marked(ALL)), (DeadLetterMarks::BYTES_MAX, 4096));
-        (0..4096).for_each(|at| marks.set(Offset(at), DeadLetterStatus::Open));
-        assert_eq!(marks, DeadLetterMarks::default());
+        let mut statuses = StatusBlock::default();
+        (0..4096).for_each(|at| statuses.set(Offset(at), DeadLetterStatus::Redriven));
+        assert_eq!(
+            (statuses.bytes(), statuses.count_not_open(ALL)),
+            (StatusBlock::BYTES_MAX, 4096)
+        );
+        (0..4096).for_each(|at| statuses.set(Offset(at), DeadLetterStatus::Open));
+        assert_eq!(statuses, StatusBlock::default());
     }
 
     proptest! {
         #[test]
-        fn marks_behave_like_a_list(
+        fn statuses_behave_like_a_list(
             set in proptest::collection::vec((0..4096_u64, 0..3_u8), 0..40),
             from in 0..4096_u64,
             length in 0..4096_u64,
@@ -203,20 +206,20 @@ mod tests {
                 1 => DeadLetterStatus::Redriven,
                 _ => DeadLetterStatus::Purged,
             };
-            let mut marks = DeadLetterMarks::default();
+            let mut statuses = StatusBlock::default();
             let mut model = vec![DeadLetterStatus::Open; 4096];
             for (at, code) in set {
-                marks.set(Offset(7 * DeadLetterMarks::BLOCK_OFFSETS + at), status(code));
+                statuses.set(Offset(7 * StatusBlock::BLOCK_OFFSETS + at), status(code));
                 model[at as usize] = status(code);
             }
             for (at, status) in model.iter().enumerate() {
-                prop_assert_eq!(marks.status(Offset(at as u64)), *status);
+                prop_assert_eq!(statuses.status(Offset(at as u64)), *status);
             }
             let within = from..(from + length).min(4096);
             let counted = within.clone().filter(|at| model[*at as usize] != DeadLetterStatus::Open);
-            prop_assert_eq!(marks.marked(within), counted.count() as u64);
+            prop_assert_eq!(statuses.count_not_open(within), counted.count() as u64);
             let partition = PartitionId::new(TopicId(20), 0);
-            let dead_letters = DeadLettersRecord { partition, block: 7, marks: Some(marks) };
+            let dead_letters = DeadLettersRecord { partition, block: 7, statuses: Some(statuses) };
             prop_assert_eq!(decoded(&dead_letters.encode()), Ok(dead_letters));
         }
     }

@@ -64,16 +64,16 @@ impl Checks<'_> {
             for (source, to) in topic.queues() {
                 let lane =
                     LaneId { deployment: DeploymentId::forwarder(parent.shard, topic.id), source };
-                let mark = split
+                let received = split
                     .parent_of(to)
                     .views
                     .cursors
                     .read()
                     .by_lane
                     .get(&lane)
-                    .map(|mark| mark.record.next);
+                    .map(|cursor| cursor.record.next);
                 let queued = parent.source.log.ends(source);
-                if !queued.is_empty() && mark < Some(queued.end) {
+                if !queued.is_empty() && received < Some(queued.end) {
                     self.reject(
                         &format!("topic {name} has records that are not forwarded yet"),
                         "stop or pause its writers",
@@ -166,14 +166,15 @@ impl Checks<'_> {
         topic: &TopicRecord,
         writers: &[Lanes<'_>],
     ) -> Result<(), Error> {
-        let marks = self.parent.views.dead_letters.snapshot();
+        let statuses = self.parent.views.dead_letters.snapshot();
         let mut separated = BTreeSet::new();
         for partition in self.partitions(topic) {
             let shard = topic.layout.shard_of(partition.index);
             self.parent
                 .source
                 .scan(partition, Offset::ZERO, |offset, record| {
-                    if marks.status(RecordPosition { partition, offset }) == DeadLetterStatus::Open
+                    if statuses.status(RecordPosition { partition, offset })
+                        == DeadLetterStatus::Open
                         && let Some(DeadLetter { deployment, source, .. }) =
                             DeadLetter::from_record(&record)
                         && let Some(lanes) =

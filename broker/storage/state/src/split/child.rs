@@ -95,7 +95,7 @@ impl<'a> Child<'a> {
         {
             self.copy(pages).await?;
         }
-        self.restart_marks();
+        self.restart_receive_cursors();
         for &id in PartitionId::INTERNAL {
             match id {
                 PartitionId::CATALOG => self.replace(id, self.catalog.newest().collect()).await?,
@@ -200,12 +200,12 @@ impl<'a> Child<'a> {
         cursors
     }
 
-    /// Keeps the marks of forwarding queues only for their delays, which order timers among the records of a backlog.
-    fn restart_marks(&mut self) {
-        for (lane, mark) in &self.parent.views.cursors.snapshot().by_lane {
+    /// Keeps the receive cursors of forwarding queues only for their delays, which order timers among the records of a backlog.
+    fn restart_receive_cursors(&mut self) {
+        for (lane, cursor) in &self.parent.views.cursors.snapshot().by_lane {
             if lane.deployment.is_forwarder() && self.is_local(lane.source) {
-                let record = CursorRecord { next: Offset::ZERO, ..mark.record.clone() };
-                self.cursors.by_lane.insert(*lane, LaneCursor { record, ..mark.clone() });
+                let record = CursorRecord { next: Offset::ZERO, ..cursor.record.clone() };
+                self.cursors.by_lane.insert(*lane, LaneCursor { record, ..cursor.clone() });
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The status of dead letters: the view of `_letters`.
 //!
-//! A dead letter is open unless it is marked as redriven or purged. One record has the marks of
-//! 4096 offsets, with two bits each. So the marks need no limit of their own: they grow only with the dead
+//! A dead letter is open unless its status is redriven or purged. One record has the statuses of
+//! 4096 offsets, with two bits each. So the statuses need no limit of their own: they grow only with the dead
 //! letters on disk.
 
 use std::collections::BTreeMap;
@@ -10,11 +10,11 @@ use logmill_model::{Offset, PartitionId, Record, RecordBatch, RecordRef};
 use logmill_wire::DeadLetterStatus;
 
 use super::view::{AppendPoint, LogChange, View, ViewCopy};
-use crate::internal::{DeadLetterMarks, DeadLettersRecord, RecordPosition};
+use crate::internal::{DeadLettersRecord, RecordPosition, StatusBlock};
 use crate::limits::EXPIRED_MAX;
 use crate::{Append, Error, Precondition};
 
-/// The marks of all dead letters.
+/// The statuses of all dead letters.
 #[derive(Debug, Clone, Default)]
 pub struct DeadLetterIndex {
     blocks: BTreeMap<(PartitionId, u64), Block>,
@@ -22,15 +22,15 @@ pub struct DeadLetterIndex {
 
 #[derive(Debug, Clone)]
 struct Block {
-    marks: DeadLetterMarks,
-    marked: u64,
+    statuses: StatusBlock,
+    not_open: u64,
 }
 
-/// A change of marks, for a commit.
+/// A change of statuses, for a commit.
 #[derive(Debug)]
-pub struct Marking {
+pub struct StatusChange {
     pub appends: Vec<Append>,
-    /// Requires that no mark has changed since.
+    /// Requires that no status has changed since.
     pub precondition: Precondition,
 }
 
@@ -38,10 +38,10 @@ impl DeadLetterIndex {
     /// Applies one record.
     pub fn apply(&mut self, record: &DeadLettersRecord) {
         let key = (record.partition, record.block);
-        match &record.marks {
-            Some(marks) => {
-                let marked = marks.marked(0..DeadLetterMarks::BLOCK_OFFSETS);
-                self.blocks.insert(key, Block { marks: marks.clone(), marked })
+        match &record.statuses {
+            Some(statuses) => {
+                let not_open = statuses.count_not_open(0..StatusBlock::BLOCK_OFFSETS);
+                self.blocks.insert(key, Block { statuses: statuses.clone(), not_open })
             }
             None => self.blocks.remove(&key),
         };
@@ -50,57 +50,56 @@ impl DeadLetterIndex {
     /// The status of a dead letter.
     pub fn status(&self, position: RecordPosition) -> DeadLetterStatus {
         let block = self.blocks.get(&key_of(position));
-        block.map_or(DeadLetterStatus::Open, |block| block.marks.status(position.offset))
+        block.map_or(DeadLetterStatus::Open, |block| block.statuses.status(position.offset))
     }
 
     /// Number of dead letters of a partition, in `from..to`, that are not open.
-    pub fn marked(&self, partition: PartitionId, from: Offset, to: Offset) -> u64 {
-        let first = DeadLetterMarks::block_of(from);
+    pub fn count_not_open(&self, partition: PartitionId, from: Offset, to: Offset) -> u64 {
+        let first = StatusBlock::block_of(from);
         let blocks = self.blocks.range((partition, first)..=(partition, u64::MAX));
         let blocks =
-            blocks.take_while(|((_, number), _)| *number * DeadLetterMarks::BLOCK_OFFSETS < to.0);
-        let marked = blocks.map(|((_, number), block)| {
-            let base = number * DeadLetterMarks::BLOCK_OFFSETS;
-            let inside =
-                from.0.saturating_sub(base)..(to.0 - base).min(DeadLetterMarks::BLOCK_OFFSETS);
-            let is_whole = inside == (0..DeadLetterMarks::BLOCK_OFFSETS);
-            if is_whole { block.marked } else { block.marks.marked(inside) }
+            blocks.take_while(|((_, number), _)| *number * StatusBlock::BLOCK_OFFSETS < to.0);
+        let counts = blocks.map(|((_, number), block)| {
+            let base = number * StatusBlock::BLOCK_OFFSETS;
+            let inside = from.0.saturating_sub(base)..(to.0 - base).min(StatusBlock::BLOCK_OFFSETS);
+            let is_whole = inside == (0..StatusBlock::BLOCK_OFFSETS);
+            if is_whole { block.not_open } else { block.statuses.count_not_open(inside) }
         });
-        marked.sum()
+        counts.sum()
     }
 }
 
 impl ViewCopy<DeadLetterIndex> {
-    /// Returns the change that marks these dead letters.
-    pub fn mark(
+    /// Returns the change that gives these dead letters a status.
+    pub fn change_status(
         &self,
         dead_letters: impl IntoIterator<Item = RecordPosition>,
         status: DeadLetterStatus,
-    ) -> Result<Marking, Error> {
-        self.mark_each(dead_letters.into_iter().map(|position| (position, status)))
+    ) -> Result<StatusChange, Error> {
+        self.change_statuses(dead_letters.into_iter().map(|position| (position, status)))
     }
 
     /// Returns the change that gives each of these dead letters its status.
-    pub fn mark_each(
+    pub fn change_statuses(
         &self,
-        marks: impl IntoIterator<Item = (RecordPosition, DeadLetterStatus)>,
-    ) -> Result<Marking, Error> {
-        let mut changed = BTreeMap::<(PartitionId, u64), DeadLetterMarks>::new();
-        for (position, status) in marks {
+        statuses: impl IntoIterator<Item = (RecordPosition, DeadLetterStatus)>,
+    ) -> Result<StatusChange, Error> {
+        let mut changed = BTreeMap::<(PartitionId, u64), StatusBlock>::new();
+        for (position, status) in statuses {
             let key = key_of(position);
             let known =
-                || self.blocks.get(&key).map(|block| block.marks.clone()).unwrap_or_default();
+                || self.blocks.get(&key).map(|block| block.statuses.clone()).unwrap_or_default();
             changed.entry(key).or_insert_with(known).set(position.offset, status);
         }
-        let record = |((partition, block), marks)| {
-            DeadLettersRecord { partition, block, marks: Some(marks) }.encode()
+        let record = |((partition, block), statuses)| {
+            DeadLettersRecord { partition, block, statuses: Some(statuses) }.encode()
         };
         let records: Vec<Record> = changed.into_iter().map(record).collect();
         let batches = RecordBatch::pack(records)?.into_iter();
         let appends = batches.map(|batch| Append::new(PartitionId::DEAD_LETTERS, batch)).collect();
         let precondition =
             Precondition::EndOffset { partition: PartitionId::DEAD_LETTERS, end: self.end() };
-        Ok(Marking { appends, precondition })
+        Ok(StatusChange { appends, precondition })
     }
 
     /// Returns the change that reopens those of these dead letters that were redriven, because
@@ -108,12 +107,12 @@ impl ViewCopy<DeadLetterIndex> {
     pub fn reopen(
         &self,
         dead_letters: impl IntoIterator<Item = RecordPosition>,
-    ) -> Result<Option<Marking>, Error> {
+    ) -> Result<Option<StatusChange>, Error> {
         let is_redriven =
             |position: &RecordPosition| self.status(*position) == DeadLetterStatus::Redriven;
         let redriven: Vec<RecordPosition> = dead_letters.into_iter().filter(is_redriven).collect();
-        let marking = || self.mark(redriven.iter().copied(), DeadLetterStatus::Open);
-        (!redriven.is_empty()).then(marking).transpose()
+        let change = || self.change_status(redriven.iter().copied(), DeadLetterStatus::Open);
+        (!redriven.is_empty()).then(change).transpose()
     }
 }
 
@@ -126,11 +125,11 @@ impl DeadLetterIndex {
         max: usize,
     ) -> Vec<DeadLettersRecord> {
         let is_stale = |(partition, block): &(PartitionId, u64)| {
-            start_of(*partition).is_none_or(|start| *block < DeadLetterMarks::block_of(start))
+            start_of(*partition).is_none_or(|start| *block < StatusBlock::block_of(start))
         };
         let stale = self.blocks.keys().copied().filter(is_stale).take(max);
         stale
-            .map(|(partition, block)| DeadLettersRecord { partition, block, marks: None })
+            .map(|(partition, block)| DeadLettersRecord { partition, block, statuses: None })
             .collect()
     }
 }
@@ -153,7 +152,7 @@ impl View for DeadLetterIndex {
 }
 
 fn key_of(position: RecordPosition) -> (PartitionId, u64) {
-    (position.partition, DeadLetterMarks::block_of(position.offset))
+    (position.partition, StatusBlock::block_of(position.offset))
 }
 
 #[cfg(test)]
@@ -168,18 +167,19 @@ mod tests {
         RecordPosition { partition: DEAD, offset: Offset(offset) }
     }
 
-    /// Marks these dead letters, as a commit would.
-    fn marked(
+    /// Sets the status of these dead letters, as a commit would.
+    fn set_status(
         dead_letters: &mut ViewCopy<DeadLetterIndex>,
         offsets: &[u64],
         status: DeadLetterStatus,
     ) {
-        let marking = dead_letters.mark(offsets.iter().map(|at| position(*at)), status).unwrap();
-        apply_marking(dead_letters, marking);
+        let change =
+            dead_letters.change_status(offsets.iter().map(|at| position(*at)), status).unwrap();
+        apply_change(dead_letters, change);
     }
 
-    fn apply_marking(dead_letters: &mut ViewCopy<DeadLetterIndex>, marking: Marking) {
-        for append in marking.appends {
+    fn apply_change(dead_letters: &mut ViewCopy<DeadLetterIndex>, change: StatusChange) {
+        for append in change.appends {
             for record in &append.batch.plain().unwrap() {
                 dead_letters
                     .view_mut()
@@ -189,10 +189,10 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_letter_is_open_until_it_is_marked() {
+    fn a_dead_letter_is_open_until_its_status_changes() {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
-        marked(&mut dead_letters, &[3, 4095, 4096, 9000], DeadLetterStatus::Redriven);
-        marked(&mut dead_letters, &[4, 9000], DeadLetterStatus::Purged);
+        set_status(&mut dead_letters, &[3, 4095, 4096, 9000], DeadLetterStatus::Redriven);
+        set_status(&mut dead_letters, &[4, 9000], DeadLetterStatus::Purged);
         for (offset, status) in [
             (2, DeadLetterStatus::Open),
             (3, DeadLetterStatus::Redriven),
@@ -207,43 +207,47 @@ mod tests {
         for (from, to, count) in
             [(0, 10_000, 5), (4, 10_000, 4), (4, 4096, 2), (4, 4097, 3), (9000, 9001, 1), (5, 5, 0)]
         {
-            assert_eq!(dead_letters.marked(DEAD, Offset(from), Offset(to)), count, "{from} {to}");
+            assert_eq!(
+                dead_letters.count_not_open(DEAD, Offset(from), Offset(to)),
+                count,
+                "{from} {to}"
+            );
         }
         let other = PartitionId::new(TopicId(36), 1);
-        assert_eq!(dead_letters.marked(other, Offset(0), Offset(10_000)), 0);
+        assert_eq!(dead_letters.count_not_open(other, Offset(0), Offset(10_000)), 0);
     }
 
     #[test]
     fn only_redriven_dead_letters_are_reopened() {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
-        marked(&mut dead_letters, &[1, 3, 5000], DeadLetterStatus::Redriven);
-        marked(&mut dead_letters, &[2], DeadLetterStatus::Purged);
+        set_status(&mut dead_letters, &[1, 3, 5000], DeadLetterStatus::Redriven);
+        set_status(&mut dead_letters, &[2], DeadLetterStatus::Purged);
         assert!(dead_letters.reopen([position(2), position(4)]).unwrap().is_none());
         let reopened = dead_letters.reopen([2, 3, 4, 5000].map(position)).unwrap().unwrap();
-        apply_marking(&mut dead_letters, reopened);
+        apply_change(&mut dead_letters, reopened);
         let status = [1, 2, 3, 4, 5000].map(|at| dead_letters.status(position(at)));
         let [open, purged] = [DeadLetterStatus::Open, DeadLetterStatus::Purged];
         assert_eq!(status, [DeadLetterStatus::Redriven, purged, open, open, open]);
     }
 
     #[test]
-    fn the_marks_of_a_million_dead_letters_take_256_kib() {
+    fn the_statuses_of_a_million_dead_letters_take_256_kib() {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
         for block in 0..256 {
             let all: Vec<u64> = (block * 4096..(block + 1) * 4096).collect();
-            marked(&mut dead_letters, &all, DeadLetterStatus::Redriven);
+            set_status(&mut dead_letters, &all, DeadLetterStatus::Redriven);
         }
-        assert_eq!(dead_letters.marked(DEAD, Offset(0), Offset(1 << 20)), 1 << 20);
-        let bytes: usize = dead_letters.blocks.values().map(|block| block.marks.bytes()).sum();
+        assert_eq!(dead_letters.count_not_open(DEAD, Offset(0), Offset(1 << 20)), 1 << 20);
+        let bytes: usize = dead_letters.blocks.values().map(|block| block.statuses.bytes()).sum();
         assert_eq!((dead_letters.blocks.len(), bytes), (256, 256 << 10));
     }
 
     #[test]
     fn blocks_without_dead_letters_are_deleted() {
         let mut dead_letters = ViewCopy::<DeadLetterIndex>::default();
-        marked(&mut dead_letters, &[1, 5000, 9000], DeadLetterStatus::Purged);
+        set_status(&mut dead_letters, &[1, 5000, 9000], DeadLetterStatus::Purged);
         let blocks = |stale: Vec<DeadLettersRecord>| -> Vec<u64> {
-            assert!(stale.iter().all(|record| record.marks.is_none()));
+            assert!(stale.iter().all(|record| record.statuses.is_none()));
             stale.iter().map(|record| record.block).collect()
         };
         for (start, stale) in [

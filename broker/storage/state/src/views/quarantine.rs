@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_in_the_marks_of_dead_letters_halts_them_alone() {
+    fn a_loss_in_the_statuses_of_dead_letters_halts_them_alone() {
         let quarantine = after_loss::<DeadLetterIndex>(TopicId::DEAD_LETTERS);
         assert!(quarantine.dead_letters().unwrap().contains("repair"));
         assert_eq!(quarantine.everything(), None);

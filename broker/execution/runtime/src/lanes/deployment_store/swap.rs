@@ -215,7 +215,7 @@ struct LetterChange {
 /// Makes these changes in one commit, except to the dead letters that are no longer open.
 async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), Error> {
     loop {
-        let (marking, mut appends) = {
+        let (status_change, mut appends) = {
             let letters = db.views.dead_letters();
             let is_open =
                 |change: &&LetterChange| letters.status(change.position) == DeadLetterStatus::Open;
@@ -223,8 +223,8 @@ async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), E
             if open.is_empty() {
                 return Ok(());
             }
-            let marking =
-                letters.mark_each(open.iter().map(|change| (change.position, change.status)))?;
+            let status_change = letters
+                .change_statuses(open.iter().map(|change| (change.position, change.status)))?;
 
             let catalog = db.views.catalog();
             let mut replacements = BatchAccumulator::default();
@@ -235,13 +235,13 @@ async fn change_letters(db: &Database, changes: &[LetterChange]) -> Result<(), E
                     replacements.add_to(position.partition, &letter.record, letter.hops);
                 }
             }
-            (marking, Vec::from_iter(replacements.into_appends(&db.schedule_ids)))
+            (status_change, Vec::from_iter(replacements.into_appends(&db.schedule_ids)))
         };
 
-        appends.extend(marking.appends);
-        let preconditions = vec![marking.precondition];
+        appends.extend(status_change.appends);
+        let preconditions = vec![status_change.precondition];
         match db.committer.commit(Commit { appends, preconditions, ..Commit::default() }).await {
-            // Dead letters of another deployment were marked first.
+            // The statuses of another deployment's dead letters changed first.
             Err(error) if error.is_conflict() => {}
             result => return Ok(result.map(drop)?),
         }

@@ -42,9 +42,9 @@ impl Bench {
     }
 
     fn open_dead_letters(&self) -> Vec<RedriveCandidate> {
-        let marks = self.db.views.dead_letters();
+        let statuses = self.db.views.dead_letters();
         let is_open =
-            |letter: &RedriveCandidate| marks.status(letter.position) == DeadLetterStatus::Open;
+            |letter: &RedriveCandidate| statuses.status(letter.position) == DeadLetterStatus::Open;
         self.dead_letters().into_iter().filter(is_open).collect()
     }
 

@@ -186,13 +186,14 @@ fn a_copy_is_omitted_if_its_topic_was_deleted_but_not_if_it_is_unknown() {
 fn the_time_of_a_queue_deletion_separates_earlier_from_later_entries() {
     let mut validator = validator_with_topic();
     let before = validator.propose(to(partition(32, 0), 1), NOW.plus_ms(5)).unwrap().entry.time;
-    let marked = |time| {
+    let deleted_at = |time| {
         let CatalogRecord::Topic(name, Some(mut record)) = topic("t", 32, 2) else { panic!() };
         record.queue_deleted_ts = Some(time);
         catalog(&[CatalogRecord::Topic(name, Some(record))])
     };
-    let deletion = validator.propose(marked(TopicRecord::QUEUE_DELETED_NOW), NOW).unwrap().entry;
-    assert_eq!(deletion.appends[0].batch, marked(before).appends[0].batch);
+    let deletion =
+        validator.propose(deleted_at(TopicRecord::QUEUE_DELETED_NOW), NOW).unwrap().entry;
+    assert_eq!(deletion.appends[0].batch, deleted_at(before).appends[0].batch);
     assert!(deletion.time > before);
 
     let copy = |seen| {
