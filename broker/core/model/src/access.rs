@@ -1,4 +1,7 @@
-//! Access control: tokens and their rights on topics.
+//! Access control: the rights and quotas of access tokens.
+//!
+//! A *grant* gives a [`Right`] on all names of one kind, such as topics or consumer groups, that
+//! match a pattern.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,27 +17,30 @@ use crate::{Error, Owner, Timestamp, TokenName, TopicName, TopicPattern, named_e
 named_enum! {
     /// An action that a token allows on its topics.
     Right as "right" {
-        /// Produce records.
+        /// Allows producing records to the topics.
         Produce = "produce",
-        /// Subscribe, and commit offsets of groups.
+        /// Allows subscribing to the topics, and committing the offsets of consumer groups.
         Consume = "consume",
-        /// Read the state of modules that read or write them, and nothing else.
+        /// Allows reading the state of the modules that read or write the topics, and nothing else.
         ReadState = "read-state",
-        /// Read the status and the metrics of the broker, and nothing else. Only on all topics (`*`).
+        /// Allows reading the status and the metrics of the broker, and nothing else. It must be
+        /// granted on all topics (`*`).
         Monitor = "monitor",
-        /// Deploy and manage modules that read or write them, with their state, replays and dead letters.
+        /// Allows deploying and managing the modules that read or write the topics, including their
+        /// state, replays and dead letters.
         Deploy = "deploy",
-        /// Everything: also create, alter and delete them. On all topics (`*`) also manage the broker.
+        /// Includes all other rights, and allows creating, altering and deleting the topics. On all
+        /// topics (`*`), it also allows managing the broker.
         Admin = "admin",
     }
 }
 
 impl Right {
-    /// The rights that allow describing a topic or queue, and using a filter. [`Admin`](Self::Admin)
-    /// includes them.
+    /// The rights of which any one allows describing a topic or queue, and using a filter.
+    /// [`Admin`](Self::Admin) includes them.
     pub const DESCRIBING: [Self; 3] = [Self::Produce, Self::Consume, Self::Deploy];
 
-    /// Whether a grant of this right allows `other`.
+    /// Returns whether a grant of this right also grants `other`.
     fn includes(self, other: Self) -> bool {
         self == other || matches!((self, other), (Self::Admin, _) | (Self::Deploy, Self::ReadState))
     }
@@ -43,18 +49,18 @@ impl Right {
 named_enum! {
     /// The kind of name that a [`Grant`] applies to.
     ResourceKind as "resource" {
-        /// Topics.
+        /// The pattern matches the names of topics.
         Topic = "topic",
-        /// Consumer groups.
+        /// The pattern matches the names of consumer groups.
         Group = "group",
-        /// Modules, queues, webhooks and bindings.
+        /// The pattern matches the names of modules, queues, webhooks and bindings.
         Deployment = "deployment",
-        /// Producer names.
+        /// The pattern matches the names of named producers.
         Producer = "producer",
     }
 }
 
-/// A right on the names that match a pattern. As text: `RIGHT:KIND:PATTERN`.
+/// A right on the names of one kind that match a pattern. Its text form is `RIGHT:KIND:PATTERN`.
 #[derive(Debug, Clone, PartialEq, Eq, SerializeDisplay, DeserializeFromStr, Display)]
 #[display("{right}:{kind}:{pattern}")]
 pub struct Grant {
@@ -64,17 +70,17 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// A right on the topics that match a pattern.
+    /// Creates a grant of `right` on the topics that match `pattern`.
     pub fn on_topics(right: Right, pattern: TopicPattern) -> Self {
         Self { right, kind: ResourceKind::Topic, pattern }
     }
 
-    /// A right on the deployments that match a pattern.
+    /// Creates a grant of `right` on the deployments that match `pattern`.
     pub fn on_deployments(right: Right, pattern: TopicPattern) -> Self {
         Self { right, kind: ResourceKind::Deployment, pattern }
     }
 
-    /// The names that it covers.
+    /// Returns the pattern of the names that the grant covers.
     pub fn pattern(&self) -> &TopicPattern {
         &self.pattern
     }
@@ -90,6 +96,7 @@ impl FromStr for Grant {
         };
         let right = right.parse().map_err(|error| invalid(&error))?;
         let kind = kind.parse().map_err(|error| invalid(&error))?;
+
         let applies = match kind {
             ResourceKind::Topic => true,
             ResourceKind::Group => right == Right::Consume,
@@ -103,21 +110,22 @@ impl FromStr for Grant {
     }
 }
 
-/// Limits on the resources that a token uses. None is unlimited.
+/// Limits on the resources that a token uses. A field that is `None` sets no limit.
 #[skip_serializing_none]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quotas {
-    /// Bytes per second and broker, separately for producing and consuming.
+    /// The maximum throughput on each broker, in bytes per second. It applies separately to
+    /// producing and to consuming.
     pub bytes_per_second: Option<NonZeroU64>,
-    /// The number of deployments that the token may manage, per shard.
+    /// The maximum number of deployments that the token may manage in each shard.
     pub deployments: Option<u64>,
-    /// The sum of the memory limits of those deployments, in bytes.
+    /// The maximum sum of the memory limits of the token's deployments, in bytes.
     pub module_memory_bytes: Option<u64>,
 }
 
 impl Quotas {
-    /// Whether no limit is set.
+    /// Returns whether no quota is set.
     pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
@@ -125,18 +133,19 @@ impl Quotas {
 
 /// The grants and quotas of a token.
 ///
-/// A group, deployment or producer name requires the right on the topics that it uses. If the token has
-/// any grant for that kind of name, one of those must match as well.
+/// To use a consumer group, deployment or producer name, the token needs the right on the topics
+/// involved. If the token has any grant for that kind of name, one of these grants must also match
+/// the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     /// The rights on the topics that match `topic`.
     pub allow: BTreeSet<Right>,
-    /// The pattern for `allow`.
+    /// The pattern of the topics on which the rights in `allow` are granted.
     pub topic: TopicPattern,
-    /// Further grants, at most [`GRANTS_MAX`](Self::GRANTS_MAX).
+    /// The token's grants in addition to `allow`, at most [`GRANTS_MAX`](Self::GRANTS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<Grant>,
-    /// The quotas.
+    /// The limits on the resources that the token uses.
     #[serde(default, skip_serializing_if = "Quotas::is_unlimited")]
     pub quotas: Quotas,
 }
@@ -145,7 +154,7 @@ impl Rights {
     /// The maximum number of grants of a token.
     pub const GRANTS_MAX: usize = 64;
 
-    /// Rights on the topics that match one pattern.
+    /// Creates rights on the topics that match one pattern, without other grants or quotas.
     pub fn new(allow: impl IntoIterator<Item = Right>, topic: TopicPattern) -> Self {
         Self {
             allow: allow.into_iter().collect(),
@@ -155,18 +164,19 @@ impl Rights {
         }
     }
 
-    /// All rights on all topics.
+    /// Returns the rights of an administrator: [`Right::Admin`] on all topics.
     pub fn all() -> Self {
         Self::new([Right::Admin], TopicPattern::all())
     }
 
-    /// All grants, beginning with those of [`allow`](Self::allow).
+    /// Returns all grants: first one for each right in [`allow`](Self::allow), then the
+    /// [`grants`](Self::grants).
     pub fn all_grants(&self) -> impl Iterator<Item = Grant> {
         let allowed = self.allow.iter().map(|right| Grant::on_topics(*right, self.topic.clone()));
         allowed.chain(self.grants.iter().cloned())
     }
 
-    /// The name patterns for which this right is granted.
+    /// Returns the patterns of the grants for this `kind` of name whose right includes `right`.
     pub fn patterns(
         &self,
         right: Right,
@@ -174,73 +184,76 @@ impl Rights {
     ) -> impl Iterator<Item = &TopicPattern> {
         let allowed = self.allow.iter().map(|right| (*right, ResourceKind::Topic, &self.topic));
         let granted = self.grants.iter().map(|grant| (grant.right, grant.kind, &grant.pattern));
-        allowed.chain(granted).filter_map(move |(granted, on, pattern)| {
-            (on == kind && granted.includes(right)).then_some(pattern)
+        allowed.chain(granted).filter_map(move |(granted_right, granted_kind, pattern)| {
+            (granted_kind == kind && granted_right.includes(right)).then_some(pattern)
         })
     }
 
-    /// Whether this right is granted on a topic.
+    /// Returns whether `right` is granted on `topic`.
     pub fn allows(&self, right: Right, topic: &TopicName) -> bool {
         self.allows_name(right, ResourceKind::Topic, topic.as_str())
     }
 
-    /// Whether a name is allowed, regardless of the topics that it uses.
+    /// Returns whether `right` is granted on a name of this `kind`. For a group, deployment or
+    /// producer, the caller must also check the topics that it uses.
     pub fn allows_name(&self, right: Right, kind: ResourceKind, name: &str) -> bool {
         !self.restricts(kind) || self.patterns(right, kind).any(|pattern| pattern.matches(name))
     }
 
-    /// Whether a name of this kind needs a grant that matches it.
+    /// Returns whether a name of this kind needs a matching grant. Topics always do, and other
+    /// names only if the token has any grant for their kind.
     pub fn restricts(&self, kind: ResourceKind) -> bool {
         kind == ResourceKind::Topic || self.grants.iter().any(|grant| grant.kind == kind)
     }
 
-    /// Whether this right is granted on all topics.
+    /// Returns whether `right` is granted on all topics, with the pattern `*`.
     pub fn allows_everywhere(&self, right: Right) -> bool {
         self.patterns(right, ResourceKind::Topic).any(|pattern| pattern.as_str() == "*")
     }
 
-    /// Whether the token may read the status and the metrics of the broker.
+    /// Returns whether the token may read the status and the metrics of the broker.
     pub fn may_monitor(&self) -> bool {
         self.allows_everywhere(Right::Monitor) || self.allows_everywhere(Right::Consume)
     }
 
-    /// Whether [`Right::Monitor`] is granted on only some topics, which would allow nothing.
+    /// Returns whether [`Right::Monitor`] is granted with a pattern other than `*`. Such a grant
+    /// would allow nothing.
     pub fn restricts_monitor(&self) -> bool {
         self.all_grants()
             .any(|grant| grant.right == Right::Monitor && grant.pattern.as_str() != "*")
     }
 
-    /// Whether the token may manage the broker. A restricted token must not, since it could lift
-    /// its own restrictions.
+    /// Returns whether the token may manage the broker. A token with quotas or with grants on names
+    /// other than topics may not, since it could lift its own restrictions.
     pub fn is_administrator(&self) -> bool {
         self.allows_everywhere(Right::Admin)
             && self.quotas.is_unlimited()
             && self.grants.iter().all(|grant| grant.kind == ResourceKind::Topic)
     }
 
-    /// Whether this right is granted on any topic.
+    /// Returns whether `right` is granted on any topic.
     pub fn has(&self, right: Right) -> bool {
         self.patterns(right, ResourceKind::Topic).next().is_some()
     }
 }
 
-/// A token without its secret.
+/// The public properties of an access token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenDescription {
-    /// Its name.
+    /// The name of the token.
     pub name: TokenName,
     /// The token's rights.
     #[serde(flatten)]
     pub rights: Rights,
-    /// When it was created.
+    /// When the token was created.
     pub created_ts: Timestamp,
     /// When the token expires, if ever.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ts: Option<Timestamp>,
-    /// Whether it has an access key for AWS-style request signing.
+    /// Whether the token also has an access key for AWS-style request signing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub aws: bool,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the token, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
 }

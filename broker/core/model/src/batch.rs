@@ -1,5 +1,8 @@
 //! Record batches: the unit of produce, storage and fetch, with the same bytes in all three.
 //!
+//! A record's *offset delta* is its offset relative to the first offset of its batch. The *span* of a batch is the
+//! number of offsets that it covers. A *plain* batch is one that is not compressed.
+//!
 //! # Layout, version 1 (little-endian)
 //!
 //! | at | bytes | batch |
@@ -49,29 +52,38 @@ pub use builder::{BatchBuilder, BatchPacker};
 pub(crate) use plain::split_header;
 pub use plain::{EncodedRecord, PlainBatch, Records};
 
+/// The version of the batch layout, which is the first byte of a batch.
 const VERSION: u8 = 1;
+/// The size of a batch's header, in bytes.
 const HEADER_BYTES: usize = 16;
-/// Bytes that a record takes in a batch in addition to its key, value and headers.
+/// The bytes that a record takes in a batch in addition to its key, value and headers.
 pub const RECORD_OVERHEAD_BYTES: usize = 28;
+/// The bytes that a record's header takes in addition to its name and value: the lengths of both.
 const HEADER_OVERHEAD_BYTES: usize = 6;
+/// The bit in a record's attributes that is set if the record has a key.
 const HAS_KEY: u8 = 1;
+/// The bit in a record's attributes that is set if the record has a value.
 const HAS_VALUE: u8 = 2;
 
+/// Returns the error for a batch that violates the layout in the way that `what` describes.
 fn malformed(what: &'static str) -> Error {
     Error::Batch { what }
 }
 
+/// Reads the little-endian `u16` at the byte position `at`. Panics if `bytes` is too short.
 #[inline]
 fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes([bytes[at], bytes[at + 1]])
 }
 
+/// Reads the little-endian `u32` at the byte position `at`. Panics if `bytes` is too short.
 #[inline]
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Makes `guard` live as long as `bytes` or any slice of them.
+/// Returns the same bytes, with `guard` attached so that it is dropped only after the last slice of
+/// them.
 fn attach<G: Send + 'static>(bytes: Bytes, guard: G) -> Bytes {
     struct Guarded<G> {
         bytes: Bytes,
@@ -87,8 +99,9 @@ fn attach<G: Send + 'static>(bytes: Bytes, guard: G) -> Bytes {
     Bytes::from_owner(Guarded { bytes, _guard: guard })
 }
 
-/// A batch as it is sent, stored and served. Its checksum and header are checked, and so are its
-/// records unless they are compressed. [`decompressed`](Self::decompressed) returns its records.
+/// A batch of records, in the encoding in which it is sent, stored and served. Its checksum and
+/// header are valid, and so are its records unless they are compressed.
+/// [`decompressed`](Self::decompressed) returns the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordBatch {
     bytes: Bytes,
@@ -96,11 +109,12 @@ pub struct RecordBatch {
 }
 
 impl RecordBatch {
-    /// Checks bytes from a client or from disk against the checksum that came with them. Doesn't
-    /// allocate or decompress anything.
+    /// Creates a batch from bytes from a client or from disk, and validates them against their
+    /// checksum `crc` and the layout. It does not allocate or decompress anything.
     ///
     /// # Errors
-    /// [`Error::Checksum`], [`Error::Batch`], [`Error::BatchTooLarge`].
+    /// [`Error::Checksum`] if `crc` does not match, [`Error::Batch`] if the layout is invalid, and
+    /// [`Error::BatchTooLarge`].
     pub fn check(bytes: Bytes, crc: u32) -> Result<Self, Error> {
         if bytes.len() > limits::BATCH_BYTES_MAX {
             return Err(Error::BatchTooLarge { bytes: bytes.len(), max: limits::BATCH_BYTES_MAX });
@@ -109,11 +123,13 @@ impl RecordBatch {
         if actual != crc {
             return Err(Error::Checksum { expected: crc, actual });
         }
+
         let batch = Self { bytes, crc };
         batch.check_layout()?;
         Ok(batch)
     }
 
+    /// Validates the header and the size of the batch, and its records unless they are compressed.
     fn check_layout(&self) -> Result<(), Error> {
         let bytes = &self.bytes[..];
         if bytes.len() < HEADER_BYTES {
@@ -129,19 +145,26 @@ impl RecordBatch {
         if self.record_count() as usize > limits::BATCH_RECORDS_MAX {
             return Err(malformed("too many records"));
         }
-        let is_plain = self.compression() == Compression::None;
-        let decompressed = if is_plain { 0 } else { HEADER_BYTES + self.records_bytes() };
-        let (bytes, max) =
-            (bytes.len().max(decompressed), limits::batch_bytes_max(self.record_count()));
-        if bytes > max {
-            return Err(Error::BatchTooLarge { bytes, max });
+
+        // The size limit also applies to a compressed batch once it is decompressed.
+        let size = match self.compression() {
+            Compression::None => bytes.len(),
+            Compression::Lz4 | Compression::Zstd => {
+                bytes.len().max(HEADER_BYTES + self.records_bytes())
+            }
+        };
+        let max = limits::batch_bytes_max(self.record_count());
+        if size > max {
+            return Err(Error::BatchTooLarge { bytes: size, max });
         }
+
         match self.compression() {
             Compression::None => self.check_plain(),
             Compression::Lz4 | Compression::Zstd => self.check_compressed(),
         }
     }
 
+    /// Validates the records of an uncompressed batch against its header.
     fn check_plain(&self) -> Result<(), Error> {
         let records = &self.bytes[HEADER_BYTES..];
         if self.records_bytes() != records.len() {
@@ -150,12 +173,13 @@ impl RecordBatch {
         plain::check_records(records, self.record_count(), self.last_delta())
     }
 
-    /// Checks only the header, without decompressing.
+    /// Checks that the numbers in the header of a compressed batch are consistent, without
+    /// decompressing it.
     fn check_compressed(&self) -> Result<(), Error> {
-        let Some(highest) = self.record_count().checked_sub(1) else {
+        let Some(last_index) = self.record_count().checked_sub(1) else {
             return Err(malformed("a compressed batch has no records"));
         };
-        if highest > self.last_delta() {
+        if last_index > self.last_delta() {
             return Err(malformed("more records than its last offset delta allows"));
         }
         if self.record_count() as usize * RECORD_OVERHEAD_BYTES > self.records_bytes() {
@@ -164,29 +188,34 @@ impl RecordBatch {
         Ok(())
     }
 
-    /// Returns the records. A compressed batch is decompressed into new memory of the size in its
-    /// header, which is at most [`limits::BATCH_BYTES_MAX`]. A plain batch is shared.
+    /// Returns the records of the batch. A plain batch shares its bytes with the result. A
+    /// compressed one is decompressed into new memory of the size in its header, which is at most
+    /// [`limits::BATCH_BYTES_MAX`].
     ///
     /// # Errors
-    /// [`Error::Batch`] when the bytes do not decompress to match the header.
+    /// [`Error::Batch`] if the bytes do not decompress to valid records that match the header.
     #[inline]
     pub fn decompressed(&self) -> Result<PlainBatch, Error> {
         if let Some(plain) = self.plain() {
             return Ok(plain);
         }
+
         let records = self
             .compression()
             .decompress(&self.bytes[HEADER_BYTES..], self.records_bytes())
             .ok_or_else(|| malformed("its records do not decompress to the size in its header"))?;
         plain::check_records(&records, self.record_count(), self.last_delta())?;
+
         if self.is_large() {
-            // A memory reservation of the batch also covers its decompressed record.
+            // A guard of the batch, such as a memory reservation, must also cover its decompressed
+            // record.
             return Ok(self.with_plain(attach(records.into(), self.bytes.clone())));
         }
         Ok(self.with_plain(records.into()))
     }
 
-    /// Whether it has one record that exceeds [`limits::SHARED_BATCH_BYTES_MAX`].
+    /// Returns whether the records take more than [`limits::SHARED_BATCH_BYTES_MAX`] bytes when
+    /// uncompressed. Such a batch has only one record.
     pub fn is_large(&self) -> bool {
         self.records_bytes() > limits::SHARED_BATCH_BYTES_MAX
     }
@@ -197,20 +226,22 @@ impl RecordBatch {
         Self { bytes: attach(self.bytes.clone(), guard), crc: self.crc }
     }
 
-    /// The records of a plain batch; None for a compressed one.
+    /// Returns the records of an uncompressed batch, or `None` if the batch is compressed.
     #[inline]
     pub fn plain(&self) -> Option<PlainBatch> {
         let is_plain = self.compression() == Compression::None;
         is_plain.then(|| self.with_plain(self.bytes.slice(HEADER_BYTES..)))
     }
 
-    /// Like [`plain`](Self::plain), but borrows them.
+    /// Returns an iterator that borrows the records of an uncompressed batch, or `None` if the
+    /// batch is compressed.
     pub fn plain_records(&self) -> Option<Records<'_>> {
         (self.compression() == Compression::None)
             .then(|| Records { rest: &self.bytes[HEADER_BYTES..] })
     }
 
-    /// Wraps records that were already validated.
+    /// Combines this batch's header with its uncompressed `records`, which must already be
+    /// validated.
     #[inline]
     fn with_plain(&self, records: Bytes) -> PlainBatch {
         PlainBatch { records, record_count: self.record_count(), last_delta: self.last_delta() }
@@ -223,12 +254,14 @@ impl RecordBatch {
         self.compress_as(compression.codec(&[]))
     }
 
-    /// The codec that the batch's producer chose.
+    /// Returns the Kafka codec that the batch's producer chose. Batches sent with gzip or Snappy
+    /// are stored with Zstandard, but remember their codec.
     pub fn codec(&self) -> KafkaCodec {
         self.compression().codec(&self.bytes[HEADER_BYTES..])
     }
 
-    /// Like [`compress`](Self::compress), with a compression that records this [codec](Self::codec).
+    /// Compresses the records so that [`codec`](Self::codec) returns `codec`. Returns the batch
+    /// unchanged in the same cases as [`compress`](Self::compress).
     #[must_use]
     pub fn compress_as(&self, codec: KafkaCodec) -> Self {
         if self.compression() != Compression::None || self.record_count() == 0 {
@@ -239,6 +272,7 @@ impl RecordBatch {
         else {
             return self.clone();
         };
+
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + records.len());
         bytes.put_slice(&self.bytes[..HEADER_BYTES]);
         bytes[1] = compression.code();
@@ -247,64 +281,67 @@ impl RecordBatch {
         Self { bytes: bytes.freeze(), crc }
     }
 
-    /// Copies the batch out of a read buffer that it shares with other batches.
+    /// Returns a copy with its own buffer, so that keeping it does not retain a larger read buffer.
     #[must_use]
     pub fn unshared(&self) -> Self {
         Self { bytes: Bytes::copy_from_slice(&self.bytes), crc: self.crc }
     }
 
-    /// The batch as stored on disk and sent on the wire.
+    /// Returns the encoded batch, as it is stored on disk and sent on the wire.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// CRC-32C of [`bytes`](Self::bytes).
+    /// Returns the CRC-32C of the batch's [`bytes`](Self::bytes).
     pub fn crc(&self) -> u32 {
         self.crc
     }
 
-    /// Number of records; 0 after compaction removed all of them.
+    /// Returns the number of records, which is 0 if compaction has removed all of them.
     #[inline]
     pub fn record_count(&self) -> u32 {
         u32_at(&self.bytes, 4)
     }
 
-    /// The highest offset delta of the batch.
+    /// Returns the offset delta of the last offset that the batch covers. Compaction may have
+    /// removed the record at that offset.
     #[inline]
     pub fn last_delta(&self) -> u32 {
         u32_at(&self.bytes, 8)
     }
 
-    /// Number of offsets that the batch covers.
+    /// Returns the number of offsets that the batch covers.
     pub fn span(&self) -> u64 {
         u64::from(self.last_delta()) + 1
     }
 
-    /// Size of its uncompressed records, in bytes.
+    /// Returns the size of the batch's records when they are uncompressed, in bytes.
     pub fn records_bytes(&self) -> usize {
         u32_at(&self.bytes, 12) as usize
     }
 
-    /// How its records are compressed.
+    /// Returns how the batch's records are compressed.
     #[inline]
     pub fn compression(&self) -> Compression {
         Compression::from_code(self.bytes[1]).expect("checked when the batch was created")
     }
 
-    /// A batch without records that spans `last_delta + 1` offsets.
+    /// Creates a batch without records that spans `last_delta + 1` offsets.
     pub fn empty(last_delta: u32) -> Self {
         let mut builder = BatchBuilder::default();
         builder.last_delta = last_delta;
         builder.seal()
     }
 
-    /// Encodes these records as a batch.
+    /// Encodes these records as one uncompressed batch.
     ///
     /// # Errors
-    /// As [`BatchBuilder::push`].
+    /// The errors of [`BatchBuilder::push`], if the records do not fit in one batch.
     pub fn from_records<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Self, Error> {
         let mut builder = BatchBuilder::default();
-        records.into_iter().try_for_each(|record| builder.push(record))?;
+        for record in records {
+            builder.push(record)?;
+        }
         Ok(builder.seal())
     }
 
@@ -316,11 +353,14 @@ impl RecordBatch {
         records: impl IntoIterator<Item = impl Borrow<Record>>,
     ) -> Result<Vec<Self>, Error> {
         let mut packer = BatchPacker::default();
-        records.into_iter().try_for_each(|record| packer.push(record.borrow()))?;
+        for record in records {
+            packer.push(record.borrow())?;
+        }
         Ok(packer.finish())
     }
 
-    /// The offset of the record with this delta in a batch at `base`.
+    /// Returns the offset of the record with this offset delta, in a batch whose first offset is
+    /// `base`.
     pub fn offset_at(base: Offset, delta: u32) -> Offset {
         Offset(base.0.saturating_add(u64::from(delta)))
     }

@@ -3,13 +3,16 @@
 use crate::named_enum;
 
 named_enum! {
-    /// Memory that grows with traffic, named after the setting that limits it.
+    /// A budget for memory that grows with traffic. Its text form is the name of the broker setting
+    /// that limits it.
     BudgetKind {
-        /// The idempotency keys of dedupe windows, and the claims of consumers.
+        /// The budget for idempotency keys: those in the dedupe windows of topics, and those that
+        /// consumers have processed.
         Keys = "key_memory",
-        /// Records that are leased, parked or delayed, and those of aborted transactions.
+        /// The budget for tracking records that are leased, parked or delayed, or that belong to
+        /// aborted transactions.
         Delivery = "delivery_memory",
-        /// The members of consumer groups.
+        /// The budget for the members of consumer groups.
         Clients = "client_memory",
     }
 }

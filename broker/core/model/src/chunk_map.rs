@@ -1,49 +1,56 @@
 //! An ordered map for millions of small entries, whose clones share their memory.
+//!
+//! The entries are stored in *chunks*: sorted vectors of up to 64 entries. A *directory* maps a
+//! lower bound of each chunk's keys to the chunk. The directory and the chunks are
+//! reference-counted, and copied on write.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-/// A chunk with more entries is split.
+/// The maximum number of entries in a chunk. A chunk that exceeds it is split in half.
 const CHUNK_MAX: usize = 64;
-/// A chunk with fewer entries joins the previous one, if they fit.
+/// The number of entries below which a chunk is merged into the previous one, if that has room.
 const CHUNK_MIN: usize = CHUNK_MAX / 4;
 
 /// An ordered map that stores its entries in sorted chunks.
 ///
-/// It takes little more memory than its entries, whereas a `BTreeMap` with ascending keys is half empty. A clone
-/// takes constant time. The next change then copies the directory of the chunks, and each change at most two chunks.
+/// The map takes little more memory than its entries, whereas a `BTreeMap` with ascending keys is
+/// half empty. Cloning takes constant time. The first change after a clone copies the directory of
+/// the chunks, and any change copies at most two chunks.
 #[derive(Clone)]
 pub struct ChunkMap<K, V> {
-    /// Each chunk by a lower bound of its keys. None is empty.
+    /// The directory: the chunks by a lower bound of their keys. No chunk is empty. `None` saves an
+    /// allocation until the first insertion.
     chunks: Option<Arc<BTreeMap<K, Chunk<K, V>>>>,
     len: usize,
 }
 
+/// A vector of entries, sorted by key, that clones of a map share.
 type Chunk<K, V> = Arc<Vec<(K, V)>>;
 
-/// A [`ChunkMap`] without values.
+/// An ordered set of keys: a [`ChunkMap`] without values.
 pub type ChunkSet<K> = ChunkMap<K, ()>;
 
 impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
-    /// The number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has no entries.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`, if the map has it.
     pub fn get(&self, key: &K) -> Option<&V> {
         let (_, chunk) = self.chunks.as_ref()?.range(..=key).next_back()?;
         Some(&chunk[search(chunk, key).ok()?].1)
     }
 
-    /// The stored key that equals `key`, and its value.
+    /// Returns the stored key that equals `key` and its mutable value, if the map has it.
     pub fn get_mut(&mut self, key: &K) -> Option<(&K, &mut V)> {
         let (_, chunk) = Arc::make_mut(self.chunks.as_mut()?).range_mut(..=key).next_back()?;
         let at = search(chunk, key).ok()?;
@@ -57,20 +64,24 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
         let chunk = match chunks.range_mut(..=&key).next_back() {
             Some((_, chunk)) => chunk,
             None => {
+                // The key precedes all chunks, so it becomes the lower bound of the first one.
                 let first = chunks.pop_first().map(|(_, chunk)| chunk).unwrap_or_default();
                 chunks.entry(key.clone()).or_insert(first)
             }
         };
+
         let entries = Arc::make_mut(chunk);
         let at = match search(entries, &key) {
             Ok(at) => return Some(std::mem::replace(&mut entries[at].1, value)),
             Err(at) => at,
         };
+
         if entries.len() == entries.capacity() {
-            entries.reserve_exact(spare(entries.len()));
+            entries.reserve_exact(spare_capacity(entries.len()));
         }
         entries.insert(at, (key, value));
         self.len += 1;
+
         if entries.len() > CHUNK_MAX {
             let upper = entries.split_off(entries.len() / 2);
             entries.shrink_to_fit();
@@ -88,6 +99,7 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
         let entries = Arc::make_mut(chunk);
         let (_, value) = entries.remove(at);
         self.len -= 1;
+
         if (1..CHUNK_MIN).contains(&entries.len())
             && let Some((_, previous)) = candidates.next_back()
             && previous.len() + entries.len() <= CHUNK_MAX
@@ -96,23 +108,25 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
             previous.reserve_exact(entries.len());
             previous.append(entries);
         }
+
         let len = entries.len();
         if len == 0 {
             let bound = bound.clone();
             chunks.remove(&bound);
-        } else if entries.capacity() > len + 2 * spare(len) {
+        } else if entries.capacity() > len + 2 * spare_capacity(len) {
             entries.shrink_to(len);
         }
         Some(value)
     }
 
-    /// The entries within a range of keys, in order.
+    /// Iterates over the entries within a range of keys, in order.
     pub fn range<R: RangeBounds<K>>(
         &self,
         range: R,
     ) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V, R> {
         let start = range.start_bound();
         let chunks = self.chunks.as_deref().map(|chunks| {
+            // The iteration starts in the chunk that could hold the start of the range.
             let first = match start {
                 Bound::Included(key) | Bound::Excluded(key) => chunks.range(..=key).next_back(),
                 Bound::Unbounded => None,
@@ -127,23 +141,23 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
         entries.take_while(move |(key, _)| range.contains(key))
     }
 
-    /// The keys within a range, in order.
+    /// Iterates over clones of the keys within a range, in order.
     pub fn keys<R: RangeBounds<K>>(&self, range: R) -> impl Iterator<Item = K> + use<'_, K, V, R> {
         self.range(range).map(|(key, _)| key.clone())
     }
 
-    /// The lowest key.
+    /// Returns the lowest key, or `None` if the map is empty.
     pub fn first_key(&self) -> Option<&K> {
         Some(&self.chunks.as_ref()?.first_key_value()?.1[0].0)
     }
 
-    /// The highest key.
+    /// Returns the highest key, or `None` if the map is empty.
     pub fn last_key(&self) -> Option<&K> {
         Some(&self.chunks.as_ref()?.last_key_value()?.1.last()?.0)
     }
 
-    /// Its keys that `other` lacks, in order. It skips the chunks that they share, so a clone with few changes is
-    /// fast to compare.
+    /// Iterates in order over the keys of this map that `other` lacks. Chunks that both maps share
+    /// are skipped, so comparing a map with a slightly changed clone is fast.
     pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {
         let theirs = other.chunks.as_ref();
         let ours = self.chunks.as_ref().filter(|ours| !is_shared(ours, theirs));
@@ -156,9 +170,10 @@ impl<K: Ord + Clone, V: Clone> ChunkMap<K, V> {
     }
 }
 
-/// The methods of a multiset.
+/// A map from keys to counts serves as a multiset.
 impl<K: Ord + Clone> ChunkMap<K, u64> {
-    /// Counts one more occurrence of a key. Returns the stored key, so that equal ones can share their memory.
+    /// Adds one to the count of `key`. Returns a clone of the stored key, so that equal keys can
+    /// share their memory.
     pub fn increment(&mut self, key: &K) -> K {
         if let Some((stored, count)) = self.get_mut(key) {
             *count += 1;
@@ -168,7 +183,7 @@ impl<K: Ord + Clone> ChunkMap<K, u64> {
         key.clone()
     }
 
-    /// Counts one occurrence less, and removes the key with its last one.
+    /// Subtracts one from the count of `key`, and removes the key when its count reaches 0.
     pub fn decrement(&mut self, key: &K) {
         match self.get_mut(key) {
             Some((_, count @ 2..)) => *count -= 1,
@@ -177,16 +192,18 @@ impl<K: Ord + Clone> ChunkMap<K, u64> {
     }
 }
 
+/// Returns whether `other` points to the same allocation as `one`.
 fn is_shared<T>(one: &Arc<T>, other: Option<&Arc<T>>) -> bool {
     other.is_some_and(|other| Arc::ptr_eq(one, other))
 }
 
+/// Returns the index of `key` in a chunk, or as the error the index at which it would be inserted.
 fn search<K: Ord, V>(entries: &[(K, V)], key: &K) -> Result<usize, usize> {
     entries.binary_search_by(|(stored, _)| stored.cmp(key))
 }
 
-/// By how many entries a chunk of this length grows.
-fn spare(len: usize) -> usize {
+/// Returns the number of entries by which the capacity of a full chunk with `len` entries grows.
+fn spare_capacity(len: usize) -> usize {
     len / 8 + 2
 }
 

@@ -29,36 +29,42 @@ use zstd::zstd_safe::CParameter;
 
 use crate::KafkaCodec;
 
-/// Zstandard's default level.
+/// The compression level for batches whose producer chose Zstandard. It is the library's default.
 const ZSTD_LEVEL: i32 = 3;
-/// The position of a frame's descriptor, and its bits that announce a checksum and a size.
+/// The byte position of the frame header descriptor in a Zstandard frame.
 const DESCRIPTOR_AT: usize = 4;
+/// The bit of a Zstandard frame header descriptor that is set if the frame has a content checksum.
 const HAS_CHECKSUM: u8 = 0x04;
+/// The bits of a Zstandard frame header descriptor of which one is set if the frame has a content
+/// size.
 const HAS_SIZE: u8 = 0xe0;
-/// Idle contexts of each kind to keep: 100 KiB each to decompress, about 1.5 MiB to compress.
+/// The maximum number of idle Zstandard contexts in each pool. A context takes 100 KiB to
+/// decompress, and about 1.5 MiB to compress.
 const IDLE_CONTEXTS_MAX: usize = 4;
 
 static COMPRESSORS: Contexts<Compressor<'static>> = Contexts(Mutex::new(Vec::new()));
 static DECOMPRESSORS: Contexts<Decompressor<'static>> = Contexts(Mutex::new(Vec::new()));
 
-/// A pool of zstd contexts: creating one takes 50 µs, a small batch 2 µs. Each use resets the
-/// context, also after a failure.
+/// A pool of Zstandard contexts. Creating a context takes 50 µs, whereas a small batch takes 2 µs.
+/// The library resets a context at each use, even after a failure.
 struct Contexts<T>(Mutex<Vec<T>>);
 
 impl<T> Contexts<T> {
+    /// Runs `work` with an idle context, or with a new one from `make`, and then returns the
+    /// context to the pool.
     fn with<R>(
         &self,
         make: impl FnOnce() -> io::Result<T>,
         work: impl FnOnce(&mut T) -> io::Result<R>,
     ) -> io::Result<R> {
-        let idle = || self.0.lock();
-        let kept = idle().pop();
-        let mut context = match kept {
+        let pooled = self.0.lock().pop();
+        let mut context = match pooled {
             Some(context) => context,
             None => make()?,
         };
         let result = work(&mut context);
-        let mut idle = idle();
+
+        let mut idle = self.0.lock();
         if idle.len() < IDLE_CONTEXTS_MAX {
             idle.push(context);
         }
@@ -66,36 +72,36 @@ impl<T> Contexts<T> {
     }
 }
 
-/// How a batch's records are compressed. Codes are those of the batch layout.
+/// The algorithm with which a batch's records are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// Not compressed.
+    /// The records are not compressed.
     #[default]
     None,
-    /// LZ4: fast.
+    /// The records are one LZ4 block. LZ4 is the faster algorithm.
     Lz4,
-    /// Zstandard: small.
+    /// The records are one Zstandard frame. Zstandard produces the smaller output.
     Zstd,
 }
 
 impl Compression {
-    /// Its number in stored and sent bytes.
+    /// Returns the number that stands for this compression in a batch's header.
     pub fn code(self) -> u8 {
         self as u8
     }
 
-    /// The compression with this [code](Self::code), if there is one.
+    /// Returns the compression with this [code](Self::code), or `None` for an unknown code.
     pub fn from_code(code: u8) -> Option<Self> {
         [Self::None, Self::Lz4, Self::Zstd].get(usize::from(code)).copied()
     }
 
-    /// Compresses the bytes; None if that does not make them smaller.
+    /// Compresses `bytes`, or returns `None` if that does not make them smaller.
     pub fn compress(self, bytes: &[u8]) -> Option<Vec<u8>> {
         Self::compress_as(self.codec(&[]), bytes).map(|(_, compressed)| compressed)
     }
 
-    /// Compresses the bytes so that [`codec`](Self::codec) returns `codec`; None if that does not make
-    /// them smaller.
+    /// Compresses `bytes` so that [`codec`](Self::codec) returns `codec` for the result. Returns
+    /// the compression that it used and the result, or `None` if that is not smaller.
     pub(crate) fn compress_as(codec: KafkaCodec, bytes: &[u8]) -> Option<(Self, Vec<u8>)> {
         let (compression, compressed) = match codec {
             KafkaCodec::Uncompressed => return None,
@@ -108,7 +114,8 @@ impl Compression {
         (compressed.len() < bytes.len()).then_some((compression, compressed))
     }
 
-    /// The codec that the producer of these compressed bytes chose.
+    /// Returns the Kafka codec that the producer chose for `compressed`, which are bytes in this
+    /// compression.
     pub(crate) fn codec(self, compressed: &[u8]) -> KafkaCodec {
         let descriptor = compressed.get(DESCRIPTOR_AT).copied().unwrap_or(0);
         match self {
@@ -120,8 +127,8 @@ impl Compression {
         }
     }
 
-    /// Decompresses to exactly `length` bytes; None if the result has any other size. Allocates
-    /// `length` bytes, regardless of the input.
+    /// Decompresses `bytes`, or returns `None` if they are invalid or do not yield exactly `length`
+    /// bytes. It allocates `length` bytes, regardless of the input.
     pub(crate) fn decompress(self, bytes: &[u8], length: usize) -> Option<Vec<u8>> {
         let mut buffer = vec![0; length];
         let actual = match self {
@@ -144,7 +151,8 @@ impl Compression {
     }
 }
 
-/// A Zstandard frame that records `codec`; None if it would be larger than the bytes.
+/// Compresses `bytes` to a Zstandard frame whose optional fields record `codec`. Returns `None` if
+/// the frame would be larger than the input.
 fn zstd_frame(bytes: &[u8], level: i32, codec: KafkaCodec) -> Option<Vec<u8>> {
     let mut buffer = vec![0; bytes.len()];
     let compress = |context: &mut Compressor<'static>| {

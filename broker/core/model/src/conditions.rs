@@ -1,4 +1,7 @@
-//! Conditions that select records for a binding or subscription.
+//! Conditions that select records for a binding, a queue, a webhook or a subscription.
+//!
+//! A *binding* copies the records of its source topics that meet its conditions to other topics.
+//! Expressions are written in CEL, the Common Expression Language.
 
 use std::fmt;
 
@@ -6,11 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeploymentName, is_default};
 
-/// A binding's conditions on a record, and the headers that it sets on the copies of those that match.
-/// All conditions must hold; without any, every record matches.
+/// A binding's conditions on a record, and the headers that it sets on the copies of matching
+/// records. All conditions must hold. Without any condition, every record matches.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordConditions {
-    /// The exact key, at most 1,024 bytes. The empty one also matches a record without a key.
+    /// The exact key that a record must have, at most 1,024 bytes. The empty string also matches a
+    /// record without a key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// A pattern for the dot-separated words of the key: `*` matches one word, `#` any number.
@@ -19,10 +23,10 @@ pub struct RecordConditions {
     /// Headers that the record must have, with these values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<(String, String)>,
-    /// Whether one matching header is enough.
+    /// Whether one of the `headers` is enough, instead of all of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub any: bool,
-    /// A CEL expression that must be true.
+    /// A CEL expression that must be true for the record.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub expression: Option<String>,
     /// A filter policy of Amazon SNS that must accept the record: JSON of at most 256 KiB, kept as written.
@@ -31,13 +35,14 @@ pub struct RecordConditions {
     /// What the filter policy applies to. As in SNS, it may be set before there is a policy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub filter_policy_scope: FilterPolicyScope,
-    /// Headers that replace those with the same names in each copy: at most 16, with 4,096 bytes in
-    /// total. The names must differ, and must not be those of control or reserved headers.
+    /// The headers that are set on each copy, replacing those with the same names. There may be at
+    /// most 16, with 4,096 bytes in total. The names must be distinct, and must not be the names of
+    /// control or reserved headers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_headers: Vec<(String, String)>,
 }
 
-/// A summary for people.
+/// Summarizes the conditions in one line for users, such as `key eu.#; header region=eu`.
 impl fmt::Display for RecordConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -50,68 +55,80 @@ impl fmt::Display for RecordConditions {
             filter_policy_scope,
             set_headers,
         } = self;
-        let headers: Vec<_> =
-            headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let all = [
-            key.as_ref().map(|key| format!("key is {key:?}")),
-            pattern.as_ref().map(|pattern| format!("key {pattern}")),
-            (!headers.is_empty()).then(|| {
-                let headers = headers.join(if *any { " or " } else { " and " });
-                format!("header {headers}")
-            }),
-            expression.clone(),
-            filter_policy.as_ref().map(|policy| {
-                let policy: String = policy.lines().map(str::trim).collect();
-                format!("{filter_policy_scope} matches {policy}")
-            }),
-        ];
-        let all: Vec<String> = all.into_iter().flatten().collect();
-        let text = if all.is_empty() { "all records".to_owned() } else { all.join("; ") };
-        f.write_str(&text)?;
-        set_headers.iter().try_for_each(|(name, value)| write!(f, "; sets {name}={value}"))
+        let mut parts = Vec::new();
+        if let Some(key) = key {
+            parts.push(format!("key is {key:?}"));
+        }
+        if let Some(pattern) = pattern {
+            parts.push(format!("key {pattern}"));
+        }
+        if !headers.is_empty() {
+            let pairs: Vec<_> =
+                headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            parts.push(format!("header {}", pairs.join(if *any { " or " } else { " and " })));
+        }
+        if let Some(expression) = expression {
+            parts.push(expression.clone());
+        }
+        if let Some(policy) = filter_policy {
+            let one_line: String = policy.lines().map(str::trim).collect();
+            parts.push(format!("{filter_policy_scope} matches {one_line}"));
+        }
+        if parts.is_empty() {
+            parts.push("all records".to_owned());
+        }
+
+        for (name, value) in set_headers {
+            parts.push(format!("sets {name}={value}"));
+        }
+        f.write_str(&parts.join("; "))
     }
 }
 
 crate::named_enum! {
-    /// The part of a record that a filter policy applies to. The names are those of Amazon SNS.
+    /// The part of a record that an SNS filter policy applies to. The names are the same as in
+    /// Amazon SNS.
     #[derive(Default)]
     FilterPolicyScope as "filter policy scope" {
-        /// The headers, with the data types that they have as message attributes.
+        /// The policy applies to the record's headers, with the data types that they have as
+        /// message attributes.
         #[default]
         MessageAttributes = "MessageAttributes",
-        /// The value, which must be a JSON object.
+        /// The policy applies to the record's value, which must be a JSON object.
         MessageBody = "MessageBody",
     }
 }
 
-/// Selects the records that a queue or webhook delivers. It drops the others. The default selects all.
+/// Selects the records that a queue or webhook delivers; the other records are dropped. The default
+/// selects all records.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RecordSelection {
-    /// A CEL expression that must be true.
+    /// A CEL expression that must be true for a record to be delivered.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
     pub expression: Option<String>,
-    /// A filter deployment, which is called for the records that pass the expression.
+    /// The name of a deployed filter module, which is called for the records that pass the
+    /// expression.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<DeploymentName>,
 }
 
 impl RecordSelection {
-    /// Whether it has no condition.
+    /// Returns whether the selection has neither an expression nor a filter.
     pub fn selects_all(&self) -> bool {
         self.expression.is_none() && self.filter.is_none()
     }
 }
 
-/// Selects the records of a subscription.
+/// Selects the records that a subscriber receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum RecordFilter {
-    /// A filter deployment.
+    /// The deployed filter module with this name selects the records.
     Deployment(DeploymentName),
-    /// A CEL expression that must be true.
+    /// The subscriber receives the records for which a CEL expression is true.
     Expression {
-        /// The expression.
+        /// The source text of the CEL expression.
         #[serde(rename = "where")]
         expression: String,
     },

@@ -1,5 +1,7 @@
 //! Corrections: the records in which a repair states that an output or HTTP request was missing or wrong.
 //!
+//! A *repair* replays a module, typically a fixed version, and applies the differences to what it originally did.
+//!
 //! The log is never rewritten. The corrections of `TOPIC` are in the same partition of `TOPIC.corrections`, and each names
 //! the record that it is about by an *ID*. A record that is in the log has its offset as its ID, and one that a repair has
 //! added has an [ID that no offset reaches](Correction::added_id). **The latest correction of an ID wins.**
@@ -17,12 +19,19 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{ENTRY_KEY_BYTES_MAX, PRODUCED_HEADERS_MAX, RECORD_BYTES_MAX};
 use crate::{BatchBuilder, Header, Offset, Record, Timestamp, format_key, named_enum};
 
+/// The prefix of the names of all headers that a correction adds.
 const PREFIX: &str = "correction-";
+/// The prefix that a header of the corrected record gets if it could be mistaken for a header of
+/// the correction.
 const ORIGINAL: &str = "correction-original-";
+/// The header with the [`CorrectionKind`].
 const KIND: &str = "correction-kind";
+/// The header with the ID of the repair that wrote the correction.
 const REPAIR: &str = "correction-repair";
+/// The header with the [`ContentStatus`].
 const CONTENT: &str = "correction-content";
 
+// The headers for the fields of a `Correction`.
 const ID: &str = "correction-id";
 const TIME: &str = "correction-time";
 const SINCE: &str = "correction-since";
@@ -31,6 +40,7 @@ const HOPS: &str = "correction-hops";
 const OLD_VALUE: &str = "correction-old-value";
 const DELIVER_AT: &str = "correction-deliver-at";
 
+// The headers for the `CorrectionCause` of a `RequestCorrection`.
 const SOURCE_TOPIC: &str = "correction-source-topic";
 const SOURCE_PARTITION: &str = "correction-source-partition";
 const SOURCE_OFFSET: &str = "correction-source-offset";
@@ -38,7 +48,8 @@ const SOURCE_KEY: &str = "correction-source-key";
 const TIMER: &str = "correction-timer";
 const TIMER_DUE: &str = "correction-timer-due";
 
-/// The lowest ID of an added record. All IDs are below 2^53, so a JSON number holds them exactly.
+/// The lowest ID of a record that a repair has added. All IDs are below 2^53, so a JSON number
+/// holds them exactly.
 const FIRST_ADDED_ID: u64 = 1 << 52;
 
 named_enum! {
@@ -46,7 +57,7 @@ named_enum! {
     CorrectionKind as "correction kind" {
         /// The record was missing.
         Add = "add",
-        /// The record has another content, or belongs in another place.
+        /// The record should have had another content, or belongs at another position.
         Replace = "replace",
         /// The record should not have been written.
         Retract = "retract",
@@ -54,27 +65,27 @@ named_enum! {
 }
 
 named_enum! {
-    /// How much of its record a correction has.
+    /// How much of the corrected record a correction contains.
     ContentStatus as "content status" {
-        /// All of it.
+        /// The correction contains the whole record.
         Complete = "complete",
-        /// All but some headers, for which there was no room.
+        /// The correction lacks some of the record's headers, because there was no room for them.
         Truncated = "truncated",
-        /// Nothing, because retention had removed the record.
+        /// The correction contains nothing of the record, because retention had removed it.
         Missing = "missing",
     }
 }
 
 named_enum! {
-    /// Why the place of a corrected record in its topic is unknown.
+    /// Why the position of a corrected record in its topic is unknown.
     Unplaceable as "reason" {
         /// The record is a delayed output that was already due.
         Delayed = "delayed",
         /// The topic has a dedupe window, so the correction may change which other records are duplicates.
         Deduplicated = "deduplicated",
-        /// The topic has got more partitions since the record should have been written.
+        /// Partitions were added to the topic after the record should have been written.
         Repartitioned = "repartitioned",
-        /// The correction lacks headers of its record.
+        /// The correction lacks some headers of its record.
         Truncated = "truncated",
         /// The retracted record was not found. Retention has removed it, or a restore has changed what identifies it.
         Unidentified = "unidentified",
@@ -82,7 +93,8 @@ named_enum! {
 }
 
 impl Unplaceable {
-    /// Completes the sentence "The topic has a correction that cannot be applied, because …".
+    /// Returns the reason as the end of the sentence "The topic has a correction that cannot be
+    /// applied, because …".
     pub fn explanation(self) -> &'static str {
         match self {
             Self::Delayed => "it is of a delayed output that was already due",
@@ -96,19 +108,21 @@ impl Unplaceable {
 
 /// Where a corrected record belongs in its partition.
 ///
-/// Text: `original`, `BEFORE/N.N.N`, or the name of an [`Unplaceable`].
+/// The text form is `original`, `BEFORE/N.N.N` for an inserted record, or the name of an
+/// [`Unplaceable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
-    /// At its offset. A retraction has this place too.
+    /// The record stays at its original offset. A retraction also has this place.
     Original,
-    /// Between two records of the log.
+    /// The record belongs between two records of the log.
     Inserted {
-        /// The offset of the following record of the log, or the end of the partition at that time.
+        /// The offset of the log record that follows it, or the end of the partition at that time.
         before: Offset,
-        /// Orders the records that are inserted before one offset and have the same [time](Correction::time).
+        /// A sort key among the records that are inserted before the same offset with the same
+        /// [time](Correction::time).
         order: [u64; 3],
     },
-    /// Nowhere that is known.
+    /// The record's position cannot be determined, for this reason.
     Unknown(Unplaceable),
 }
 
@@ -125,6 +139,7 @@ impl fmt::Display for Place {
 }
 
 impl Place {
+    /// Parses the text that `Display` writes, or returns `None` if it is invalid.
     fn parse(text: &str) -> Option<Self> {
         if text == "original" {
             return Some(Self::Original);
@@ -145,43 +160,47 @@ pub struct Correction {
     pub kind: CorrectionKind,
     /// Identifies the record within its partition: its offset, or an [added ID](Self::added_id).
     pub id: Offset,
-    /// The ID of the repair.
+    /// The ID of the repair that wrote the correction.
     pub repair: u64,
     /// When the record was appended, or should have been.
     pub time: Timestamp,
-    /// The earliest append time from which the correction changes the partition. It precedes `time` if the record has moved
-    /// to a later place.
+    /// The earliest append time from which the correction changes the partition. It precedes `time`
+    /// if the record has moved to a later position.
     pub since: Timestamp,
-    /// Where the record belongs.
+    /// Where the record belongs in its partition.
     pub place: Place,
     /// The number of modules that the record has passed through.
     pub hops: u8,
-    /// The due time of a delayed output.
+    /// When the record is due for delivery, if it is a delayed output.
     pub deliver_at: Option<Timestamp>,
-    /// The right record, or for a retraction the wrong one. `None` if retention had removed that.
+    /// The correct record, or for a retraction the wrong one. It is `None` if retention had removed
+    /// that record.
     pub content: Option<Record>,
-    /// The value that a replacement replaces. `None` if that was null, or if both values do not fit into one record.
+    /// The value that the record had before a replacement. It is `None` if that value was null, or
+    /// if the old and the new value do not fit into one record.
     pub old_value: Option<Bytes>,
 }
 
 impl Correction {
-    /// The ID of an added record, from a hash that identifies it.
+    /// Returns the ID for a record that a repair adds, given a hash that identifies the record.
     pub fn added_id(hash: u64) -> Offset {
         Offset(FIRST_ADDED_ID | (hash % FIRST_ADDED_ID))
     }
 
-    /// Whether an ID is that of an added record, and not an offset.
+    /// Returns whether `id` identifies a record that a repair has added, rather than an offset in
+    /// the log.
     pub fn is_added_id(id: Offset) -> bool {
         (FIRST_ADDED_ID..2 * FIRST_ADDED_ID).contains(&id.0)
     }
 
-    /// Encodes it, without the headers that the broker has added to its content. The record leaves room for the
-    /// headers of a dead letter.
+    /// Encodes the correction as a record of `TOPIC.corrections`. It omits the headers that the
+    /// broker has added to the content, and leaves room for the headers of a dead letter.
     pub fn to_record(&self) -> Record {
         let content_bytes = self.content.as_ref().map_or(0, BatchBuilder::encoded_bytes);
         let old_value =
             self.old_value.clone().filter(|old| content_bytes + old.len() <= RECORD_BYTES_MAX);
         let since = (self.since != self.time).then_some(self.since);
+
         let own = [
             (KIND, text(self.kind)),
             (ID, text(self.id)),
@@ -193,7 +212,7 @@ impl Correction {
             (DELIVER_AT, self.deliver_at.and_then(text)),
             (OLD_VALUE, old_value),
         ];
-        wrap(own, self.content.as_ref())
+        encode(own, self.content.as_ref())
     }
 
     /// Decodes a record of `TOPIC.corrections`. Returns `None` if it is not a correction.
@@ -213,27 +232,30 @@ impl Correction {
             place,
             hops: parse(record, HOPS)?,
             deliver_at: parse(record, DELIVER_AT).map(Timestamp),
-            content: (status != ContentStatus::Missing).then(|| unwrap(record)),
+            content: (status != ContentStatus::Missing).then(|| decode_content(record)),
             old_value: record.header(OLD_VALUE).cloned(),
         })
     }
 }
 
-/// A record of `NAME.requests.corrections`: an HTTP request that was missing or wrong. A changed request is one of each.
+/// A record of `NAME.requests.corrections`: an HTTP request of the module `NAME` that was missing
+/// or wrong. A changed request yields two corrections, a retraction and an addition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestCorrection {
-    /// [`CorrectionKind::Add`] or [`CorrectionKind::Retract`].
+    /// Whether the request was missing ([`CorrectionKind::Add`]) or wrong
+    /// ([`CorrectionKind::Retract`]).
     pub kind: CorrectionKind,
     /// The record or timer that the request belongs to.
     pub cause: CorrectionCause,
-    /// The ID of the repair.
+    /// The ID of the repair that wrote the correction.
     pub repair: u64,
-    /// The request; `None` if it is no longer retained.
+    /// The HTTP request in the form of a record, or `None` if it is no longer retained.
     pub content: Option<Record>,
 }
 
 impl RequestCorrection {
-    /// Encodes it as [`Correction::to_record`] does.
+    /// Encodes the correction as a record of `NAME.requests.corrections`, in the same way as
+    /// [`Correction::to_record`].
     pub fn to_record(&self) -> Record {
         let CorrectionCause { topic, partition, offset, key, timer } = &self.cause;
         let own = [
@@ -246,7 +268,7 @@ impl RequestCorrection {
             (TIMER, timer.as_ref().and_then(|(name, _)| text(name))),
             (TIMER_DUE, timer.as_ref().and_then(|(_, due)| text(due))),
         ];
-        wrap(own, self.content.as_ref())
+        encode(own, self.content.as_ref())
     }
 
     /// Decodes a record of `NAME.requests.corrections`. Returns `None` if it is not the correction of a request.
@@ -263,7 +285,7 @@ impl RequestCorrection {
             kind: parse(record, KIND)?,
             cause,
             repair: parse(record, REPAIR)?,
-            content: (status != ContentStatus::Missing).then(|| unwrap(record)),
+            content: (status != ContentStatus::Missing).then(|| decode_content(record)),
         })
     }
 }
@@ -271,15 +293,16 @@ impl RequestCorrection {
 /// The record or timer whose outcome a repair changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorrectionCause {
-    /// The source or timers topic.
+    /// The name of the source topic of the record, or of the module's timers topic.
     pub topic: String,
-    /// The partition.
+    /// The partition of the record or timer.
     pub partition: u32,
-    /// None for a timer that has fired only in a repair.
+    /// The offset of the record or timer, or `None` for a timer that fired only in a repair.
     pub offset: Option<Offset>,
-    /// Its key. A correction's record omits one of more than 4 KiB.
+    /// The key of the record or timer, if it has one. An encoded correction omits a key of more
+    /// than 4 KiB.
     pub key: Option<Bytes>,
-    /// The name and due time of a timer.
+    /// The name and the due time, if the cause is a timer.
     pub timer: Option<(String, Timestamp)>,
 }
 
@@ -297,17 +320,21 @@ impl fmt::Display for CorrectionCause {
     }
 }
 
+/// Formats `value` as the value of a header. The result is always `Some`, so that it fits in a list
+/// of optional headers.
 #[expect(clippy::unnecessary_wraps, reason = "the values of optional headers are listed with it")]
 fn text(value: impl fmt::Display) -> Option<Bytes> {
     Some(value.to_string().into())
 }
 
+/// Parses the value of the header with this name, or returns `None` if it is missing or invalid.
 fn parse<T: FromStr>(record: &Record, header: &str) -> Option<T> {
     std::str::from_utf8(record.header(header)?).ok()?.parse().ok()
 }
 
-/// Puts the `own` headers of a correction that have a value in front of its content.
-fn wrap<const N: usize>(own: [(&str, Option<Bytes>); N], content: Option<&Record>) -> Record {
+/// Builds the record of a correction: `content`, with the `own` headers that have a value and the
+/// content status in front of its headers.
+fn encode<const N: usize>(own: [(&str, Option<Bytes>); N], content: Option<&Record>) -> Record {
     let present = own.into_iter().filter_map(|(name, value)| Some(Header::new(name, value?)));
     let mut headers = Vec::from_iter(present);
     let status_index = headers.len();
@@ -335,8 +362,9 @@ fn wrap<const N: usize>(own: [(&str, Option<Bytes>); N], content: Option<&Record
     Record { headers, ..content }
 }
 
-/// The content of a correction's record, with its original headers.
-fn unwrap(record: &Record) -> Record {
+/// Extracts the corrected record from the record of a correction, and restores the names of its
+/// headers.
+fn decode_content(record: &Record) -> Record {
     let mut headers = Vec::new();
     for header in &record.headers {
         if let Some(name) = header.name.strip_prefix(ORIGINAL) {

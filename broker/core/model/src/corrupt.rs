@@ -1,4 +1,6 @@
-//! Corrupt data, as the broker and the CLI report it.
+//! Descriptions of corrupt data, as the broker and the CLI report it.
+//!
+//! The *catalog* is the internal topic that holds the definitions of all topics and deployments.
 
 use std::fmt;
 
@@ -6,21 +8,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Offset, TopicId};
 
-/// The effect of data loss in the catalog, for messages.
+/// The part of an error message that explains the effect of lost records in the catalog.
 pub const CATALOG_LOSS: &str = "topics and deployments created, changed or deleted there are unknown and may be missing completely";
 
-/// The effect of accepting such a loss, for messages.
+/// The part of a message that explains what happens if an operator accepts the loss of records in
+/// the catalog.
 pub const CATALOG_REPAIR_EFFECT: &str =
     "discards all topics and deployments that are no longer known, with their records";
 
 /// Damaged bytes in a file, and the offsets lost with them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorruptionDescription {
-    /// The file, in the data directory.
+    /// The path of the damaged file, relative to the data directory.
     pub file: String,
-    /// The position in the file.
+    /// The byte position of the damage in the file.
     pub position: u64,
-    /// How many bytes cannot be read; 0 if unknown.
+    /// The number of bytes that cannot be read, or 0 if it is unknown.
     pub bytes: u64,
     /// A description of the damage.
     pub what: String,
@@ -28,24 +31,26 @@ pub struct CorruptionDescription {
     pub lost: Vec<CorruptOffsets>,
 }
 
-/// Offsets of a partition that cannot be read.
+/// A range of offsets of one partition whose records cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorruptOffsets {
-    /// The topic.
+    /// The name of the topic that has lost records.
     pub topic: String,
-    /// The partition.
+    /// The partition that has lost records.
     pub partition: u32,
-    /// The first offset.
+    /// The first lost offset.
     pub from: Offset,
-    /// The offset after the last.
+    /// The offset after the last lost one.
     pub to: Offset,
 }
 
-/// From this count on, the offsets are an upper bound: the number of lost records is unknown.
+/// The length from which a range of lost offsets is only an upper bound, so that the number of lost
+/// records is unknown.
 const UNCOUNTED: u64 = 1 << 32;
 
 impl CorruptOffsets {
-    /// Whether they are in the catalog, whose loss affects topics and deployments.
+    /// Returns whether the lost offsets belong to the catalog, so that definitions of topics and
+    /// deployments may be missing.
     pub fn is_in_catalog(&self) -> bool {
         self.topic == TopicId::CATALOG.to_string()
     }

@@ -1,6 +1,9 @@
-//! The history of a record that queues have routed after it failed: the data of RabbitMQ's `x-death`.
+//! The history of a record that failed in queues and was routed onward: the data of RabbitMQ's
+//! `x-death` header.
 //!
-//! It is stored as CBOR in one header, which no client or module can set.
+//! As in RabbitMQ, a *death* is the event that a queue gives up on a record. A queue with a
+//! [`DeadLetterRoute`] then publishes the record again, and adds the death to its history. The
+//! history is stored as CBOR in one header, which no client or module can set.
 
 use std::fmt;
 
@@ -12,22 +15,22 @@ use crate::{
     Timestamp, TopicName, expiry,
 };
 
-/// Why a queue gave up a record.
+/// Why a queue gave up on a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeathReason {
-    /// A worker rejected it.
+    /// A worker rejected the record.
     Rejected,
-    /// Its TTL passed.
+    /// The record's TTL expired.
     Expired,
-    /// Its last attempt failed.
+    /// The record's last attempt failed.
     DeliveryLimit,
-    /// The queue was full.
+    /// The queue exceeded its maximum length.
     Maxlen,
 }
 
 impl DeathReason {
-    /// Its name in `x-death`.
+    /// Returns the name of the reason in RabbitMQ's `x-death` header.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rejected => "rejected",
@@ -49,91 +52,100 @@ impl From<FailureReason> for DeathReason {
     }
 }
 
-/// The deaths of a record in one queue for one reason. As in RabbitMQ, all fields but the count describe
-/// the first of them.
+/// The deaths of a record in one queue for one reason. As in RabbitMQ, all fields except `count`
+/// describe the first of these deaths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Death {
     /// The queue's [alias](DeadLetterRoute::queue_alias), or else its name.
     pub queue: String,
     /// The topic from which the queue read the record.
     pub topic: TopicName,
-    /// Why the queue gave it up.
+    /// Why the queue gave up on the record.
     pub reason: DeathReason,
-    /// How often that happened, at least 1.
+    /// How often the record died in this queue for this reason, at least 1.
     pub count: u64,
-    /// How often the queue had delivered it.
+    /// How often the queue had delivered the record when it died.
     pub attempts: u32,
-    /// When it happened.
+    /// When the record first died in this queue for this reason.
     pub time: Timestamp,
-    /// The [target](DeadLetterRoute::target_name) through which the record reached the queue. `None` if it
-    /// came from its producer.
+    /// The [name of the route's target](DeadLetterRoute::target_name) through which the record
+    /// reached the queue, or `None` if it came directly from its producer.
     pub exchange: Option<String>,
-    /// Its key in the queue, truncated to [`DeathHistory::TEXT_BYTES_MAX`]. Empty if it had none.
+    /// The key that the record had in the queue, truncated to [`DeathHistory::TEXT_BYTES_MAX`]
+    /// bytes. It is empty if the record had no key.
     pub key: Bytes,
-    /// Its own TTL in milliseconds, which was removed.
+    /// The record's own TTL in milliseconds, if it had one. Routing removes that TTL from the
+    /// record.
     pub ttl_ms: Option<u64>,
 }
 
-/// Where and why a record has died. The key of its latest publication is the record's key.
+/// The queues in which a record has died, and why. The routing key of its latest publication is not
+/// stored here, since it is the record's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeathHistory {
-    /// The [target](DeadLetterRoute::target_name) of its latest publication.
+    /// The [name of the route's target](DeadLetterRoute::target_name) to which the record was last
+    /// published.
     pub exchange: String,
-    /// Its first death, with a count of 1.
+    /// The record's very first death, with a count of 1.
     pub first: Death,
-    /// Most recent first; at most [`DEATHS_MAX`](Self::DEATHS_MAX).
+    /// The record's deaths, most recent first. There are at most [`DEATHS_MAX`](Self::DEATHS_MAX).
     pub deaths: Vec<Death>,
 }
 
-/// A record that a queue gives up.
+/// A record that a queue is giving up on, with the facts that its death history needs.
 #[derive(Debug, Clone, Copy)]
 pub struct DeadRecord<'a> {
-    /// As the queue read it.
+    /// The record as the queue read it.
     pub record: &'a Record,
-    /// The queue.
+    /// The name of the queue that gives up on the record.
     pub queue: &'a DeploymentName,
-    /// The topic that it was read from.
+    /// The topic from which the queue read the record.
     pub topic: &'a TopicName,
-    /// Why the queue gives it up.
+    /// Why the queue gives up on the record.
     pub reason: DeathReason,
-    /// How often the queue has delivered it.
+    /// How often the queue has delivered the record.
     pub attempts: u32,
-    /// The current time.
+    /// The current time, which becomes the time of the death.
     pub time: Timestamp,
 }
 
-/// Why a record that a queue gives up is not routed.
+/// Why a record that died in a queue cannot be routed any further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteEnd {
-    /// It would close a [cycle](DeathHistory::is_cycle), so it is dropped.
+    /// Routing the record would close a [cycle](DeathHistory::is_cycle), so it is dropped.
     Cycle,
-    /// It has more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection, so its history could
-    /// no longer show a cycle. It must not be dropped, since it may be in none.
+    /// The record has more than [`DeathHistory::DEATHS_MAX`] deaths in a row without a rejection,
+    /// so its history could no longer reveal a cycle. It must not be dropped, since it may not be
+    /// in a cycle.
     HistoryFull,
 }
 
 impl DeathHistory {
-    /// The control header. It takes the place of a [`DeadLetter`]'s provenance, and the reverse.
+    /// The name of the control header that stores the history. A record has either this header or
+    /// the provenance headers of a [`DeadLetter`]: each replaces the other.
     pub const HEADER: &str = "dlq-deaths";
     /// The name under which AMQP clients see the [`deaths`](Self::deaths).
     pub const X_DEATH: &str = "x-death";
-    /// Maximum number of [`deaths`](Self::deaths). The least recent one is removed first.
+    /// The maximum number of [`deaths`](Self::deaths) in a history. The least recent one is removed
+    /// first.
     pub const DEATHS_MAX: usize = 48;
-    /// Longest name or key in a history, in bytes: an AMQP short string.
+    /// The maximum length of a name or key in a history, in bytes. It is the limit of an AMQP short
+    /// string.
     pub const TEXT_BYTES_MAX: usize = 255;
 
-    /// Reads a record's history; `None` if no queue has routed it.
+    /// Reads the history of `record`, or returns `None` if no queue has routed it.
     pub fn from_record(record: &Record) -> Option<Self> {
         Self::decode(record.control(Self::HEADER)?)
     }
 
-    /// Decodes the value of the [header](Self::HEADER); `None` if it is invalid.
+    /// Decodes the value of the [history's header](Self::HEADER), or returns `None` if it is
+    /// invalid.
     pub fn decode(value: &[u8]) -> Option<Self> {
         minicbor_serde::from_slice(value).ok()
     }
 
-    /// The names and values of RabbitMQ's headers `x-first-death-*`. `published` is the exchange that the
-    /// record's producer sent it to.
+    /// Returns the names and values of RabbitMQ's `x-first-death-*` headers. `published` is the
+    /// exchange to which the record's producer sent it.
     pub fn first_death_headers<'a>(&'a self, published: &'a str) -> [(&'static str, &'a str); 3] {
         [
             ("x-first-death-exchange", self.first.exchange.as_deref().unwrap_or(published)),
@@ -142,30 +154,37 @@ impl DeathHistory {
         ]
     }
 
-    /// Whether the record must not enter a topic, because it has died there and no worker has rejected it
-    /// since. This ends the cycles that need no worker.
+    /// Returns whether routing the record to `topic` would close a cycle: it has died there before,
+    /// and no worker has rejected it since. Dropping such records ends the loops in which no worker
+    /// takes part.
     pub fn is_cycle(&self, topic: &TopicName) -> bool {
         self.since_rejection().any(|death| death.topic == *topic)
     }
 
+    /// Iterates over the deaths after the latest rejection by a worker, most recent first.
     fn since_rejection(&self) -> impl Iterator<Item = &Death> {
-        self.deaths.iter().take_while(|at| at.reason != DeathReason::Rejected)
+        self.deaths.iter().take_while(|death| death.reason != DeathReason::Rejected)
     }
 
-    /// Adds a death, which may exceed [`DEATHS_MAX`](Self::DEATHS_MAX).
+    /// Makes `death` the most recent one. If the record has died in the same queue and topic for
+    /// the same reason before, that entry is counted up and moved to the front instead. The result
+    /// may exceed [`DEATHS_MAX`](Self::DEATHS_MAX).
     fn push(&mut self, death: Death) {
         let known = self.deaths.iter().position(|known| {
             (&known.queue, &known.topic, known.reason) == (&death.queue, &death.topic, death.reason)
         });
-        let death = known.map_or(death, |at| {
-            let known = self.deaths.remove(at);
-            Death { count: known.count.saturating_add(1), ..known }
-        });
+        let death = match known {
+            Some(index) => {
+                let known = self.deaths.remove(index);
+                Death { count: known.count.saturating_add(1), ..known }
+            }
+            None => death,
+        };
         self.deaths.insert(0, death);
     }
 }
 
-/// Its deaths, most recent first, such as `expired in wait (2 times), rejected in work`.
+/// Lists the deaths, most recent first, such as `expired in wait (2 times), rejected in work`.
 impl fmt::Display for DeathHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, Death { queue, reason, count, .. }) in self.deaths.iter().enumerate() {
@@ -180,11 +199,11 @@ impl fmt::Display for DeathHistory {
 }
 
 impl DeadRecord<'_> {
-    /// The record to publish to `destination`: without its own TTL, with the route's key, and with this death
-    /// in its history.
+    /// Returns the record to publish to `destination`: without its own TTL, with the route's key if
+    /// it has one, and with this death in its history.
     ///
     /// # Errors
-    /// If it cannot be routed any further.
+    /// [`RouteEnd`] if the record cannot be routed any further.
     pub fn route(
         self,
         route: &DeadLetterRoute,
@@ -204,6 +223,7 @@ impl DeadRecord<'_> {
             key: key.slice(..key.len().min(DeathHistory::TEXT_BYTES_MAX)),
             ttl_ms: record.control(TTL_HEADER).and_then(|value| expiry::parse(value)),
         };
+
         let (first, deaths) = match before {
             Some(before) => (before.first, before.deaths),
             None => (death.clone(), Vec::new()),
@@ -217,6 +237,7 @@ impl DeadRecord<'_> {
             return Err(RouteEnd::HistoryFull);
         }
         history.deaths.truncate(DeathHistory::DEATHS_MAX);
+
         let mut routed = DeadLetter::original(record);
         routed.headers.retain(|header| !header.is_control(TTL_HEADER));
         let encoded = minicbor_serde::to_vec(&history).expect("a history has a CBOR form");

@@ -1,4 +1,4 @@
-//! Free disk space, and which commits are accepted.
+//! Disk usage, backup reports, and the commits that a broker accepts as its disk fills up.
 //!
 //! | level | records, outputs, dead letters | cursors, retries, drops | commits that free space |
 //! |---|---|---|---|
@@ -13,12 +13,13 @@ use crate::{Csn, named_enum};
 /// The purpose of a commit, which decides when a full disk rejects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum CommitClass {
-    /// Adds records: from producers, or outputs and dead letters of modules.
+    /// The commit adds records: from producers, or the outputs and dead letters of modules.
     #[default]
     Produce,
-    /// Records progress on existing records: cursors, failed attempts, drops. Small.
+    /// The commit is small, and records progress on existing records: cursors, failed attempts or
+    /// drops.
     Progress,
-    /// Frees space, or lets an operator free some.
+    /// The commit frees space, or lets an operator free some.
     Housekeeping,
 }
 
@@ -26,7 +27,7 @@ named_enum! {
     /// How much free space the disk has.
     #[derive(Default)]
     DiskLevel {
-        /// Enough for everything.
+        /// The disk has enough space for all commits.
         #[default]
         Normal = "normal",
         /// New records are rejected; existing ones are still processed.
@@ -37,7 +38,7 @@ named_enum! {
 }
 
 impl DiskLevel {
-    /// Whether a commit of this class is accepted.
+    /// Returns whether a commit of this class is accepted at this level.
     pub fn admits(self, class: CommitClass) -> bool {
         match class {
             CommitClass::Produce => self == Self::Normal,
@@ -50,33 +51,34 @@ impl DiskLevel {
 /// Disk usage of a data directory, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DiskUsage {
-    /// Size of all files, as `du` reports it.
+    /// The size of all files in the data directory, as `du` reports it.
     pub used_bytes: u64,
-    /// Preallocated space of the journal.
+    /// The space that is preallocated for the journal, and not yet written.
     pub preallocated_bytes: u64,
-    /// Records in the journal that are no longer needed and not yet removed by the cleaner.
+    /// The size of the records in the journal that are no longer needed, but that the log cleaner
+    /// has not removed yet.
     pub cleanable_bytes: u64,
-    /// Space reserved for the cleaner and for commits that free space.
+    /// The space that is reserved for the log cleaner and for commits that free space.
     pub reserved_bytes: u64,
 }
 
-/// A finished backup.
+/// The result of a completed backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupReport {
-    /// Its directory, on the broker's machine.
+    /// The directory of the backup, on the broker's machine.
     pub to: String,
-    /// The newest commit in the backup.
+    /// The sequence number of the newest commit in the backup.
     pub csn: Csn,
-    /// Number of files.
+    /// The number of files in the backup.
     pub files: u64,
-    /// Total size in bytes.
+    /// The total size of the backup, in bytes.
     pub bytes: u64,
-    /// Bytes that were copied by this backup.
+    /// The number of bytes that this run had to copy.
     pub copied_bytes: u64,
-    /// Whether it has several shards, each in a subdirectory.
+    /// Whether the backup has several shards, each in a subdirectory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_shards: bool,
-    /// How long it took, in milliseconds.
+    /// How long the backup took, in milliseconds.
     pub elapsed_ms: u64,
 }
 

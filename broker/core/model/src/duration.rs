@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
-/// Longest first.
+/// The name of each unit of time and its length in milliseconds, longest first.
 const UNITS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-/// The whole milliseconds of a duration, as they are stored and sent. Saturates at `u64::MAX`.
+/// Converts a duration to whole milliseconds, the unit in which durations are stored and sent.
+/// Saturates at `u64::MAX`.
 pub fn as_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Parses a duration to milliseconds; None if the text is invalid.
+/// Parses a whole number with a unit, such as `30s`, to milliseconds. Returns `None` if the text is
+/// invalid or the result overflows.
 pub fn parse_duration(text: &str) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(digits);
+    let unit_start = text.find(|character: char| !character.is_ascii_digit())?;
+    let (number, unit) = text.split_at(unit_start);
     let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
     number.parse::<u64>().ok()?.checked_mul(*scale)
 }

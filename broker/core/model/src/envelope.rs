@@ -1,4 +1,7 @@
-//! The broker's metadata of a batch, stored and sent next to it.
+//! The *envelope* of a batch: the broker's metadata, which is stored and sent next to the batch.
+//!
+//! A record's *offset delta* is its offset relative to the first offset of its batch. In a cluster, a batch for
+//! another shard waits in a local *forwarding queue* until that shard has appended it.
 //!
 //! # Layout (little-endian)
 //!
@@ -30,39 +33,45 @@ use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, Transaction
 pub const ENVELOPE_BYTES: usize = 64;
 /// The size of the optional watermark at the end of an encoded envelope.
 const WATERMARK_BYTES: usize = 8;
+/// The bit of an envelope's flags for [`Envelope::rewritten`].
 const REWRITTEN: u8 = 1;
+/// The bit of an envelope's flags for [`Envelope::awaits_routing`].
 const AWAITS_ROUTING: u8 = 2;
+/// The bit of an envelope's flags that is set if a watermark follows the fixed fields.
 const HAS_WATERMARK: u8 = 4;
 
-/// The producer of a batch, and the sequence of its first record.
+/// Identifies the idempotent producer of a batch, and the batch's position in that producer's
+/// sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerStamp {
-    /// Never 0.
+    /// The ID of the producer. It is never 0.
     pub id: u64,
-    /// Fences earlier holders of the same id.
+    /// The producer's epoch. A higher epoch fences earlier holders of the same ID.
     pub epoch: u32,
-    /// The number of the first record, per producer and partition.
+    /// The sequence number of the batch's first record. Records are numbered per producer and
+    /// partition.
     pub first_sequence: u64,
 }
 
-/// The metadata of an appended batch.
+/// The metadata that the broker stores with a batch when it appends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Envelope {
-    /// The offset of delta 0.
+    /// The first offset that the batch covers. The offset deltas of its records are relative to it.
     pub base_offset: Offset,
-    /// When the broker sequenced the commit; never decreases.
+    /// When the broker sequenced the commit that appended the batch. Append times never decrease
+    /// along the log.
     pub append_ts: Timestamp,
-    /// The commit that appended the batch.
+    /// The sequence number of the commit that appended the batch.
     pub csn: Csn,
-    /// The producer, if it has an id.
+    /// The producer of the batch, if it has a producer ID.
     pub producer: Option<ProducerStamp>,
-    /// The highest offset delta of the batch.
+    /// The offset delta of the last offset that the batch covers.
     pub last_delta: u32,
-    /// Number of records.
+    /// The number of records in the batch.
     pub records: u32,
-    /// Its size in bytes.
+    /// The size of the encoded batch, in bytes.
     pub bytes: u32,
-    /// Its CRC-32C.
+    /// The CRC-32C of the encoded batch.
     pub crc: u32,
     /// Whether the broker changed the bytes that the producer sent.
     pub rewritten: bool,
@@ -71,17 +80,18 @@ pub struct Envelope {
     /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. `None` if the
     /// batch was written without one. Clients never receive it.
     pub watermark: Option<Timestamp>,
-    /// How its records are compressed.
+    /// How the batch's records are compressed.
     pub compression: Compression,
     /// How many modules the records have passed through.
     pub hops: u8,
-    /// Its part in a transaction of the producer.
+    /// The role of the batch in a transaction of its producer, or `None` outside of transactions.
     pub transaction: Option<TransactionRole>,
 }
 
 impl Envelope {
-    /// The envelope of records that no commit has appended, such as those that a repair has added. It describes an empty
-    /// batch until [`for_batch`](Self::for_batch) is called.
+    /// Creates the envelope for records that no commit has appended, such as those that a repair
+    /// has added. It describes an empty batch; [`for_batch`](Self::for_batch) fills in the real
+    /// one.
     pub fn without_batch(base_offset: Offset, append_ts: Timestamp) -> Self {
         Self {
             base_offset,
@@ -101,23 +111,28 @@ impl Envelope {
         }
     }
 
-    /// The offset after the batch.
+    /// Returns the first offset after the batch.
     #[inline]
     pub fn end_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.last_delta) + 1))
     }
 
-    /// The highest offset of the batch.
+    /// Returns the last offset that the batch covers.
     pub fn last_offset(&self) -> Offset {
         RecordBatch::offset_at(self.base_offset, self.last_delta)
     }
 
-    /// The producer, if the batch has a position in its sequence.
+    /// Returns the producer if the batch has a position in that producer's sequence. Transaction
+    /// markers and the broker's copies of transactional records have none.
     pub fn sequenced_by(&self) -> Option<ProducerStamp> {
-        self.producer.filter(|_| matches!(self.transaction, None | Some(TransactionRole::Records)))
+        match self.transaction {
+            None | Some(TransactionRole::Records) => self.producer,
+            Some(_) => None,
+        }
     }
 
-    /// The envelope for a batch that was derived from this one's.
+    /// Returns this envelope, updated to describe `batch`, which the broker has derived from the
+    /// original batch. The result is flagged as [`rewritten`](Self::rewritten).
     pub fn for_batch(&self, batch: &RecordBatch) -> Self {
         Self {
             last_delta: batch.last_delta(),
@@ -130,10 +145,12 @@ impl Envelope {
         }
     }
 
-    /// Checks a batch that was read together with this envelope.
+    /// Validates the bytes of the batch that was read together with this envelope, and returns the
+    /// batch.
     ///
     /// # Errors
-    /// As [`RecordBatch::check`]; [`Error::Layout`] when batch and envelope disagree.
+    /// The errors of [`RecordBatch::check`], and [`Error::Layout`] if the batch and the envelope
+    /// disagree.
     pub fn check_batch(&self, bytes: Bytes) -> Result<RecordBatch, Error> {
         let batch = RecordBatch::check(bytes, self.crc)?;
         let facts = (batch.record_count(), batch.last_delta(), batch.compression());
@@ -233,24 +250,28 @@ impl Envelope {
     }
 }
 
+/// Returns the error for an invalid envelope, with the problem that `what` describes.
 fn layout(what: &str) -> Error {
     Error::Layout { noun: "envelope", what: what.to_owned() }
 }
 
-/// Where a batch was committed first, if another shard has forwarded it.
+/// Where a batch was first committed, if another shard has forwarded it.
 ///
-/// It is stored in the envelope's producer fields. The highest bit of the ID is set, which no producer has.
+/// The origin is stored in the envelope's producer fields. It sets the highest bit of the ID, which
+/// no real producer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchOrigin {
-    /// The shard.
+    /// The shard that first committed the batch.
     pub shard: crate::ShardId,
-    /// The commit there; zero in a backup, which renumbers commits.
+    /// The sequence number of the commit in that shard. It is zero in a backup, which renumbers
+    /// commits.
     pub csn: Csn,
     /// The low 32 bits of the first record's offset in the forwarding queue. The batches of one commit
     /// and partition have consecutive offsets.
     pub queue_offset: u32,
 }
 
+/// The bit of a producer ID that is set if the producer fields hold a [`BatchOrigin`].
 const FORWARDED: u64 = 1 << 63;
 
 impl From<BatchOrigin> for ProducerStamp {
@@ -260,7 +281,8 @@ impl From<BatchOrigin> for ProducerStamp {
 }
 
 impl Envelope {
-    /// The origin of a forwarded batch.
+    /// Returns where the batch was first committed, or `None` if it was not forwarded by another
+    /// shard.
     pub fn origin(&self) -> Option<BatchOrigin> {
         let stamp = self.producer?;
         let shard = crate::ShardId(u16::try_from(stamp.id.checked_sub(FORWARDED)?).ok()?);

@@ -1,21 +1,27 @@
-//! AMQP exchanges, and the references to them by name.
+//! AMQP exchanges, and references to them by name.
+//!
+//! An exchange is a topic whose bindings copy its records. The name of an exchange has up to two
+//! *candidates*: the topic `exchange..NAME`, which a declaration creates, and the ordinary topic
+//! `NAME`, which serves as the exchange while none is declared. A *namespace* corresponds to an
+//! AMQP virtual host.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{ForeignName, TopicLifetime, TopicName, named_enum};
 
 named_enum! {
-    /// How the bindings that clients make from an exchange select messages.
+    /// The type of an AMQP exchange, which decides how the bindings that clients create on it
+    /// select messages.
     #[derive(Default)]
     ExchangeKind as "exchange type" {
-        /// By the exact key.
+        /// A binding selects the messages with exactly its key.
         Direct = "direct",
-        /// They take all.
+        /// A binding selects all messages.
         Fanout = "fanout",
-        /// By a pattern for the key.
+        /// A binding selects the messages whose key matches its pattern.
         #[default]
         Topic = "topic",
-        /// By headers.
+        /// A binding selects messages by their headers.
         Headers = "headers",
     }
 }
@@ -24,30 +30,32 @@ named_enum! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Exchange {
-    /// Its type.
+    /// The type of the exchange.
     #[serde(rename = "type")]
     pub kind: ExchangeKind,
-    /// The flag that a redeclaration must repeat. Every exchange survives a restart.
+    /// Whether the exchange was declared as durable. A redeclaration must repeat the flag, but
+    /// every exchange survives a restart.
     pub durable: bool,
-    /// Whether it is deleted with the last binding from it, as long as it is route-only.
+    /// Whether the exchange is deleted with the last binding from it. This applies only while its
+    /// topic stores no records (`route_only`).
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub auto_delete: bool,
-    /// Whether AMQP clients reach it only through bindings.
+    /// Whether AMQP clients can reach the exchange only through bindings, and cannot publish to it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub internal: bool,
-    /// The exchange that gets the records which none of its bindings matches.
+    /// The exchange that gets the records that match no binding of this one, if any.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub alternate: Option<ExchangeRef>,
 }
 
 impl Exchange {
-    /// A durable exchange without other settings.
+    /// Creates the settings of a durable exchange of this type, without other options.
     pub fn new(kind: ExchangeKind) -> Self {
         Self { kind, durable: true, auto_delete: false, internal: false, alternate: None }
     }
 }
 
-/// All settings, for people.
+/// Lists all settings for users, such as `fanout, durable, alternate rest`.
 impl std::fmt::Display for Exchange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { kind, durable, auto_delete, internal, alternate } = self;
@@ -59,12 +67,16 @@ impl std::fmt::Display for Exchange {
                 write!(f, ", {flag}")?;
             }
         }
+
         let Some(ExchangeRef { namespace, name, only }) = alternate else { return Ok(()) };
         write!(f, ", alternate {name}")?;
         if !namespace.is_empty() {
             write!(f, " in {namespace}")?;
         }
-        only.iter().try_for_each(|topic| write!(f, " (only topic {topic})"))
+        if let Some(topic) = only {
+            write!(f, " (only topic {topic})")?;
+        }
+        Ok(())
     }
 }
 
@@ -72,51 +84,55 @@ impl std::fmt::Display for Exchange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExchangeRef {
-    /// Its namespace; empty for the default one.
+    /// The namespace of the exchange, which is empty for the default namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub namespace: String,
-    /// Its name.
+    /// The name of the exchange, as AMQP clients write it.
     pub name: String,
-    /// The only one of its [candidates](Self::candidates) that records may reach, because the client that named it
-    /// had no right on the other.
+    /// The only one of the exchange's [candidates](Self::candidates) that records may reach,
+    /// because the client that named the exchange had no right on the other. `None` allows both.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub only: Option<TopicName>,
 }
 
 impl ExchangeRef {
-    /// A reference that may lead to either candidate.
+    /// Creates a reference that may lead to either candidate topic.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), name: name.to_owned(), only: None }
     }
 
-    /// The topic that a declaration of the exchange creates.
+    /// Returns the name of the topic that a declaration of the exchange creates.
     pub fn declared_topic(&self) -> TopicName {
         ForeignName::Exchange(&self.name).topic(&self.namespace)
     }
 
-    /// The topic that serves as the exchange while none is declared. None unless the name is plain.
+    /// Returns the ordinary topic that serves as the exchange while none is declared. There is none
+    /// for a predeclared exchange, or if the name does not map to a topic of exactly the same name.
     pub fn native_topic(&self) -> Option<TopicName> {
         let topic = ForeignName::Queue(&self.name).topic(&self.namespace);
-        (topic.as_str() == self.name && ForeignName::predeclared_type(&self.name).is_none())
-            .then_some(topic)
+        let is_predeclared = ForeignName::predeclared_type(&self.name).is_some();
+        if topic.as_str() == self.name && !is_predeclared { Some(topic) } else { None }
     }
 
-    /// The topics that can be the exchange, in the order of precedence.
+    /// Returns the topics that can be the exchange, in order of precedence: the declared one, then
+    /// the ordinary one.
     pub fn candidates(&self) -> impl Iterator<Item = TopicName> + use<> {
         std::iter::once(self.declared_topic()).chain(self.native_topic())
     }
 
-    /// Whether records may reach this candidate.
+    /// Returns whether this reference lets records reach the candidate `topic`.
     pub fn allows(&self, topic: &TopicName) -> bool {
         self.only.as_ref().is_none_or(|only| only == topic)
     }
 
-    /// The candidates that records may reach. Naming the exchange needs a right on each.
+    /// Returns the candidate topics that records may reach. A client that names the exchange needs
+    /// a right on each.
     pub fn topics(&self) -> impl Iterator<Item = TopicName> {
         self.candidates().filter(|topic| self.allows(topic))
     }
 
-    /// The topic that is the exchange now, given the lifetime of each existing topic. That of a client's queue is none.
+    /// Returns the first candidate that exists and does not belong to a client's queue. `lifetime`
+    /// returns the lifetime of a topic, or `None` if it does not exist.
     pub fn resolve(
         &self,
         lifetime: impl Fn(&TopicName) -> Option<TopicLifetime>,

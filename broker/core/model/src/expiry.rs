@@ -3,25 +3,30 @@
 use crate::duration::parse_duration;
 use crate::{DeadLetter, RecordView, Timestamp};
 
-/// The header with a record's own TTL: milliseconds, or a duration such as `30s`. Clients cannot
-/// produce an invalid value, and a stored one has no effect.
+/// The name of the header with a record's own TTL: a number of milliseconds, or a duration such as
+/// `30s`. Clients cannot produce an invalid value, and a stored one has no effect.
 pub const TTL_HEADER: &str = "ttl";
 
-/// When a record expires; None if it never does. `ttl_ms` is the topic's TTL, and the shorter TTL
-/// applies. Expired records are not delivered to consumers. The TTL header of a dead letter was that of
-/// the failed record, and has no effect.
+/// Returns when a record expires, or `None` if it never does. Expired records are not delivered to
+/// consumers.
+///
+/// `ttl_ms` is the TTL of the topic. If the record also has its own TTL, the shorter one applies.
+/// The TTL header of a dead letter has no effect, since it belonged to the failed record.
 #[inline]
 pub fn expiry(
     ttl_ms: Option<u64>,
     append_ts: Timestamp,
     record: &impl RecordView,
 ) -> Option<Timestamp> {
-    let own = record.find_control(TTL_HEADER).and_then(parse);
-    let own = own.filter(|_| record.find_control(DeadLetter::MARKER).is_none());
-    let ms = ttl_ms.into_iter().chain(own).min()?;
-    Some(append_ts.plus_ms(ms))
+    let mut own_ms = record.find_control(TTL_HEADER).and_then(parse);
+    if own_ms.is_some() && record.find_control(DeadLetter::MARKER).is_some() {
+        own_ms = None;
+    }
+    let shortest_ms = ttl_ms.into_iter().chain(own_ms).min()?;
+    Some(append_ts.plus_ms(shortest_ms))
 }
 
+/// Parses the value of a [`TTL_HEADER`] to milliseconds, or returns `None` if it is invalid.
 pub(crate) fn parse(value: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(value).ok()?;
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

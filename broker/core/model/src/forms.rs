@@ -1,6 +1,8 @@
-//! Macros for compact representations: text (the same in JSON, flags and messages) and arrays.
+//! Macros that define how types are represented: enums by name (the same in JSON, flags and
+//! messages), and structs in compact serialized forms.
 
-/// Defines an enum whose variants have names. With `as "noun"` after its name it implements
+/// Defines an enum in which each variant has a name, written as `Variant = "name"`. Serde and
+/// `Display` use these names. With `as "noun"` after the enum's name, the macro also implements
 /// `FromStr`, whose error uses that noun.
 #[macro_export]
 macro_rules! named_enum {
@@ -16,10 +18,10 @@ macro_rules! named_enum {
         }
 
         impl $name {
-            /// All variants, in order.
+            /// All variants of the enum, in the order of their declaration.
             pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
 
-            /// Its name in JSON, flags and messages.
+            /// Returns the variant's name in JSON, flags and messages.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $text,)*
@@ -43,38 +45,47 @@ macro_rules! named_enum {
     };
 }
 
-/// A text that names no variant of an enum.
+/// The error for a text that names no variant of an enum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {noun} {text:?}; use {choices}")]
 pub struct UnknownName {
+    /// What the enum stands for in the message, such as `order`.
     noun: &'static str,
     text: String,
+    /// The valid names as a phrase, such as `drop or dead-letter`.
     choices: String,
 }
 
 impl UnknownName {
-    /// Replaces the list of names with advice, which follows the word "use".
+    /// Replaces the list of valid names in the message with `advice`, which follows the word "use".
     pub(crate) fn with_advice(self, advice: &str) -> Self {
         Self { choices: advice.to_owned(), ..self }
     }
 }
 
-/// Returns the variant whose name is `text`.
+/// Returns the one of `variants` whose `name` is `text`.
+///
+/// # Errors
+/// [`UnknownName`] if there is none. Its message calls the value a `noun`, and lists the valid
+/// names.
 pub fn find_by_name<T: Copy>(
     noun: &'static str,
     variants: &[T],
     name: fn(T) -> &'static str,
     text: &str,
 ) -> Result<T, UnknownName> {
-    variants.iter().copied().find(|variant| name(*variant) == text).ok_or_else(|| {
-        let mut names: Vec<_> = variants.iter().copied().map(name).collect();
-        let last = names.pop().unwrap_or_default();
-        let choices = format!("{} or {last}", names.join(", "));
-        UnknownName { noun, text: text.to_owned(), choices }
-    })
+    if let Some(variant) = variants.iter().find(|variant| name(**variant) == text) {
+        return Ok(*variant);
+    }
+
+    let mut names: Vec<_> = variants.iter().copied().map(name).collect();
+    let last = names.pop().unwrap_or_default();
+    let choices = format!("{} or {last}", names.join(", "));
+    Err(UnknownName { noun, text: text.to_owned(), choices })
 }
 
-/// Serializes structs as arrays of their fields, since the names would take most of the space.
+/// Implements `Serialize` and `Deserialize` for structs as arrays of the listed fields. Use it
+/// where field names would take most of the space.
 #[macro_export]
 macro_rules! serialize_as_array {
     ($($name:ident [$($field:ident),*])*) => {$(
@@ -157,7 +168,7 @@ macro_rules! serialize_as_numbered_fields {
     };
 }
 
-/// Whether a value is its type's default, for `skip_serializing_if`.
+/// Returns whether a value is its type's default. It is meant for serde's `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

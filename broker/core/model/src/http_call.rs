@@ -1,14 +1,19 @@
 //! Calls: the HTTP requests whose results return to a module's handler, through `http.fetch`.
+//!
+//! A handler is not suspended during a call. The broker records the call, sends it with retries,
+//! and then runs the handler again from its start with the recorded result. A *run* is one such
+//! execution of the handler.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{HttpOutput, named_enum};
 
-/// A call, as a module makes it.
+/// An HTTP call, as a module's handler makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpCall {
-    /// Identifies the call within its record or timer. It has 1 to [`NAME_BYTES_MAX`](Self::NAME_BYTES_MAX) bytes.
+    /// The name that identifies the call among those for the same record or timer. It has 1 to
+    /// [`NAME_BYTES_MAX`](Self::NAME_BYTES_MAX) bytes.
     pub name: String,
     /// The request to send.
     pub request: HttpOutput,
@@ -17,39 +22,43 @@ pub struct HttpCall {
 }
 
 impl HttpCall {
-    /// The longest name of a call, in bytes.
+    /// The maximum length of a call's name, in bytes.
     pub const NAME_BYTES_MAX: usize = 128;
-    /// The most bytes that the URL and the headers of a call may have together.
+    /// The maximum size of a call's URL and headers together, in bytes.
     pub const HEAD_BYTES_MAX: usize = 64 << 10;
-    /// The most bytes of table rows that a run may look up before a call. They are stored with it.
+    /// The maximum size of the table rows that a handler may look up before it makes a call, in
+    /// bytes. The rows are stored with the call.
     pub const ROWS_BYTES_MAX: usize = 4 << 20;
-    /// The most calls that one run of a handler may make.
+    /// The maximum number of calls in one run of a handler.
     pub const PER_RUN_MAX: usize = 32;
-    /// The most bytes that the bodies of a record's responses may have together.
+    /// The maximum total size of the response bodies for one record's calls, in bytes.
     pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 }
 
-/// What a handler gets for a call.
+/// The result that a handler gets for an HTTP call.
 pub type CallResult = Result<CallResponse, CallFailure>;
 
-/// A final response: one with a status that the broker does not retry.
+/// The final response to an HTTP call: one with a status that the broker does not retry.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CallResponse {
-    /// The status code.
+    /// The HTTP status code of the response.
     pub status: u16,
-    /// The names, in lowercase, and the values. The deployment's secrets are masked.
+    /// The response's headers, with their names in lowercase. Occurrences of the deployment's
+    /// secrets are masked.
     pub headers: Vec<(String, Bytes)>,
-    /// The body. The deployment's secrets are masked.
+    /// The response's body. Occurrences of the deployment's secrets are masked.
     pub body: Bytes,
 }
 
 impl CallResponse {
-    /// Whether the broker tries a call again after this status, instead of passing the response to the handler.
+    /// Returns whether the broker retries a call after this HTTP status, instead of passing the
+    /// response to the handler.
     pub fn is_retried(status: u16) -> bool {
         matches!(status, 408 | 425 | 429) || !(200..500).contains(&status)
     }
 
-    /// Whether this status shows that the receiver has rejected the request, which therefore had no effect.
+    /// Returns whether this HTTP status (4xx) shows that the receiver rejected the request, which
+    /// therefore had no effect.
     pub fn is_rejection(status: u16) -> bool {
         (400..500).contains(&status)
     }
@@ -58,16 +67,17 @@ impl CallResponse {
 /// Why a call has no response that the handler can use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallFailure {
-    /// A description for people.
+    /// A description of the failure, for users.
     pub reason: String,
-    /// The status of the last try, if the receiver responded to it.
+    /// The HTTP status of the last attempt, if the receiver responded to it.
     pub status: Option<u16>,
-    /// Whether the receiver may have acted on one of the tries.
+    /// Whether the receiver may have acted on one of the attempts.
     pub may_have_arrived: bool,
 }
 
 named_enum! {
-    /// What a redrive does if the module no longer repeats the calls that its record has already sent.
+    /// What happens when a dead letter is processed again (*redriven*), and the module no longer
+    /// repeats the calls that it had already sent for that record.
     ChangedCalls as "choice" {
         /// A call gets the recorded response of its name, even if its request has changed. A call without a response is sent
         /// again as it was recorded.

@@ -4,41 +4,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rate, format_duration};
 
-/// The limits on the HTTP requests of one deployment, over all its hosts. They delay requests, and never discard one.
+/// The limits on the HTTP requests of one deployment, over all of its hosts. The limits delay
+/// requests, and never discard one.
 ///
-/// In a cluster, each shard of the deployment gets an equal part of the rate and of the concurrency.
+/// In a cluster, each shard of the deployment gets an equal part of the rate and of the
+/// concurrency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HttpLimits {
-    /// How often a request may start, including retries. `None` is no limit.
+    /// The maximum rate at which requests start, including retries, or `None` for no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
     /// How many requests may await their response at once, from 1 to [`CONCURRENCY_MAX`](Self::CONCURRENCY_MAX). With
     /// `None`, only the broker's limit for each host applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub concurrency: Option<u32>,
-    /// The time for a request and its response, in milliseconds, up to [`TIMEOUT_MS_MAX`](Self::TIMEOUT_MS_MAX). `None`
-    /// is [`TIMEOUT_MS_DEFAULT`](Self::TIMEOUT_MS_DEFAULT).
+    /// The time limit for a request and its response, in milliseconds, up to
+    /// [`TIMEOUT_MS_MAX`](Self::TIMEOUT_MS_MAX). `None` means
+    /// [`TIMEOUT_MS_DEFAULT`](Self::TIMEOUT_MS_DEFAULT).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }
 
 impl HttpLimits {
-    /// The concurrent requests to one host, which all deployments of a shard share.
+    /// The maximum number of concurrent HTTP requests to one host. All deployments of a shard share
+    /// these permits.
     pub const CONCURRENCY_MAX: u32 = 64;
-    /// The default timeout: 30 seconds.
+    /// The default time limit for an HTTP request and its response, in milliseconds: 30 seconds.
     pub const TIMEOUT_MS_DEFAULT: u64 = 30_000;
-    /// The longest timeout: five minutes.
+    /// The longest time limit for an HTTP request and its response, in milliseconds: five minutes.
     pub const TIMEOUT_MS_MAX: u64 = 300_000;
-    /// The default number of failed attempts until a request is given up. With the default backoff, that takes five hours.
+    /// The default number of failed attempts after which the broker gives up on an HTTP request.
+    /// With the default backoff, that takes five hours.
     pub const ATTEMPTS_DEFAULT: u32 = 16;
 
-    /// The timeout that applies, in milliseconds.
+    /// Returns the configured timeout or else the default, in milliseconds.
     pub fn effective_timeout_ms(self) -> u64 {
         self.timeout_ms.unwrap_or(Self::TIMEOUT_MS_DEFAULT)
     }
 
-    /// The concurrency that applies. Slow requests hold a host's shared permits longer, so a deployment with a raised
-    /// timeout gets at most half of them.
+    /// Returns the limit on concurrent requests that applies, or `None` if only the broker's limit
+    /// per host does. Slow requests hold a host's shared permits longer, so a deployment with a
+    /// raised timeout gets at most half of them.
     pub fn effective_concurrency(self) -> Option<u32> {
         if self.effective_timeout_ms() <= Self::TIMEOUT_MS_DEFAULT {
             return self.concurrency;
@@ -47,7 +53,8 @@ impl HttpLimits {
         Some(self.concurrency.map_or(half, |concurrency| concurrency.min(half)))
     }
 
-    /// The limits that are set, as a text for people, such as `rate 100/m, concurrency 4`. Empty if none is.
+    /// Describes the limits that are set for users, such as `rate 100/m, concurrency 4`. The text
+    /// is empty if no limit is set.
     pub fn summary(self) -> String {
         let mut parts = Vec::new();
         if let Some(rate) = self.rate {

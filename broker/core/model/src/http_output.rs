@@ -1,4 +1,4 @@
-//! HTTP requests from modules, and their encoding as records of `_requests`.
+//! The HTTP requests that modules make, and their encoding as records of the internal topic `_requests`.
 //!
 //! | part of the record | content |
 //! |---|---|
@@ -14,51 +14,56 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{Error, Header, Output, Record, TopicName};
 
+/// The name of the record header that holds a request's method.
 const METHOD: &str = "http-method";
+/// The name of the record header that holds a request's URL.
 const URL: &str = "http-url";
+/// The name of the record headers that each stand for a request header with a secret.
 const SECRET: &str = "http-secret";
 
 /// An HTTP request from a module.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HttpOutput {
-    /// The method.
+    /// The HTTP method, such as `POST`.
     pub method: String,
-    /// The URL.
+    /// The URL to which the request is sent.
     pub url: String,
-    /// The headers.
+    /// The request's headers, as pairs of name and value.
     pub headers: Vec<(String, HttpHeaderValue)>,
-    /// The body.
+    /// The request's body, which may be empty.
     pub body: Bytes,
 }
 
 /// The value of a request's header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HttpHeaderValue {
-    /// A literal value.
+    /// A header value that the module provides literally.
     Text(Bytes),
-    /// The value of a secret.
+    /// A header value that ends with one of the deployment's secrets. The broker inserts the secret
+    /// when it sends the request.
     Secret {
         /// The text before the secret, such as `Bearer `.
         prefix: String,
-        /// The secret's name.
+        /// The name under which the secret was granted to the module.
         name: String,
     },
 }
 
 impl HttpOutput {
-    /// The topic of requests.
+    /// The name of the internal topic that stores the HTTP requests of modules.
     pub const TOPIC: &str = "_requests";
 
-    /// Whether a header name is reserved for the record encoding, and so not allowed in a request.
+    /// Returns whether a header name starts with `http-`, in any case. Such names are reserved for
+    /// the record encoding, and are not allowed in a request.
     pub fn is_reserved(name: &str) -> bool {
         name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("http-"))
     }
 
-    /// Deserializes the topic of an output. Unlike the topics that clients name, it may be [`TOPIC`](Self::TOPIC).
+    /// Deserializes the name of the topic that an output goes to. Unlike the topics that clients
+    /// name, it may be [`TOPIC`](Self::TOPIC).
     ///
     /// # Errors
-    ///
-    /// If it is no such name.
+    /// If the value is neither that name nor a valid topic name.
     pub fn deserialize_destination<'de, D: Deserializer<'de>>(
         source: D,
     ) -> Result<TopicName, D::Error> {
@@ -68,22 +73,23 @@ impl HttpOutput {
         }
     }
 
-    /// Its method and URL.
+    /// Returns the request's method and URL, separated by a space.
     pub fn line(&self) -> String {
         format!("{} {}", self.method, self.url)
     }
 
-    /// Its method and URL without the query, which often has credentials.
+    /// Returns the request's method and its URL without the query, which often holds credentials.
     pub fn line_without_query(&self) -> String {
         format!("{} {}", self.method, self.url_without_query())
     }
 
-    /// The URL up to its query or fragment.
+    /// Returns the request's URL up to its query or fragment.
     pub fn url_without_query(&self) -> &str {
         self.url.split(['?', '#']).next().unwrap_or_default()
     }
 
-    /// The size of its method, URL and headers, in bytes. A secret counts with its name instead of its value.
+    /// Returns the size of the request's method, URL and headers, in bytes. A secret counts with
+    /// its name instead of its value.
     pub fn head_bytes(&self) -> usize {
         let mut bytes = self.method.len() + self.url.len();
         for (name, value) in &self.headers {
@@ -96,7 +102,7 @@ impl HttpOutput {
         bytes
     }
 
-    /// The request as an output of its module.
+    /// Encodes the request as an output of its module to the topic [`TOPIC`](Self::TOPIC).
     pub fn into_output(self) -> Output {
         let Self { method, url, headers, body } = self;
         let own = [Header::new(METHOD, method), Header::new(URL, url)];
@@ -114,10 +120,10 @@ impl HttpOutput {
         }
     }
 
-    /// Decodes the request in a record.
+    /// Decodes the request that a record of `_requests` holds.
     ///
     /// # Errors
-    /// [`Error::RequestHeader`].
+    /// [`Error::RequestHeader`] if the header for the method, the URL or a secret is malformed.
     pub fn from_record(record: &Record) -> Result<Self, Error> {
         let body = record.value.clone().unwrap_or_default();
         let mut request = Self { body, ..Self::default() };
@@ -129,7 +135,7 @@ impl HttpOutput {
             match name.as_str() {
                 METHOD => request.method = text()?,
                 URL => request.url = text()?,
-                SECRET => request.headers.push(secret(&text()?).ok_or_else(invalid)?),
+                SECRET => request.headers.push(parse_secret_header(&text()?).ok_or_else(invalid)?),
                 _ => request.headers.push((name.clone(), HttpHeaderValue::Text(value.clone()))),
             }
         }
@@ -137,7 +143,8 @@ impl HttpOutput {
     }
 }
 
-fn secret(text: &str) -> Option<(String, HttpHeaderValue)> {
+/// Parses `NAME: PREFIX$SECRET` to the name and the value of a request header, or returns `None` if it is malformed.
+fn parse_secret_header(text: &str) -> Option<(String, HttpHeaderValue)> {
     let (header, value) = text.split_once(": ")?;
     let (prefix, name) = value.rsplit_once('$')?;
     let value = HttpHeaderValue::Secret { prefix: prefix.to_owned(), name: name.to_owned() };

@@ -1,4 +1,8 @@
-//! Extracts idempotency keys from a deployment's records.
+//! Idempotency keys: where a deployment finds them in its records, and how SQS deduplication IDs
+//! map to them.
+//!
+//! A consumer *claims* the idempotency key of each record that it processes, and skips later
+//! records with a claimed key.
 
 use std::str::FromStr;
 
@@ -9,22 +13,24 @@ use serde_with::{DeserializeFromStr, SerializeDisplay};
 use crate::limits::CLAIM_KEY_BYTES_MAX;
 use crate::{Error, Pointer, RecordRef, RecordView, named_enum};
 
-/// The source of a record's idempotency key. A record is skipped if its key is already claimed.
+/// Where a consumer finds the idempotency key of a record. It skips a record whose key is already
+/// claimed.
 ///
-/// Text: `header:NAME`, `key`, `json:/POINTER` (into the value), or `none`.
+/// The text form is `header:NAME`, `key`, `json:/POINTER` or `none`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, SerializeDisplay, DeserializeFromStr, Display)]
 pub enum Idempotency {
-    /// No key: each record is handled.
+    /// Records have no idempotency key, so every record is processed.
     #[default]
     #[display("none")]
     None,
-    /// The value of the first header of this name.
+    /// The idempotency key is the value of the first header with this name.
     #[display("header:{_0}")]
     Header(String),
-    /// The record's key.
+    /// The idempotency key is the record's key.
     #[display("key")]
     Key,
-    /// The value at this JSON pointer: the text of a string, otherwise the exact source bytes.
+    /// The idempotency key is at this JSON pointer in the record's value. A string counts as its
+    /// text, and any other JSON value as its exact source bytes.
     #[display("json:{_0}")]
     Json(Pointer),
 }
@@ -33,52 +39,57 @@ named_enum! {
     /// Which records are duplicates if their idempotency keys are equal.
     #[derive(Default)]
     IdempotencyScope as "scope" {
-        /// All records of a topic, or of a deployment's sources. In a cluster, one shard must have them all.
+        /// Keys are compared among all records of a topic, or of a deployment's sources. In a
+        /// cluster, one shard must then have all of these records.
         #[default]
         Topic = "topic",
-        /// Those with the same record key.
+        /// Keys are compared only among records with the same record key.
         Key = "key",
     }
 }
 
-/// Why a record has no usable key.
+/// Why a record has no usable idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoIdempotencyKey {
-    /// The key is missing, null or empty. All records with an empty key would be duplicates of each
-    /// other.
+    /// The idempotency key is missing, null or empty; the text says which. All records with an
+    /// empty key would be duplicates of each other.
     #[error("the record has no idempotency key: {0}")]
     Missing(String),
-    /// It is too long.
+    /// The idempotency key is longer than [`CLAIM_KEY_BYTES_MAX`].
     #[error(
         "the record's idempotency key has {bytes} bytes, at most {CLAIM_KEY_BYTES_MAX} are allowed"
     )]
     TooLong {
-        /// Its length.
+        /// The length of the idempotency key, in bytes.
         bytes: usize,
     },
 }
 
 impl Idempotency {
-    /// The header with the idempotency key of a produced record; a record's first one counts.
+    /// The name of the header with the idempotency key of a produced record. If a record has
+    /// several, the first counts.
     pub const HEADER: &'static str = "idempotency-key";
-    /// In the key of a message for a recreated queue, precedes the time at which the previous queue on the
-    /// topic was deleted, in milliseconds since 1970. Without this suffix, such a key has at most one space.
+    /// The separator before a suffix in the idempotency key of a message for a recreated FIFO
+    /// queue. The suffix is the time at which the previous queue on the topic was deleted, in
+    /// milliseconds since the Unix epoch. Without the suffix, such a key has at most one space.
     pub const AFTER: &'static str = " after ";
-    /// Default time for which a key stays claimed: 24 hours.
+    /// The default time for which an idempotency key stays claimed, in milliseconds: 24 hours.
     pub const WINDOW_MS: u64 = 24 * 3_600_000;
-    /// Maximum time for which a key stays claimed: 365 days.
+    /// The maximum time for which an idempotency key stays claimed, in milliseconds: 365 days.
     pub const WINDOW_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
-    /// Whether the bytes are a valid key. An empty one is not, because all records with it would be
-    /// duplicates of each other. Applies to topics, deployments and modules alike.
+    /// Returns whether the bytes are a valid idempotency key, for topics, deployments and modules
+    /// alike. An empty key is not, because all records with it would be duplicates of each other.
     pub fn is_key(key: &[u8]) -> bool {
         !key.is_empty()
     }
 
-    /// The key of a message in a FIFO queue. `group` is its group if the queue deduplicates within each group.
+    /// Returns the idempotency key for the message of an SQS FIFO queue that has the deduplication
+    /// ID `id`. `group` is its message group if the queue deduplicates within each group.
     ///
-    /// Neither a group nor a deduplication ID has a space, so the two scopes share no key. Any other
-    /// ID that resembles a key with a group gets an empty group.
+    /// The key is `GROUP ID`, or only the ID. Neither an SQS group nor an ID contains a space, so
+    /// the two forms share no key. Any other ID with a space gets an empty group, so that it cannot
+    /// resemble the first form.
     pub fn key_in_queue(group: Option<&str>, id: &str) -> String {
         match group {
             Some(group) => format!("{group} {id}"),
@@ -87,19 +98,24 @@ impl Idempotency {
         }
     }
 
-    /// The deduplication ID in the [key](Self::key_in_queue) of a message with this group.
+    /// Extracts the deduplication ID from the [idempotency key](Self::key_in_queue) of a message
+    /// with this message group.
     pub fn deduplication_id<'a>(key: &'a str, group: Option<&str>) -> &'a str {
-        let split = key.rsplit_once(Self::AFTER).filter(|(_, time)| time.parse::<u64>().is_ok());
-        let key = split.map_or(key, |(key, _)| key);
-        key.strip_prefix(' ').or_else(|| key.strip_prefix(group?)?.strip_prefix(' ')).unwrap_or(key)
+        let key = match key.rsplit_once(Self::AFTER) {
+            Some((before, time)) if time.parse::<u64>().is_ok() => before,
+            _ => key,
+        };
+        let without_group = || key.strip_prefix(group?)?.strip_prefix(' ');
+        key.strip_prefix(' ').or_else(without_group).unwrap_or(key)
     }
 
-    /// Whether no key is declared.
+    /// Returns whether no source of idempotency keys is configured.
     pub fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
 
-    /// Returns the key of a record, unless that requires parsing JSON.
+    /// Returns the idempotency key of `record` if it is in a header or is the record's key, without
+    /// validating it. Returns `None` if it is missing, or would require parsing JSON.
     pub fn plain_key_of<'a>(&self, record: &RecordRef<'a>) -> Option<&'a [u8]> {
         match self {
             Self::None | Self::Json(_) => None,
@@ -110,10 +126,11 @@ impl Idempotency {
         }
     }
 
-    /// Returns the key of a record; None if none is declared, and for a tombstone if the key is in the value.
+    /// Returns the idempotency key of `record`. The result is `None` if no source is configured, or
+    /// if the source is in the value and the record is a tombstone.
     ///
     /// # Errors
-    /// [`NoIdempotencyKey`].
+    /// [`NoIdempotencyKey`] if the key is missing, empty or too long.
     pub fn key_of(&self, record: &impl RecordView) -> Result<Option<Bytes>, NoIdempotencyKey> {
         let missing = |what: String| NoIdempotencyKey::Missing(what);
         let key = match self {
@@ -134,11 +151,14 @@ impl Idempotency {
                 found.ok_or_else(|| missing(format!("its value has nothing at {pointer}")))?
             }
         };
-        match key.len() {
-            _ if !Self::is_key(&key) => Err(missing("it is empty".to_owned())),
-            bytes if bytes > CLAIM_KEY_BYTES_MAX => Err(NoIdempotencyKey::TooLong { bytes }),
-            _ => Ok(Some(key)),
+
+        if !Self::is_key(&key) {
+            return Err(missing("it is empty".to_owned()));
         }
+        if key.len() > CLAIM_KEY_BYTES_MAX {
+            return Err(NoIdempotencyKey::TooLong { bytes: key.len() });
+        }
+        Ok(Some(key))
     }
 }
 

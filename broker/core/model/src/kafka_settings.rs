@@ -1,4 +1,4 @@
-//! The settings of a topic that have Kafka's names.
+//! The topic settings that Kafka clients set and read by Kafka's names, such as `compression.type`.
 
 mod known;
 
@@ -9,14 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, named_enum};
 
-/// The maximum size of the names and values of a topic's settings.
+/// The maximum total size of the names and values of a topic's Kafka settings, in bytes.
 const BYTES_MAX: usize = 2048;
 
-/// New values by name. None resets a setting, and absent ones are kept.
+/// A change of a topic's Kafka settings: the new values by name. `None` resets a setting, and
+/// settings that are not listed keep their value.
 pub type KafkaChange = BTreeMap<String, Option<String>>;
 
 named_enum! {
-    /// A value of Kafka's `compression.type`, other than `producer`.
+    /// A Kafka compression codec: a value of `compression.type` other than `producer`.
     KafkaCodec as "compression type" {
         /// No compression.
         Uncompressed = "uncompressed",
@@ -31,31 +32,31 @@ named_enum! {
     }
 }
 
-/// The values that were set on a topic, by Kafka's names. Cleanup and the size of records are part of the
-/// [policy](crate::TopicPolicy) instead.
+/// The Kafka settings that were set on a topic, by name. Cleanup, retention and the size of records
+/// are part of the topic's [policy](crate::TopicPolicy) instead.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct KafkaSettings(pub BTreeMap<String, String>);
 
 impl KafkaSettings {
-    /// The value of a setting, if it is set and has this type.
+    /// Returns the value of a setting, or `None` if it was not set or does not parse as `T`.
     pub fn get<T: FromStr>(&self, name: &str) -> Option<T> {
         self.0.get(name)?.parse().ok()
     }
 
-    /// A change that resets all settings.
+    /// Returns a change that resets all settings.
     pub fn reset() -> KafkaChange {
         known::SETTINGS.iter().map(|(name, ..)| ((*name).to_owned(), None)).collect()
     }
 
-    /// A change that results in exactly these settings.
+    /// Returns a change that results in exactly these settings, whatever a topic had before.
     pub fn as_change(&self) -> KafkaChange {
         let mut change = Self::reset();
         change.extend(self.0.iter().map(|(name, value)| (name.clone(), Some(value.clone()))));
         change
     }
 
-    /// Applies a change, and checks the result.
+    /// Returns these settings with `change` applied.
     ///
     /// # Errors
     /// [`Error::TopicPolicy`] for an unknown name, an invalid value, a conflict or too many bytes.
@@ -68,11 +69,13 @@ impl KafkaSettings {
                 None => changed.0.remove(name),
             };
         }
+
         let bytes: usize = changed.0.iter().map(|(name, value)| name.len() + value.len()).sum();
         if bytes > BYTES_MAX {
             let text = format!("the settings of a topic must not exceed {BYTES_MAX} bytes");
             return Err(Error::TopicPolicy(text));
         }
+
         let min_lag_ms: u64 = changed.get("min.compaction.lag.ms").unwrap_or(0);
         if changed.get::<u64>("max.compaction.lag.ms").is_some_and(|max| max < min_lag_ms) {
             let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
@@ -81,7 +84,8 @@ impl KafkaSettings {
         Ok(changed)
     }
 
-    /// The settings that are set or have a default: the name, the value, and whether it is set.
+    /// Iterates over the settings that were set or have a default. Each item has the name, the
+    /// value that applies, and whether that value was set explicitly.
     pub fn effective(&self) -> impl Iterator<Item = (&'static str, &str, bool)> {
         known::SETTINGS.iter().filter_map(|(name, _, default)| {
             let set = self.0.get(*name).map(String::as_str);

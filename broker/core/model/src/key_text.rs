@@ -1,7 +1,8 @@
-//! The notation in which people read and enter keys. Pure.
+//! The notation in which people read and enter record keys.
 //!
-//! A key that is plain text is written as it is. Any other key is written like a bytes literal of an
-//! expression: `b"\xff\x00"`. Hexadecimal digits alone would be ambiguous, since many text keys look like that.
+//! A key that is plain text is written as it is. Any other key is written as a *bytes literal*, as
+//! in a CEL expression: `b"\xff\x00"`. Hexadecimal digits alone would be ambiguous, since many text
+//! keys look like that.
 
 use std::borrow::Cow;
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 
 use crate::text::is_unsafe_to_display;
 
-/// Why a text is not a key.
+/// Why a text cannot be parsed as a record key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidKey {
     /// A bytes literal has an unknown or incomplete escape sequence.
@@ -22,12 +23,12 @@ pub enum InvalidKey {
     NotLiteral,
 }
 
-/// The text between the quotes of a bytes literal.
+/// Returns the text between the quotes if `text` is a bytes literal, such as `b"\xff"`.
 fn literal(text: &str) -> Option<&str> {
     text.strip_prefix("b\"")?.strip_suffix('"')
 }
 
-/// Formats a key as one visible line, from which [`parse_key`] restores it.
+/// Formats a key as one line of visible characters, from which [`parse_key`] restores it.
 pub fn format_key(key: &[u8]) -> Cow<'_, str> {
     let is_plain = |text: &str| {
         !text.is_empty()
@@ -72,7 +73,8 @@ pub fn parse_binary_key(text: &str) -> Result<Bytes, InvalidKey> {
     Ok(Bytes::from(key))
 }
 
-/// Reads the escape sequence after a backslash.
+/// Reads the rest of an escape sequence after its backslash, and returns the byte that it stands
+/// for. Returns `None` if the sequence is invalid.
 fn unescape(bytes: &mut impl Iterator<Item = u8>) -> Option<u8> {
     match bytes.next()? {
         b'n' => Some(b'\n'),

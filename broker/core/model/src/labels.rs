@@ -1,4 +1,4 @@
-//! The labels of a topic.
+//! The labels of a topic: names and values that users attach to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,15 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
+/// The maximum number of labels of a topic.
 const LABELS_MAX: usize = 64;
+/// The maximum length of a label's name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
-/// The maximum size of all names and values of a topic.
+/// The maximum total size of the names and values of a topic's labels, in bytes.
 const BYTES_MAX: usize = 8192;
 
-/// Texts by name that are stored with a topic, and that the engine never reads.
+/// The labels of a topic, by name. They are stored with the topic, and the engine never reads them.
 ///
-/// A topic has at most 64, with at most 8,192 bytes of names and values. A name has 1 to 255 bytes and
-/// no control characters.
+/// A topic has at most 64 labels, with at most 8,192 bytes of names and values. A name has 1 to 255
+/// bytes and no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicLabels(pub BTreeMap<String, String>);
@@ -35,16 +37,16 @@ pub struct LabelChange {
 }
 
 impl TopicLabels {
-    /// A change that results in exactly these labels.
+    /// Returns a change that results in exactly these labels, whatever a topic had before.
     pub fn into_change(self) -> LabelChange {
         LabelChange { set: self, remove: BTreeSet::new(), replace: true }
     }
 
-    /// Applies a change, and checks the result.
+    /// Returns these labels with `change` applied.
     ///
     /// # Errors
-    /// [`Error::TopicLabels`] for an invalid name, a label that is both set and removed, or too many
-    /// labels or bytes.
+    /// [`Error::TopicLabels`] for an invalid name, a label that is both set and removed, or too
+    /// many labels or bytes.
     pub fn changed(&self, change: &LabelChange) -> Result<Self, Error> {
         let invalid = |text: String| Err(Error::TopicLabels(text));
         for name in change.set.0.keys().chain(&change.remove) {
@@ -61,9 +63,11 @@ impl TopicLabels {
                 return invalid(format!("cannot both set and remove {name:?}"));
             }
         }
-        let mut labels = self.0.clone();
-        labels.retain(|name, _| !change.replace && !change.remove.contains(name));
+
+        let mut labels = if change.replace { BTreeMap::new() } else { self.0.clone() };
+        labels.retain(|name, _| !change.remove.contains(name));
         labels.extend(change.set.0.clone());
+
         let count = labels.len();
         let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         if count > LABELS_MAX || bytes > BYTES_MAX {

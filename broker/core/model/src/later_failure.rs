@@ -1,31 +1,36 @@
-//! A failure of a record that was redriven: an entry in the history of its dead letter.
+//! The entries in the history of a dead letter that has failed more than once.
+//!
+//! An operator can *redrive* a dead letter, which processes its record again. If that fails too,
+//! the new dead letter records the failure as a [`LaterFailure`].
 
 use std::fmt;
 
 use crate::{DeadLetter, RecordSource, Timestamp};
 
-/// Why a record failed again.
+/// A failure of a record after it was redriven from a dead-letter topic.
 ///
-/// As text: `TIME REASON of DEPLOYMENT vVERSION at TOPIC/PARTITION@OFFSET after ATTEMPTS: DETAIL`. An empty detail is omitted.
+/// The text form is `TIME REASON of DEPLOYMENT vVERSION at TOPIC/PARTITION@OFFSET after ATTEMPTS:
+/// DETAIL`. An empty detail is omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaterFailure {
-    /// Time of the last failed attempt.
+    /// When the last attempt of this failure ended.
     pub failed_ts: Timestamp,
-    /// The cause of the last attempt.
+    /// Why the last attempt failed, as the name of a failure reason.
     pub reason: String,
-    /// The deployment that failed on it.
+    /// The name of the deployment that failed to process the record.
     pub deployment: String,
-    /// The deployment's version.
+    /// The version of the deployment that failed to process the record.
     pub version: u32,
-    /// The position of the record.
+    /// Where the deployment read the record, as `TOPIC/PARTITION@OFFSET`.
     pub place: String,
-    /// How many attempts failed.
+    /// The number of attempts that failed.
     pub attempts: u32,
-    /// Details; empty if they are unknown.
+    /// The error message of the last attempt, or an empty string if it is unknown.
     pub detail: String,
 }
 
 impl LaterFailure {
+    /// Summarizes the failure that `dead_letter` describes.
     pub(crate) fn new(dead_letter: &DeadLetter) -> Self {
         let RecordSource { topic, partition, offset } = &dead_letter.source;
         Self {
@@ -39,7 +44,7 @@ impl LaterFailure {
         }
     }
 
-    /// Parses a history entry; None if it is malformed.
+    /// Parses the text form of a history entry, or returns `None` if it is malformed.
     pub fn parse(entry: &str) -> Option<Self> {
         let (failed_ts, rest) = entry.split_once(' ')?;
         let (reason, rest) = rest.split_once(" of ")?;

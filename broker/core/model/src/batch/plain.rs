@@ -1,4 +1,8 @@
-//! A batch whose records can be read.
+//! Reads and validates the uncompressed records of a batch, whose layout `batch.rs` documents.
+//!
+//! A record's *offset delta* is its offset relative to the first offset of its batch. The *span* of
+//! a batch is the number of offsets that it covers, which stays the same when compaction removes
+//! records.
 
 use bytes::Bytes;
 
@@ -19,13 +23,14 @@ pub struct PlainBatch {
 }
 
 impl PlainBatch {
-    /// Checks the additional rules for a client's batch: at least one record, dense deltas from 0,
-    /// keys and headers within their limits, and no reserved or ineffective header. The limit of values
-    /// [depends on the topic](Self::check_values).
+    /// Checks the additional rules for a batch from a producer: it has at least one record, its
+    /// offset deltas count up from 0 without gaps, its keys and headers are within their limits,
+    /// and no header is reserved or has an invalid control value. The limit on values depends on
+    /// the topic; [`check_values`](Self::check_values) applies it.
     ///
     /// # Errors
-    /// [`Error::Batch`], [`Error::MetadataTooLarge`], [`Error::TooManyHeaders`], [`Error::ReservedHeader`],
-    /// [`Error::ControlHeader`].
+    /// [`Error::Batch`], [`Error::MetadataTooLarge`], [`Error::TooManyHeaders`],
+    /// [`Error::ReservedHeader`] or [`Error::ControlHeader`], for the first violation.
     pub fn check_produced(&self) -> Result<(), Error> {
         if self.record_count == 0 {
             return Err(malformed("it has no records"));
@@ -33,6 +38,7 @@ impl PlainBatch {
         if self.last_delta != self.record_count - 1 {
             return Err(malformed("the last offset delta must be the record count minus one"));
         }
+
         for record in self.iter() {
             let index = record.offset_delta;
             let bytes = record.encoded().len() - record.value.map_or(0, <[u8]>::len);
@@ -50,25 +56,27 @@ impl PlainBatch {
         Ok(())
     }
 
-    /// Checks that no value has more than `max` bytes.
+    /// Checks that no record has a value of more than `max` bytes.
     ///
     /// # Errors
-    /// [`Error::RecordTooLarge`].
+    /// [`Error::RecordTooLarge`] for the first record that does.
     pub fn check_values(&self, max: usize) -> Result<(), Error> {
-        self.iter().try_for_each(|record| match record.value.map_or(0, <[u8]>::len) {
-            bytes if bytes > max => {
-                Err(Error::RecordTooLarge { index: record.offset_delta, bytes, max })
+        for record in self.iter() {
+            let bytes = record.value.map_or(0, <[u8]>::len);
+            if bytes > max {
+                return Err(Error::RecordTooLarge { index: record.offset_delta, bytes, max });
             }
-            _ => Ok(()),
-        })
+        }
+        Ok(())
     }
 
-    /// The encoded records, one after another: [`RecordRef::to_record`] slices them.
+    /// Returns the buffer with the encoded records, which [`RecordRef::to_record`] needs in order
+    /// to share it.
     pub fn bytes(&self) -> &Bytes {
         &self.records
     }
 
-    /// Number of records; 0 after compaction removed all of them.
+    /// Returns the number of records, which is 0 if compaction has removed all of them.
     pub fn record_count(&self) -> u32 {
         self.record_count
     }
@@ -78,39 +86,40 @@ impl PlainBatch {
         Records { rest: &self.records }
     }
 
-    /// Like [`iter`](Self::iter), after the records whose [encoded](RecordRef::encoded) sizes add up to
-    /// `bytes`.
+    /// Iterates over the records from the byte position `bytes`, which is the sum of the
+    /// [encoded](RecordRef::encoded) sizes of the records to skip.
     ///
     /// # Panics
-    /// May panic if no record begins there.
+    /// May panic if no record begins at that position.
     #[inline]
     pub fn iter_after(&self, bytes: usize) -> Records<'_> {
         Records { rest: &self.records[bytes..] }
     }
 
-    /// Keeps one of its records without copying or decoding it.
+    /// Returns an owned handle to a record of this batch, which shares the batch's buffer. Nothing
+    /// is copied or decoded.
     ///
     /// # Panics
-    /// If the record is of another batch.
+    /// If the record belongs to another batch.
     #[inline]
     pub fn share(&self, record: &RecordRef<'_>) -> EncodedRecord {
         EncodedRecord(self.records.slice_ref(record.encoded))
     }
 
-    /// Iterates over the records in order, as values that share the batch's bytes.
+    /// Iterates over the offset deltas and records in order. The records share the batch's buffer.
     pub fn to_records(&self) -> impl Iterator<Item = (u32, Record)> + '_ {
         self.iter().map(|record| (record.offset_delta, record.to_record(&self.records)))
     }
 
-    /// Keeps the records for which `keep` returns true, at their offsets, in a plain batch with the
-    /// same span. [`RecordBatch::compress`] compresses it again.
+    /// Returns an uncompressed batch with the records for which `keep` returns true. The records
+    /// keep their offsets, and the batch keeps its span.
     #[must_use]
     pub fn retain(&self, keep: impl FnMut(&RecordRef<'_>) -> bool) -> RecordBatch {
         self.retain_up_to(self.last_delta, keep)
     }
 
-    /// As [`retain`](Self::retain), but the batch's span ends at this offset delta; no later record
-    /// may be kept.
+    /// Like [`retain`](Self::retain), but the span of the new batch ends at the offset delta
+    /// `last_delta`. `keep` must reject all later records.
     #[must_use]
     pub fn retain_up_to(
         &self,
@@ -127,8 +136,9 @@ impl PlainBatch {
         builder.seal()
     }
 
-    /// Removes the records at these ascending indices and renumbers the rest into a plain batch;
-    /// None if none are left.
+    /// Returns an uncompressed batch without the records at these `indices`, which must be
+    /// ascending offset deltas. The other records are renumbered from 0. Returns `None` if no
+    /// record is left.
     #[must_use]
     pub fn without(&self, indices: impl IntoIterator<Item = u32>) -> Option<RecordBatch> {
         let mut excluded = indices.into_iter().peekable();
@@ -151,9 +161,10 @@ impl<'a> IntoIterator for &'a PlainBatch {
     }
 }
 
-/// The records of a batch, in order.
+/// An iterator over the records of an uncompressed batch, which borrows their bytes.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
+    /// The encoded records that have not been returned yet.
     pub(super) rest: &'a [u8],
 }
 
@@ -167,7 +178,8 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// A record in the layout of a batch, whose buffer it may share. It is read in place.
+/// An owned record in the encoding of a batch, which is read without decoding it first. It may
+/// share the buffer of its batch.
 #[derive(Debug, Clone)]
 pub struct EncodedRecord(Bytes);
 
@@ -175,7 +187,7 @@ impl EncodedRecord {
     /// Encodes a copy of a record.
     ///
     /// # Panics
-    /// If the number of its headers or the length of a name exceeds 65,535.
+    /// If the record has more than 65,535 headers, or a header name of more than 65,535 bytes.
     pub fn new(record: &impl RecordView) -> Self {
         let length = BatchBuilder::encoded_bytes(record);
         let mut encoded = Vec::with_capacity(length);
@@ -183,17 +195,18 @@ impl EncodedRecord {
         Self(encoded.into())
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded bytes of the record.
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
 
-    /// Restores a record from [its bytes](Self::into_bytes). They are not checked, so they must not come from another process.
+    /// Restores a record from the result of [`into_bytes`](Self::into_bytes). The bytes are not
+    /// validated, so they must not come from another process.
     pub fn from_own_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// Decodes the record. Its parts share this buffer.
+    /// Decodes the record. Its key, value and header values share this buffer.
     pub fn to_record(&self) -> Record {
         parse(&self.0).to_record(&self.0)
     }
@@ -225,7 +238,7 @@ impl RecordView for EncodedRecord {
     }
 }
 
-/// Reads a record whose lengths were checked.
+/// Splits an encoded record into its parts. Its lengths must have been validated.
 #[inline]
 fn parse(encoded: &[u8]) -> RecordRef<'_> {
     let (fixed, body) = encoded.split_at(RECORD_OVERHEAD_BYTES);
@@ -244,7 +257,8 @@ fn parse(encoded: &[u8]) -> RecordRef<'_> {
     }
 }
 
-/// Checks that the bytes hold this many records with ascending deltas within the span.
+/// Checks that `bytes` holds exactly `record_count` valid records, whose offset deltas ascend and
+/// do not exceed `last_delta`.
 pub(super) fn check_records(
     mut bytes: &[u8],
     record_count: u32,
@@ -259,6 +273,7 @@ pub(super) fn check_records(
         previous = Some(delta);
         bytes = rest;
     }
+
     if !bytes.is_empty() {
         return Err(malformed("trailing bytes after the records"));
     }
@@ -268,7 +283,7 @@ pub(super) fn check_records(
     Ok(())
 }
 
-/// Checks the first record. Returns its offset delta and the bytes after it.
+/// Validates the first record in `bytes`. Returns its offset delta and the bytes after the record.
 fn check_record(bytes: &[u8]) -> Result<(u32, &[u8]), Error> {
     if bytes.len() < RECORD_OVERHEAD_BYTES {
         return Err(malformed("truncated record"));
@@ -278,6 +293,7 @@ fn check_record(bytes: &[u8]) -> Result<(u32, &[u8]), Error> {
         return Err(malformed("invalid record length"));
     }
     let (encoded, rest) = bytes.split_at(4 + length);
+
     let attributes = encoded[16];
     let key_bytes = u32_at(encoded, 20) as usize;
     let value_bytes = u32_at(encoded, 24) as usize;
@@ -289,6 +305,7 @@ fn check_record(bytes: &[u8]) -> Result<(u32, &[u8]), Error> {
     {
         return Err(malformed("a record has a key or value that its attributes exclude"));
     }
+
     let body = &encoded[RECORD_OVERHEAD_BYTES..];
     let body = body.get(key_bytes..).ok_or_else(|| malformed("invalid key length"))?;
     let mut tail = body.get(value_bytes..).ok_or_else(|| malformed("invalid value length"))?;
@@ -305,12 +322,15 @@ fn check_record(bytes: &[u8]) -> Result<(u32, &[u8]), Error> {
     Ok((u32_at(encoded, 4), rest))
 }
 
+/// Splits the first encoded header off `bytes`. Returns its stored name, its value and the
+/// remaining bytes.
 pub(crate) fn split_header(bytes: &[u8]) -> Result<(&str, &[u8], &[u8]), Error> {
     if bytes.len() < HEADER_OVERHEAD_BYTES {
         return Err(malformed("truncated header"));
     }
     let name_bytes = usize::from(u16_at(bytes, 0));
     let value_bytes = u32_at(bytes, 2) as usize;
+
     let body = &bytes[HEADER_OVERHEAD_BYTES..];
     let (name, body) =
         body.split_at_checked(name_bytes).ok_or_else(|| malformed("invalid header length"))?;

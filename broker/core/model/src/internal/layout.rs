@@ -1,7 +1,13 @@
 //! The distribution of a topic's partitions over the shards of a cluster.
 //!
-//! A shard that writes to a topic has a log partition for each of the topic's partitions. One that
-//! belongs to another shard is a *forwarding queue*: its records are sent to that shard, and then removed.
+//! A *spread* topic has partition `p` in shard `(shard_offset + p) mod shards`; any other topic has
+//! all partitions in the shard of its first. A partition is *local* if the shard that holds the
+//! topic's catalog record owns it, and *remote* otherwise. The *controller shard* is shard 0.
+//!
+//! A shard that writes to a topic has a log partition for each of the topic's partitions. The log
+//! partition for a remote one is a *forwarding queue*: its records are sent to the owning shard,
+//! and then removed. A *table copy* is a local copy of a remote partition, for stream modules that
+//! look up values in the topic.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,14 +15,15 @@ use super::TopicRecord;
 use crate::limits::PARTITIONS_MAX;
 use crate::{PartitionId, Placement, ShardId, partition_of_key};
 
-/// The placement of a topic in one cluster, as one shard sees it. The default is that of a standalone broker.
+/// The placement of a topic in one cluster, as one shard sees it. The default describes a
+/// standalone broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicLayout {
-    /// Its placement.
+    /// The shard offset of the topic, and whether it is spread.
     pub placement: Placement,
-    /// The number of shards, at least 1.
+    /// The number of shards in the cluster, at least 1.
     pub shard_count: u16,
-    /// The shard whose catalog has this record.
+    /// The shard whose copy of the catalog holds this layout. Its partitions are the local ones.
     pub here: ShardId,
 }
 
@@ -27,121 +34,139 @@ impl Default for TopicLayout {
 }
 
 impl TopicLayout {
-    /// The shard of a partition, and of the lanes with its number.
+    /// Returns the shard that owns a partition, and that runs the lanes with the same number.
     pub fn shard_of(self, partition: u32) -> ShardId {
         let position = u32::from(self.placement.shard_offset) + partition % self.period();
         ShardId(u16::try_from(position % u32::from(self.shard_count)).expect("less than a u16"))
     }
 
-    /// The number of partitions after which the shards repeat.
+    /// Returns after how many partitions the sequence of shards repeats: the number of shards for a
+    /// spread topic, and otherwise 1.
     fn period(self) -> u32 {
         if self.placement.spread { self.shard_count.into() } else { 1 }
     }
 }
 
-/// The shard of a partition, among those of its topic; the controller shard if there are none.
+/// Returns the shard of a partition, given the [shards of its topic](TopicRecord::shards). Returns
+/// the controller shard if `shards` is empty.
 pub fn shard_of_partition(shards: &[ShardId], partition: u32) -> ShardId {
-    (partition as usize).checked_rem(shards.len()).map_or(ShardId::CONTROLLER, |at| shards[at])
+    if shards.is_empty() {
+        return ShardId::CONTROLLER;
+    }
+    shards[partition as usize % shards.len()]
 }
 
 impl TopicRecord {
-    /// The shards that store its partitions, from that of partition 0 on. Never empty.
+    /// Returns the distinct shards that store the topic's partitions, in the order of the
+    /// partitions. The result is never empty.
     pub fn shards(&self) -> Vec<ShardId> {
         (0..self.partitions.min(self.layout.period()))
             .map(|index| self.layout.shard_of(index))
             .collect()
     }
 
-    /// Whether its partitions are in several shards.
+    /// Returns whether the topic's partitions are in more than one shard.
     pub fn is_spread(&self) -> bool {
         self.partitions > 1 && self.layout.period() > 1
     }
 
-    /// Whether all of its partitions are stored here.
+    /// Returns whether all of the topic's partitions are local.
     pub fn is_local(&self) -> bool {
         !self.is_spread() && self.remote_shard(0).is_none()
     }
 
-    /// Whether another shard applies the topic's bindings to the records that this one writes to a partition. Only
-    /// that shard detects duplicates, whose copies must be dropped with them.
+    /// Returns whether the topic's bindings apply to records for this partition only when they
+    /// arrive in its shard. That is so for a remote partition of a topic with a dedupe window: only
+    /// the owner detects duplicates, and their copies must be dropped with them.
     pub fn is_routed_on_arrival(&self, partition: u32) -> bool {
         self.policy.dedupe_window_ms.is_some() && self.remote_shard(partition).is_some()
     }
 
-    /// Whether all of its partitions are [routed on arrival](Self::is_routed_on_arrival).
+    /// Returns whether all of the topic's partitions are [routed on
+    /// arrival](Self::is_routed_on_arrival).
     pub fn is_routed_elsewhere(&self) -> bool {
         self.policy.dedupe_window_ms.is_some() && self.local_partitions().next().is_none()
     }
 
-    /// The partition in which the broker places a record with this key; None if any will do. A topic that
-    /// deduplicates per key treats a missing key as the empty one, so that its duplicates meet too.
+    /// Returns the partition in which the broker places a record with this key, or `None` if any
+    /// partition will do. A topic that deduplicates per key treats a missing key as the empty one,
+    /// so that duplicates without a key reach the same partition too.
     pub fn partition_for(&self, key: Option<&[u8]>) -> Option<u32> {
-        (key.is_some() || self.policy.dedupes_per_key())
-            .then(|| partition_of_key(key.unwrap_or_default(), self.partitions))
+        if key.is_none() && !self.policy.dedupes_per_key() {
+            return None;
+        }
+        Some(partition_of_key(key.unwrap_or_default(), self.partitions))
     }
 
-    /// Whether a key belongs in a partition, or did before partitions were added.
+    /// Returns whether `key` hashes to `partition`, with the current number of partitions or with
+    /// any earlier one.
     pub fn has_placed(&self, key: &[u8], partition: u32) -> bool {
         let mut counts = std::iter::once(&self.partitions).chain(&self.earlier_partitions);
         counts.any(|count| partition_of_key(key, *count) == partition)
     }
 
-    /// Whether each key would be in the same shard if the topic had this many partitions.
+    /// Returns whether every key would stay in its shard if the topic had this many partitions.
     pub fn keeps_shards_with(&self, partitions: u32) -> bool {
         let period = self.layout.period();
         partitions == self.partitions
             || (partitions.is_multiple_of(period) && self.partitions.is_multiple_of(period))
     }
 
-    /// The shard of a partition, unless it is stored here.
+    /// Returns the shard that owns a remote partition, or `None` for a local partition.
     pub fn remote_shard(&self, partition: u32) -> Option<ShardId> {
-        Some(self.layout.shard_of(partition)).filter(|shard| *shard != self.layout.here)
+        let shard = self.layout.shard_of(partition);
+        if shard == self.layout.here { None } else { Some(shard) }
     }
 
-    /// The partitions that are stored here.
+    /// Iterates over the topic's local partitions.
     pub fn local_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
         self.partition_ids().filter(|id| self.remote_shard(id.index).is_none())
     }
 
-    /// The forwarding queues, each with the shard of its partition.
+    /// Iterates over the topic's forwarding queues, each with the shard that it forwards to.
     pub fn queues(&self) -> impl Iterator<Item = (PartitionId, ShardId)> + '_ {
         self.partition_ids().filter_map(|id| Some((id, self.remote_shard(id.index)?)))
     }
 
-    /// The log partitions from which lanes read the topic as a table: its own, and copies of remote ones.
+    /// Iterates over the log partitions from which stream modules read the topic as a table: the
+    /// local partitions, and the table copies of the remote ones.
     pub fn table_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
         self.partition_ids()
             .map(|id| if self.remote_shard(id.index).is_some() { id.table_copy() } else { id })
     }
 
-    /// All of its log partitions in this shard, including queues, table copies and its partition of `_keys`.
+    /// Iterates over all log partitions that the topic may have in this shard: local partitions,
+    /// forwarding queues, table copies, and its partition of the internal topic `_keys`.
     pub fn stored_partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
         let copies = self.queues().map(|(id, _)| id.table_copy());
         self.partition_ids().chain(copies).chain(PartitionId::keys_of_topic(self.id))
     }
 
-    /// The index of a local partition for a record that must stay here, and would otherwise go to partition
-    /// `index`. If there is none, the index is unchanged.
+    /// Returns a local partition for a record that must stay in this shard: partition `index` if it
+    /// is local, or else the next local one, wrapping around. Returns `index` if no partition is
+    /// local.
     pub fn local_index(&self, index: u32) -> u32 {
         let mut from_index = (index..self.partitions).chain(0..index);
         from_index.find(|next| self.remote_shard(*next).is_none()).unwrap_or(index)
     }
 }
 
-/// Whether a new topic must be in the controller shard, which has the consumer groups and serves AMQP and SNS.
+/// Returns whether a new topic must be in the controller shard, which has the consumer groups and
+/// serves AMQP and SNS.
 #[must_use]
 pub fn needs_controller(name: &crate::TopicName, policy: &crate::TopicPolicy) -> bool {
     policy.follows_readers() || crate::ForeignName::needs_declaration(name)
 }
 
 impl PartitionId {
-    /// The log partition with the local copy of this remote partition, for lanes that read it as a table.
+    /// Returns the log partition that holds the table copy of this remote partition.
     #[must_use]
     pub fn table_copy(self) -> Self {
         Self::new(self.topic, self.index + PARTITIONS_MAX)
     }
 
-    /// The number of the topic's partition, also for a [table copy](Self::table_copy).
+    /// Returns the number of the topic's partition that this log partition stands for, even if it
+    /// is a [table copy](Self::table_copy).
     pub fn number(self) -> u32 {
         if self.topic.is_internal() { self.index } else { self.index % PARTITIONS_MAX }
     }

@@ -1,9 +1,13 @@
-//! `_segments`: changes to the log's files, and where partitions start.
+//! The records of the internal topic `_segments`: changes to the log's files, and where partitions
+//! start.
 //!
-//! Journal files are found in their directory. This topic records everything else:
-//! segments that replaced older files, files removed because none of their entries were needed,
-//! partition starts moved by retention, accepted losses in corrupt files, and corrections of the
-//! time.
+//! The log is a sequence of *entries*, each a commit with a sequence number (CSN). They are first
+//! written to *journal files*. The log cleaner later rewrites old files as *segments*.
+//!
+//! Journal files are found by listing their directory. This topic records everything else: segments
+//! that replaced older files, files that were removed because none of their entries were needed,
+//! partition starts that retention moved, losses in corrupt files that an operator accepted,
+//! corrections of the time, and the split that created a shard.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +21,15 @@ const ACCEPTED: Kind = Kind(8, "accepted");
 const TIME: Kind = Kind(13, "time");
 const SPLIT: Kind = Kind(14, "split");
 
-/// Where a partition starts after retention. It also proves that the end is not lower, so offsets
-/// are not reused after all records have expired.
+/// The start of a partition after retention has removed records. It also proves that the
+/// partition's end is not lower, so offsets are not reused after all records have expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
-    /// The first readable offset.
+    /// The first offset of the partition that can still be read.
     pub offset: Offset,
-    /// The removed offsets from this one on had only transaction markers and aborted records.
+    /// The offset from which the removed part of the partition held only transaction markers and
+    /// aborted records, so that a reader there has missed nothing. With `None`, any removed offset
+    /// may have had a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_from: Option<Offset>,
     /// The append time of the last removed record, if it is known.
@@ -32,90 +38,95 @@ pub struct StartRecord {
 }
 
 impl StartRecord {
-    /// A start before which any offset may have had a record.
+    /// Creates a start at `offset`, before which any offset may have had a record.
     #[must_use]
     pub const fn at(offset: Offset) -> Self {
         Self { offset, empty_from: None, last_ts: None }
     }
 }
 
-/// A segment, which replaces all other files whose entries are in its range.
+/// A segment file, which replaces all other files whose entries are in its range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentRecord {
-    /// The first entry of the replaced files.
+    /// The CSN of the first entry of the replaced files.
     pub first: Csn,
-    /// The last entry of the replaced files.
+    /// The CSN of the last entry of the replaced files.
     pub last: Csn,
-    /// The files that it was created from.
+    /// The names of the files from which the segment was created.
     pub replaces: Vec<String>,
 }
 
-/// The entries whose files were removed.
+/// The ranges of log entries whose files were removed because none of these entries was needed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RemovedRecord {
-    /// Ascending, and not adjacent.
+    /// The removed ranges in ascending order. No two of them overlap or are adjacent.
     ranges: Vec<CsnRange>,
 }
 
-/// An accepted loss at one position of a file: its offsets read as if compaction had removed them.
+/// A loss at one position of a corrupt file that an operator has accepted. The lost offsets read as
+/// if compaction had removed them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedRecord {
-    /// How many bytes of the file cannot be read.
+    /// The number of bytes of the file that cannot be read.
     pub bytes: u64,
-    /// The lost offsets.
+    /// The ranges of offsets that were lost, by partition.
     pub lost: Vec<AcceptedRange>,
-    /// The entries that were lost completely, if known: a file with only these may be missing.
+    /// The log entries that were lost completely, if they are known. A file that holds only such
+    /// entries may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub csns: Option<CsnRange>,
 }
 
-/// Offsets of a partition whose loss was accepted.
+/// A range of offsets of one partition whose loss an operator has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedRange {
-    /// The topic.
+    /// The topic that lost the records.
     pub topic: TopicId,
-    /// The partition.
+    /// The index of the partition that lost the records.
     pub index: u32,
-    /// The first offset.
+    /// The first lost offset.
     pub from: Offset,
-    /// The first offset after the range.
+    /// The first offset after the lost range.
     pub to: Offset,
 }
 
-/// A correction of the time: earlier entries with a later time count as written at this time.
+/// A correction of the log's time: earlier entries with a later timestamp count as written at this
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeRecord {
-    /// The time of the entry with the correction.
+    /// The timestamp of the log entry that holds the correction.
     pub time: Timestamp,
 }
 
-/// The split that created a shard. Its *siblings*, which have the same parent, have the other parts of its first entries.
+/// The split that created a shard when its cluster grew. The shard began as a filtered copy of a
+/// *parent* shard. Its *siblings*, which have the same parent, hold the other parts of its first
+/// entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SplitRecord {
-    /// The last entry of the parent.
+    /// The CSN of the parent shard's last entry before the split.
     pub csn: Csn,
     /// The number of shards before the split, at least 1.
     pub parents: u16,
 }
 
-/// Consecutive entries.
+/// A range of consecutive log entries, including both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CsnRange {
-    /// The first.
+    /// The CSN of the first entry in the range.
     pub first: Csn,
-    /// The last.
+    /// The CSN of the last entry in the range.
     pub last: Csn,
 }
 
 impl CsnRange {
-    /// Whether `other` is within this range.
+    /// Returns whether `other` lies entirely within this range.
     pub fn contains(self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 }
 
 impl RemovedRecord {
-    /// The ranges, ascending and not adjacent.
+    /// Returns the removed ranges in ascending order. No two of them overlap or are adjacent.
     pub fn ranges(&self) -> &[CsnRange] {
         &self.ranges
     }
@@ -132,49 +143,53 @@ impl RemovedRecord {
             range.first = range.first.min(other.first);
             range.last = range.last.max(other.last);
         }
+
         let at = ranges.partition_point(|other| other.first < range.first);
         ranges.insert(at, range);
         self.ranges = ranges;
     }
 
-    /// Removes the ranges within `range`, because a segment holds their entries again; returns
-    /// whether there were any.
+    /// Forgets the removed ranges that lie within `range`, because a segment holds their entries
+    /// again. Returns whether there were any.
     pub fn remove_within(&mut self, range: CsnRange) -> bool {
         let before = self.ranges.len();
         self.ranges.retain(|other| !range.contains(*other));
         self.ranges.len() < before
     }
 
-    /// Whether all of `range` was removed.
+    /// Returns whether all entries of `range` were removed.
     pub fn contains(&self, range: CsnRange) -> bool {
         self.ranges.iter().any(|other| other.contains(range))
     }
 
+    /// Returns whether the ranges are valid, ascending, and separated by gaps.
     fn is_in_order(&self) -> bool {
         self.ranges.iter().all(|range| range.first <= range.last)
             && self.ranges.array_windows().all(|[a, b]| a.last.0.saturating_add(1) < b.first.0)
     }
 }
 
-/// A record of `_segments`; None means that the key was deleted.
+/// A decoded record of `_segments`. A value of `None` deletes the record's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SegmentsRecord {
-    /// The start of a partition; None if its topic was deleted.
+    /// The start of a partition, or `None` if its topic was deleted.
     Start(PartitionId, Option<StartRecord>),
-    /// A segment, by file name; None if it was replaced or removed.
+    /// The segment with this file name, or `None` if it was replaced or removed.
     Segment(String, Option<SegmentRecord>),
-    /// The removed files.
+    /// The ranges of entries whose files were removed.
     Removed(Option<RemovedRecord>),
-    /// An accepted loss, by the file's path and the position in it; None if its file was removed.
+    /// The accepted loss in the file with this path, at this byte position. `None` if the file was
+    /// removed.
     Accepted(String, u64, Option<AcceptedRecord>),
-    /// A correction of the time, by its entry; None if no earlier entries are left.
+    /// The correction of the time in the entry with this CSN, or `None` if no earlier entries are
+    /// left.
     Time(Csn, Option<TimeRecord>),
     /// The split that created the shard.
     Split(Option<SplitRecord>),
 }
 
 impl SegmentsRecord {
-    /// The key of the record.
+    /// Returns the key under which the record is stored, such as `start/TOPIC/PARTITION`.
     pub fn key(&self) -> String {
         match self {
             Self::Start(PartitionId { topic: TopicId(topic), index }, _) => {
@@ -188,7 +203,7 @@ impl SegmentsRecord {
         }
     }
 
-    /// Encodes the record to append.
+    /// Encodes the record for appending to `_segments`.
     pub fn encode(&self) -> Record {
         let key = self.key();
         match self {
@@ -201,14 +216,15 @@ impl SegmentsRecord {
         }
     }
 
-    /// Decodes a record of `_segments`.
+    /// Decodes the key and value of a record of `_segments`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// [`Error::Layout`] if the key is unknown or the value is invalid.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         let bad = |what: &str| Error::Layout { noun: "segments record", what: what.to_owned() };
         let bad_key = || bad("unknown key");
         let number = |text: &str| text.parse::<u64>().map_err(|_| bad_key());
+
         match key_parts(key, 3)[..] {
             ["start", topic, index] => {
                 let index = index.parse().map_err(|_| bad_key())?;

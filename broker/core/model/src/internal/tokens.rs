@@ -1,4 +1,6 @@
-//! `_tokens`: tokens and their rights.
+//! The records of the internal topic `_tokens`: access tokens and their rights.
+//!
+//! The *anonymous token* has no secret. It holds the rights of clients that present no token.
 
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -8,28 +10,29 @@ use crate::{Error, Owner, Record, Rights, SealedSecret, Timestamp, TokenName};
 
 const TOKEN: Kind = Kind(28, "token");
 
-/// A token.
+/// An access token as the broker stores it: with the means to verify its secret, but not the secret
+/// itself.
 #[skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// Its SHA-256; None for the rights of clients without a token.
+    /// The SHA-256 hash of the token's secret, or `None` for the anonymous token.
     pub hash: Option<[u8; 32]>,
     /// The token's rights.
     pub rights: Rights,
-    /// When it was created.
+    /// When the token was created.
     pub created_ts: Timestamp,
     /// When the token expires, if ever.
     pub expires_ts: Option<Timestamp>,
-    /// The access key for AWS-style request signing.
+    /// The token's access key for AWS-style request signing, if it has one.
     pub access_key: Option<AccessKeyRecord>,
-    /// The project and environment that created it, if any.
+    /// The project and environment that created the token, if any.
     pub owner: Option<Owner>,
-    /// None for the anonymous token.
+    /// The verifiers with which clients authenticate by SCRAM, or `None` for the anonymous token.
     pub scram: Option<Box<ScramVerifiers>>,
 }
 
 impl TokenRecord {
-    /// Whether it has not expired at this time.
+    /// Returns whether the token has not expired at the time `now`.
     pub fn is_valid_at(&self, now: Timestamp) -> bool {
         self.expires_ts.is_none_or(|end| now < end)
     }
@@ -38,45 +41,46 @@ impl TokenRecord {
 /// The verifiers of a token's secret for each SCRAM mechanism.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScramVerifiers {
-    /// For SCRAM-SHA-256.
+    /// The verifier for SCRAM-SHA-256.
     pub sha256: ScramVerifier,
-    /// For SCRAM-SHA-512.
+    /// The verifier for SCRAM-SHA-512.
     pub sha512: ScramVerifier,
 }
 
-/// The keys that a server stores according to RFC 5802, in Base64. No API returns them.
+/// The keys that a SCRAM server stores instead of a password (RFC 5802), in Base64. No API returns
+/// them.
 #[derive(derive_more::Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[debug("ScramVerifier(..)")]
 pub struct ScramVerifier {
-    /// Verifies the client's proof.
+    /// SCRAM's `StoredKey`, which verifies the client's proof.
     pub stored_key: String,
-    /// Signs the broker's final message.
+    /// SCRAM's `ServerKey`, which signs the broker's final message.
     pub server_key: String,
 }
 
-/// A key that signs requests.
+/// An AWS-style access key, with which SQS and SNS clients sign their requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKeyRecord {
-    /// The access key id, sent with each request.
+    /// The access key ID, which the client sends with each request.
     pub id: String,
-    /// The secret access key.
+    /// The secret access key, encrypted.
     pub secret: SealedSecret,
 }
 
-/// A record of `_tokens`; None if the token was revoked.
+/// A decoded record of `_tokens`: the name of a token, and the token or `None` if it was revoked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokensRecord(pub TokenName, pub Option<TokenRecord>);
 
 impl TokensRecord {
-    /// Encodes the record to append.
+    /// Encodes the record for appending to `_tokens`.
     pub fn encode(&self) -> Record {
         TOKEN.record(format!("token/{}", self.0), self.1.as_ref())
     }
 
-    /// Decodes a record of `_tokens`.
+    /// Decodes the key and value of a record of `_tokens`.
     ///
     /// # Errors
-    /// [`Error::Layout`].
+    /// If the key is not `token/NAME` with a valid name, or the value is invalid.
     pub fn decode(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, Error> {
         match key_parts(key, 2)[..] {
             ["token", name] => Ok(Self(name.parse()?, TOKEN.decode(value)?)),

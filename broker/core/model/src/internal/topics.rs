@@ -1,9 +1,16 @@
-//! The table of internal topics. A row defines a topic: its id, its name, and the view that the engine
-//! folds its records into.
+//! The table of internal topics, in which the broker stores its own state.
+//!
+//! A *view* is the in-memory state that the broker builds by applying the records of an internal
+//! topic in order.
 
-/// Calls a macro with the table. Topics of `broker` have one partition and are compacted; those of
-/// `consumer` have one for each consumer, and are compacted or expire; those of `log` have one
-/// partition and no view, and are trimmed.
+/// Calls the macro `$with` with the table of internal topics. Each row starts with the topic's ID,
+/// the name of the constant for that ID, and the topic's name.
+///
+/// - The topics under `broker` have one partition and are compacted. Their rows end with the field
+///   and the type of their view.
+/// - The topics under `consumer` have one partition for each consumer, and are either compacted or
+///   expire. Their rows also name the function that returns this partition.
+/// - The topics under `log` have one partition and no view, and are trimmed.
 #[macro_export]
 macro_rules! internal_topics {
     ($with:ident) => {

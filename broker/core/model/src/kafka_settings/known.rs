@@ -6,14 +6,17 @@ use std::fmt;
 
 use self::Values::{Between, Boolean, Matching, OneOf};
 
+/// The largest value of a Kafka setting of type `int`.
 const INT: i64 = 0x7fff_ffff;
+/// The largest value of a Kafka setting of type `long`.
 const LONG: i64 = i64::MAX;
+/// The default of a Kafka setting that imposes no limit: the largest `long`.
 const UNLIMITED: Option<&str> = Some("9223372036854775807");
 
 const REPLICAS: Values = Matching("* or a list of PARTITION:BROKER", is_replica_list);
 
-/// Each setting, its valid values, and its default. One without a default tunes Kafka's storage or
-/// replication.
+/// The name, the valid values and the default of each Kafka topic setting. A setting without a
+/// default tunes Kafka's own storage or replication.
 pub(super) const SETTINGS: &[(&str, Values, Option<&str>)] = &[
     (
         "compression.type",
@@ -54,13 +57,15 @@ pub(super) const SETTINGS: &[(&str, Values, Option<&str>)] = &[
     ("unclean.leader.election.enable", Boolean, None),
 ];
 
-/// A set of values.
+/// The valid values of a Kafka topic setting. `Display` describes them for an error message.
 pub(super) enum Values {
+    /// `true` or `false`, in any case.
     Boolean,
-    /// Integers, including both bounds.
+    /// The integers between a minimum and a maximum, including both.
     Between(i64, i64),
+    /// The texts in this list.
     OneOf(&'static [&'static str]),
-    /// A description and a predicate.
+    /// The texts that the predicate accepts. The string describes them in error messages.
     Matching(&'static str, fn(&str) -> bool),
 }
 
@@ -92,12 +97,14 @@ fn is_ratio(value: &str) -> bool {
     value.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio))
 }
 
+/// Returns whether `value` is empty, `*`, or a comma-separated list of `PARTITION:BROKER`.
 fn is_replica_list(value: &str) -> bool {
     let is_replica = |entry: &str| entry.trim().split_once(':').is_some_and(are_numbers);
     matches!(value, "" | "*") || value.split(',').all(is_replica)
 }
 
-/// Whether it has a major and a minor version, as in `0.11.0` or `3.0-IV1`.
+/// Returns whether `value` starts with a major and a minor version number, as in `0.11.0` or
+/// `3.0-IV1`.
 fn is_version(value: &str) -> bool {
     let mut parts = value.split(['.', '-']);
     parts.next().zip(parts.next()).is_some_and(are_numbers)
@@ -107,18 +114,20 @@ fn are_numbers((first, second): (&str, &str)) -> bool {
     first.parse::<u32>().is_ok() && second.parse::<u32>().is_ok()
 }
 
-/// An invalid name or value of a setting.
+/// Why the name or the value of a Kafka topic setting is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SettingError {
     #[error("unknown topic setting {0:?}")]
     UnknownName(String),
+    /// Logmill has this setting in the topic's policy, under the name `option`.
     #[error("{name} is part of the topic's policy; set `{option}` instead")]
     PartOfPolicy { name: String, option: &'static str },
     #[error("{name} must be {expected}, got {value:?}")]
     InvalidValue { name: String, expected: String, value: String },
 }
 
-/// Checks a setting, and returns its value in the canonical form.
+/// Validates the name and the value of a setting, and returns the value in its canonical form. With
+/// `None`, which resets the setting, only the name is validated.
 pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, SettingError> {
     let Some((_, valid, _)) = SETTINGS.iter().find(|(known, ..)| *known == name) else {
         let option = match name {
@@ -130,6 +139,7 @@ pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, S
         };
         return Err(SettingError::PartOfPolicy { name: name.to_owned(), option });
     };
+
     let Some(value) = value.map(str::trim) else { return Ok(None) };
     if !valid.contains(value) {
         return Err(SettingError::InvalidValue {
@@ -138,9 +148,11 @@ pub(super) fn parse(name: &str, value: Option<&str>) -> Result<Option<String>, S
             value: value.to_owned(),
         });
     }
-    Ok(Some(match (valid, value.parse::<i64>()) {
+
+    let canonical = match (valid, value.parse::<i64>()) {
         (Boolean, _) => value.to_ascii_lowercase(),
         (_, Ok(number)) => number.to_string(),
         _ => value.to_owned(),
-    }))
+    };
+    Ok(Some(canonical))
 }
