@@ -14,7 +14,9 @@ pub mod takeover;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use logmill_model::{DeadLetter, DeadLetterRoute, Header, LaneId, Offset, Rate, Record, Timestamp};
+use logmill_model::{
+    DeadLetter, DeadLetterRoute, Header, LaneId, Offset, QueueSpec, Rate, Record, Timestamp,
+};
 use logmill_state::delivery::AttemptResult;
 use logmill_state::internal::Lessee;
 use logmill_wire::{Disposition, LeaseId};
@@ -205,33 +207,26 @@ pub fn takes_default_delay(record: &Record) -> bool {
 #[derive(Clone)]
 pub struct Leasing {
     pub(crate) lessee: LesseeKind,
-    /// The default duration of a lease; None if it is unlimited.
-    pub(crate) lease_ms: Option<u64>,
+    /// The settings of the queue. A lane that leases to the HTTP sender has the defaults of a queue, with the lease
+    /// duration that its requests need; it retries and selects records by its own deployment's settings.
+    pub(crate) settings: Arc<QueueSpec>,
     /// A queue's rate, and the throttle that enforces this shard's part of it. A sender takes its own tokens.
     pub(crate) rate: Option<(Rate, Arc<Throttle>)>,
-    /// How long after its append a record is first delivered.
-    pub(crate) delay_ms: u64,
-    /// The same for the records that [take it](takes_default_delay), if there is no delay for all.
-    pub(crate) default_delay_ms: u64,
-    /// How long after its append a record expires, at the latest.
-    pub(crate) ttl_ms: Option<u64>,
     /// Where failed records go, instead of the dead-letter topic.
     pub(crate) route: Option<Arc<DeadLetterRoute>>,
-    /// Whether the route also takes the expired records.
-    pub(crate) routes_expired: bool,
-    /// The highest priority; 0 if it has none.
-    pub(crate) max_priority: u8,
-    /// The number of waiting records beyond which the first ones are given up.
-    pub(crate) drops_beyond: Option<u64>,
-    /// Whether polls wait while a record is leased or a session consumes.
-    pub(crate) is_single_active: bool,
-    /// Whether it skips discarded records.
-    pub(crate) skips_discarded: bool,
     /// A paused queue leases no records, but still settles leased ones.
     pub(crate) is_paused: bool,
     /// Notified when a lane that could not satisfy a worker has records again.
     pub(crate) available: watch::Sender<()>,
     pub(crate) sessions: Sessions,
+}
+
+impl Leasing {
+    /// Returns how long a lease lasts if the worker requests no duration, in milliseconds, or `None` if it lasts until
+    /// it is settled.
+    pub(crate) fn default_lease_ms(&self) -> Option<u64> {
+        if self.settings.unlimited_leases { None } else { Some(self.settings.lease_ms) }
+    }
 }
 
 /// The kind of worker that holds a lane's leases.

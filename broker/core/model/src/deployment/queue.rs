@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use crate::{
-    DeliverySpec, OnFailure, Order, Rate, RecordSelection, StartPosition, Timestamp,
-    format_duration, named_enum,
+    DeliverySpec, DeploymentName, OnFailure, Order, Rate, RecordSelection, StartPosition,
+    Timestamp, format_duration, named_enum,
 };
 
 /// The settings of a work queue, apart from those that all deployments have.
@@ -134,14 +134,13 @@ impl QueueSpec {
         }
     }
 
-    /// Returns the default settings of a queue. `delivery` holds the defaults of a consumer, of
-    /// which a queue changes the start position and the ordering.
-    pub(super) fn new(delivery: DeliverySpec) -> Self {
+    /// Returns the default settings of the queue `name`.
+    pub fn new(name: &DeploymentName) -> Self {
         Self {
             delivery: DeliverySpec {
                 from: StartPosition::Earliest,
                 order: Order::None,
-                ..delivery
+                ..DeliverySpec::new(name.dead_letter_topic())
             },
             lease_ms: 30_000,
             rate: None,

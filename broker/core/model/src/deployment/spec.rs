@@ -170,7 +170,7 @@ impl DeploymentSpec {
             }),
             World::Router => DeploymentKind::Router { unrouted: Unrouted::Keep },
             World::Filter => DeploymentKind::Filter,
-            World::Queue => DeploymentKind::Queue(QueueSpec::new(delivery)),
+            World::Queue => DeploymentKind::Queue(QueueSpec::new(name)),
             World::Webhook => DeploymentKind::Webhook {
                 delivery: DeliverySpec {
                     order: Order::Key,

@@ -125,7 +125,8 @@ impl QueueLane {
             // The HTTP sender that held these leases stopped with the previous lane.
             driver.delivery.release_all();
         }
-        let needs_arrivals = leasing.max_priority > 0 || leasing.drops_beyond.is_some();
+        let needs_arrivals =
+            leasing.settings.max_priority > 0 || leasing.settings.drops_beyond().is_some();
         Self {
             requests,
             arrivals: needs_arrivals.then(|| driver.db.views.watch(driver.id.source)),
@@ -133,7 +134,7 @@ impl QueueLane {
             order: LeaseOrder::new(&driver, &leasing),
             expiry: Expiry::new(&driver, &leasing),
             sweeps: SweepTimer::new(&driver, Duration::ZERO),
-            max_length: MaxLength::new(leasing.drops_beyond),
+            max_length: MaxLength::new(leasing.settings.drops_beyond()),
             failures: FailureRouter::new(Arc::clone(&rules), leasing.route.clone()),
             workers: Workers::new(&leasing),
             rate: LaneRate::new(leasing.rate.as_ref().map(|(_, throttle)| Arc::clone(throttle))),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use logmill_model::{
     Backoff, ConsumerSpec, DeliverySpec, DeploymentKind, DesiredState, HttpLimits, LaneId,
-    MisplacedKeys, Order, StreamSpec, TopicName, WebhookSettings,
+    MisplacedKeys, Order, QueueSpec, StreamSpec, TopicName, WebhookSettings,
 };
 use logmill_state::delivery::DeliveryPolicy;
 use logmill_state::internal::{DeploymentRecord, VersionRecord};
@@ -201,7 +201,7 @@ impl<'a> Launcher<'a> {
     /// The reason it cannot run.
     pub(super) fn start_built_in(mut self) -> Result<(), SetupError> {
         match &self.version.settings.kind {
-            DeploymentKind::Queue(queue) => self.start_queue(queue.lease_ms)?,
+            DeploymentKind::Queue(queue) => self.start_queue(queue)?,
             DeploymentKind::Webhook { target, .. } => self.start_webhook(target)?,
             DeploymentKind::Consumer(_)
             | DeploymentKind::Router { .. }
@@ -213,9 +213,9 @@ impl<'a> Launcher<'a> {
     }
 
     /// Starts a queue's lanes, even if it is paused, so that workers can still settle records.
-    fn start_queue(&mut self, lease_ms: u64) -> Result<(), SetupError> {
+    fn start_queue(&mut self, settings: &QueueSpec) -> Result<(), SetupError> {
         let Some(key) = self.record.lease_key else { return Ok(()) };
-        let leasing = self.leasing(LesseeKind::Clients, lease_ms);
+        let leasing = self.leasing(LesseeKind::Clients, settings.clone());
         let mut queue = Queue::new(key, &leasing, self.supervisor.db.clock.now());
         for lane in self.plan_sources() {
             let selection = self.selection(&lane)?;
@@ -298,7 +298,9 @@ impl<'a> Launcher<'a> {
         selection: Option<Selection>,
     ) {
         let timeout_ms = self.version.settings.http_limits().effective_timeout_ms();
-        let leasing = self.leasing(LesseeKind::Sender, timeout_ms + SEND_LEASE_MARGIN_MS);
+        let lease_ms = timeout_ms + SEND_LEASE_MARGIN_MS;
+        let settings = QueueSpec { lease_ms, ..QueueSpec::new(&self.deployment.name) };
+        let leasing = self.leasing(LesseeKind::Sender, settings);
         let available = leasing.available.clone();
         let Some(requests) = self.start_leased(lane, leasing, selection) else { return };
         let keys = KeyScope { lane: lane.id, reset_ts: lane.cursor.record.reset_ts };
@@ -415,28 +417,17 @@ impl<'a> Launcher<'a> {
         self.lanes.tasks.push(tokio::spawn(supervised.instrument(lane.span.clone())));
     }
 
-    fn leasing(&self, lessee: LesseeKind, lease_ms: u64) -> Leasing {
-        let is_paused = self.record.state != DesiredState::Running;
-        let queue = self.version.settings.queue();
-        let sessions = self.deployment.sessions.clone();
-        let rate = queue.and_then(|queue| queue.rate);
+    /// Returns what a lane needs to lease records to `lessee` under these queue settings.
+    fn leasing(&self, lessee: LesseeKind, settings: QueueSpec) -> Leasing {
+        let throttle = |rate| Throttle::new(self.shard_share().part_of_rate(rate));
         Leasing {
             lessee,
-            rate: rate.map(|rate| (rate, Throttle::new(self.shard_share().part_of_rate(rate)))),
-            lease_ms: Some(lease_ms).filter(|_| queue.is_none_or(|queue| !queue.unlimited_leases)),
-            delay_ms: queue.map_or(0, |queue| queue.delay_ms),
-            default_delay_ms: queue.map_or(0, |queue| queue.default_delay_ms),
-            ttl_ms: self.version.settings.queue_ttl_ms(),
+            rate: settings.rate.map(|rate| (rate, throttle(rate))),
+            settings: Arc::new(settings),
             route: self.version.settings.dead_letter_route().cloned().map(Arc::new),
-            routes_expired: self.version.settings.dead_letter_route().is_some()
-                && queue.is_some_and(|queue| !queue.drop_expired),
-            max_priority: queue.map_or(0, |queue| queue.max_priority),
-            drops_beyond: queue.and_then(|queue| queue.drops_beyond()),
-            is_single_active: queue.is_some_and(|queue| queue.single_active_consumer),
-            skips_discarded: queue.is_some_and(|queue| queue.skip_discarded),
-            is_paused,
+            is_paused: self.record.state != DesiredState::Running,
             available: watch::Sender::new(()),
-            sessions,
+            sessions: self.deployment.sessions.clone(),
         }
     }
 

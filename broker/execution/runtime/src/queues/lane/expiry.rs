@@ -33,9 +33,9 @@ impl Expiry {
     pub(super) fn new(driver: &LaneDriver, leasing: &Leasing) -> Self {
         Self {
             index: ExpiryIndex::default(),
-            ttl_ms: leasing.ttl_ms,
-            routes_expired: leasing.routes_expired,
-            is_delayed: leasing.delay_ms > 0 || leasing.default_delay_ms > 0,
+            ttl_ms: leasing.settings.ttl_ms,
+            routes_expired: leasing.route.is_some() && !leasing.settings.drop_expired,
+            is_delayed: leasing.settings.delay_ms > 0 || leasing.settings.default_delay_ms > 0,
             initial_end: driver.source.end(),
         }
     }

@@ -75,7 +75,11 @@ impl QueueLane {
 
         // The lease of a session lasts as long as the session.
         let is_session = wanted.session().is_some();
-        let lease_ms = if is_session { None } else { wanted.lease_ms.or(self.leasing.lease_ms) };
+        let lease_ms = if is_session {
+            None
+        } else {
+            wanted.lease_ms.or_else(|| self.leasing.default_lease_ms())
+        };
         let until = lease_ms.map_or(Lessee::NO_DEADLINE, |ms| now.plus_ms(ms));
         let mut draft = LeaseDraft::new(Leased { id, since: now, until, records: Vec::new() });
         match wanted.mode {

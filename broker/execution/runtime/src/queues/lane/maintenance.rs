@@ -137,7 +137,9 @@ impl QueueLane {
     /// Sweeps and commits, if the lane has a backlog and a sweep is due.
     pub(super) async fn sweep_if_due(&mut self) -> ControlFlow<()> {
         self.sweeps.end_rest();
-        if (self.leasing.ttl_ms.is_some() || self.leasing.route.is_some()) && !self.has_backlog() {
+        if (self.leasing.settings.ttl_ms.is_some() || self.leasing.route.is_some())
+            && !self.has_backlog()
+        {
             // The next record may expire soon after it arrives.
             self.sweeps.schedule_within(QUEUE_SWEEP_MS_MIN);
         }

@@ -74,9 +74,9 @@ impl LeaseOrder {
     pub(super) fn new(driver: &LaneDriver, leasing: &Leasing) -> Self {
         Self {
             is_ordered: driver.spec.policy.order != Order::None,
-            max_priority: leasing.max_priority,
-            delay_ms: leasing.delay_ms,
-            default_delay_ms: leasing.default_delay_ms,
+            max_priority: leasing.settings.max_priority,
+            delay_ms: leasing.settings.delay_ms,
+            default_delay_ms: leasing.settings.default_delay_ms,
             delayed_until: None,
             runs_before_retry: 0,
         }

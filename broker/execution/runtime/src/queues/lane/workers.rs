@@ -36,7 +36,7 @@ impl Workers {
             dispatcher: Dispatcher::default(),
             sessions: leasing.sessions.subscribe(),
             available: leasing.available.clone(),
-            is_single_active: leasing.is_single_active,
+            is_single_active: leasing.settings.single_active_consumer,
             has_waiting_poll: true,
             has_standby_poll: false,
         }
