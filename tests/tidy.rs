@@ -61,6 +61,11 @@ fn nothing_below_the_service_names_pubsub_or_redis() {
 }
 
 #[test]
+fn no_identifier_below_the_protocols_names_sns_sqs_or_rsa() {
+    none(Repository::read().each_rust_file(layers::aws_identifiers));
+}
+
+#[test]
 fn the_methods_of_the_engine_are_in_one_file() {
     none(layers::engine_methods(&Repository::read()));
 }

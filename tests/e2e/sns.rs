@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
 use logmill_client::DeployRequest;
-use logmill_model::{DeploymentPatch, ForeignName, SnsSubscriber, Update};
+use logmill_model::{DeploymentPatch, FanOutSubscriber, ForeignName, Update};
 use logmill_tests::{
     Broker, Cluster, CommandResult, Connector, HttpResponse, LoadBalancer, ObjectStore, Receiver,
     Reply, Setup, form, get, http_at, metric, require_python, until,
@@ -205,7 +205,7 @@ async fn await_authorized(receiver: &Receiver, authorization: &str, message: &st
 
 /// The webhook of an HTTP subscription, which has the name of its topic.
 fn webhook_name(subscription: &str) -> String {
-    let subscriber = SnsSubscriber::parse(&format!("sns http raw {subscription}")).unwrap();
+    let subscriber = FanOutSubscriber::parse(&format!("sns http raw {subscription}")).unwrap();
     subscriber.webhook_topic().to_string()
 }
 
@@ -284,8 +284,8 @@ async fn a_url_that_fails_has_its_raw_messages_redriven_to_a_queue() {
 
     // Responses and comparisons follow a native change of the webhook.
     aws.sqs("CreateQueue", json!({"QueueName": "elsewhere"})).await;
-    let subscriber = SnsSubscriber {
-        protocol: logmill_model::SnsProtocol::Http,
+    let subscriber = FanOutSubscriber {
+        protocol: logmill_model::SubscriberProtocol::Http,
         is_raw: true,
         topic_arn: TOPIC.to_owned(),
         id: subscription.rsplit(':').next().unwrap().to_owned(),
@@ -911,7 +911,7 @@ async fn a_publisher_can_neither_read_nor_write_nor_delete_an_http_subscription(
     let broker = Broker::start(PROGRAM).await;
     let receiver = Receiver::start(|_, _| Reply::status(200)).await;
     let arn = Aws::new(&broker).subscribe("http", &receiver.url("/")).await;
-    let topic = SnsSubscriber::parse(&format!("sns http raw {arn}")).unwrap().webhook_topic();
+    let topic = FanOutSubscriber::parse(&format!("sns http raw {arn}")).unwrap().webhook_topic();
     broker.run(&format!("topic describe {topic}")).await.ok();
     let publisher = broker.with_token("publisher", "--allow produce").await;
     let aws = Aws::new(&publisher);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use logmill_engine::clock;
-use logmill_model::SnsSubscriber;
+use logmill_model::FanOutSubscriber;
 use logmill_tests::amqp::{Connection, basic, consumer, durable, passive, queue, route};
 use logmill_tests::golden::Store;
 use logmill_tests::golden::gateways::{
@@ -167,7 +167,7 @@ async fn add_pending_notification(broker: &Broker, store: Store) -> Value {
     sns(broker, "ConfirmSubscription", &[("TopicArn", TOPIC_ARN), ("Token", token)]).await;
 
     publish(broker, "before", "7").await;
-    let subscriber = SnsSubscriber::parse(&format!("sns http envelope {arn}")).unwrap();
+    let subscriber = FanOutSubscriber::parse(&format!("sns http envelope {arn}")).unwrap();
     let webhook = subscriber.webhook();
     broker.described(webhook.as_str(), |found| found.counts.retried == 1).await;
     let envelope = serde_json::from_str(&receiver.received(2).await[1].body).unwrap();

@@ -127,18 +127,48 @@ fn only_the_modules_of_a_cycle_are_reported() {
 
 /// These protocols are one crate each. Elsewhere, only the `Protocol` enum, its metric label and the server name them.
 pub(crate) fn names_of_gateways(repository: &Repository) -> Vec<String> {
-    let layers = ["broker/core/", "broker/storage/", "broker/execution/", "broker/service/"];
-    let files = repository.files.iter().filter(|file| {
-        file.is_rust()
-            && layers.iter().any(|layer| file.path.starts_with(layer))
-            && !["types/audit.rs", "metrics/catalog.rs"]
-                .iter()
-                .any(|path| file.path.ends_with(path))
-    });
+    let files = repository.files.iter().filter(|file| must_not_name_gateways(file));
     let names = |file: &&TextFile| {
         let text = file.text.to_lowercase();
         let mut words = text.split(|c: char| !c.is_alphanumeric());
         text.contains("pub/sub") || words.any(|word| ["pubsub", "redis"].contains(&word))
     };
     files.filter(names).map(|file| file.path.clone()).collect()
+}
+
+/// Whether a file is Rust code below the protocols, apart from the two files that list all protocols.
+fn must_not_name_gateways(file: &TextFile) -> bool {
+    let layers = ["broker/core/", "broker/storage/", "broker/execution/", "broker/service/"];
+    let protocol_lists = ["types/audit.rs", "metrics/catalog.rs"];
+    file.is_rust()
+        && layers.iter().any(|layer| file.path.starts_with(layer))
+        && !protocol_lists.iter().any(|path| file.path.ends_with(path))
+}
+
+/// Reports the identifiers in production code below the protocols that name SNS, SQS or the RSA signer of SNS.
+/// Comments, messages and stored texts may name them.
+pub(crate) fn aws_identifiers(file: &TextFile) -> Vec<String> {
+    // The header prefix that is reserved for the gateway, and the size that its memory budget must allow.
+    const ALLOWED: [&str; 2] = ["SQS_PREFIX", "SQS_REQUEST_BYTES_MAX"];
+    if file.is_test() || !must_not_name_gateways(file) {
+        return Vec::new();
+    }
+
+    let names_aws = |identifier: &str| {
+        let is_word = |word: &str| ["sns", "sqs", "rsa"].contains(&word.to_lowercase().as_str());
+        identifier.split('_').any(is_word)
+            || ["Sns", "Sqs", "Rsa"].iter().any(|word| identifier.contains(word))
+    };
+    let mut violations = Vec::new();
+    for line in production(&file.text).lines() {
+        // Between the quotes of a line, every second part is a string literal.
+        let code: String = line.split('"').step_by(2).collect();
+        let code = code.split("//").next().unwrap();
+        for identifier in code.split(|c: char| !c.is_alphanumeric() && c != '_') {
+            if names_aws(identifier) && !ALLOWED.contains(&identifier) {
+                violations.push(format!("{}: move {identifier} to its gateway", file.path));
+            }
+        }
+    }
+    violations
 }

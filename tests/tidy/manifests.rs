@@ -140,6 +140,8 @@ const EDGES: [(&str, &[&str]); 28] = [
             "logmill-amqp",
             "logmill-pubsub",
             "logmill-redis",
+            "logmill-sns",
+            "logmill-sqs",
         ],
     ),
     (

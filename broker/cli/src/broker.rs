@@ -129,7 +129,8 @@ fn options(settings: &Settings, log: Arc<dyn LogStore>, mode: Mode, hooks: &Hook
         // Loaded by the server.
         secrets_key: None,
         http_client: None,
-        webhook_formats: &[],
+        webhook_formats: Vec::new(),
+        queue_policy_parser: None,
         reader_namings: &[],
         tracer: None,
         before_call: hooks.before_call.clone(),

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use logmill_engine::TaskFuture;
 use logmill_kafka::split_host;
 use logmill_model::ReaderNaming;
-use logmill_service::{NamedWebhookFormat, Service};
+use logmill_pubsub::PushFormatFactory;
+use logmill_service::{Service, WebhookFormatFactory};
+use logmill_sns::SubscriberFormatFactory;
+use logmill_sqs::NotificationRenderer;
 use logmill_wire::Protocol;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -56,7 +59,11 @@ pub(crate) const LISTENERS: &[Listener] = &[
 ];
 
 /// The formats in which protocols push messages. Their webhooks run even while their listeners are off.
-pub(crate) const WEBHOOK_FORMATS: &[NamedWebhookFormat] = &[logmill_pubsub::PUSH_FORMAT];
+pub(crate) fn webhook_formats(
+    renderer: &NotificationRenderer,
+) -> Vec<Arc<dyn WebhookFormatFactory>> {
+    vec![Arc::new(PushFormatFactory), Arc::new(SubscriberFormatFactory::new(renderer.clone()))]
+}
 
 /// The names of subscriptions and consumer groups, which are protected even while their listeners are off.
 pub(crate) const READER_NAMINGS: &[ReaderNaming] =

@@ -12,6 +12,7 @@ use logmill_http::{Exposure, HttpServer, Started};
 use logmill_model::{ClusterId, ShardId};
 use logmill_quic::{LinkAcceptor, QuicLinks, transport};
 use logmill_service::{Fault, Phase, Service, Shard};
+use logmill_sqs::{NotificationRenderer, parse_queue_policy};
 use logmill_wire::Protocol;
 use parking_lot::Mutex;
 use quinn::VarInt;
@@ -150,6 +151,8 @@ struct Bound {
     http_server: HttpServer,
     secrets: SecretsKeyFile,
     session_key: Arc<SecretsKey>,
+    /// Renders SNS messages for the SQS API and for the webhooks of all shards.
+    renderer: NotificationRenderer,
     proxy: Option<Proxy>,
     phase: watch::Sender<Phase>,
     tasks: EssentialTasks,
@@ -167,10 +170,11 @@ impl Bound {
             .map_err(|cause| Error::Listen { address: settings.listen, cause })?;
         let tcp = listeners::bind(settings)?;
         let tasks = EssentialTasks::default();
-        let http_server = HttpServer::open(settings.http, watched, &tasks)
+        let renderer = NotificationRenderer::new(secrets.key.clone());
+        let http_server = HttpServer::open(settings.http, watched, &tasks, renderer.clone())
             .await
             .map_err(|cause| Error::Listen { address: settings.http, cause })?;
-        Ok(Self { socket, tcp, http_server, secrets, session_key, proxy, phase, tasks })
+        Ok(Self { socket, tcp, http_server, secrets, session_key, renderer, proxy, phase, tasks })
     }
 
     /// Applies the server's settings to the engine options.
@@ -181,7 +185,7 @@ impl Bound {
         let tracer =
             settings.otlp.as_deref().map(|url| Arc::new(SpanExporter::new(url)) as Arc<dyn Tracer>);
         let default_partitions = settings.default_partitions;
-        let webhook_formats = listeners::WEBHOOK_FORMATS;
+        let webhook_formats = listeners::webhook_formats(&self.renderer);
         Options {
             create_topics,
             default_partitions,
@@ -189,6 +193,7 @@ impl Bound {
             http_client,
             tracer,
             webhook_formats,
+            queue_policy_parser: Some(parse_queue_policy),
             reader_namings: listeners::READER_NAMINGS,
             ..options
         }

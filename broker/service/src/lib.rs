@@ -63,14 +63,12 @@ pub use logmill_engine::{
     QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
-pub use logmill_engine::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
+pub use logmill_engine::{BoxError, WebhookDelivery, WebhookFormat, WebhookFormatFactory};
 pub use logmill_engine::{
     Discard, ExpireIf, Extent, HeldLease, LeaseAction, LeaseChange, LeaseTable, TopicExpiry,
     TransferAttempt,
 };
-pub use logmill_engine::{
-    GROUP_IDLE_MS, InvalidFilterPolicy, Notification, SigningCertificate, check_filter_policy,
-};
+pub use logmill_engine::{GROUP_IDLE_MS, InvalidFilterPolicy, check_filter_policy};
 pub use logmill_wire::{ErrorCode, Fault};
 pub use memory::{MemoryBudget, MemoryPermit};
 pub use operation::{Cost, Handler};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::request::Parts;
 use logmill_model::{Secret, Timestamp};
-use logmill_sqs::{Api, Client, Signature};
+use logmill_sqs::{Api, Client, NotificationRenderer, Signature};
 
 use crate::engine::with_engine;
 use crate::model::read_records;
@@ -52,6 +52,7 @@ pub fn sqs_request(input: &[u8]) -> bool {
             url: "http://localhost/sqs".to_owned(),
             region: "us-east-1".to_owned(),
             trace: None,
+            renderer: NotificationRenderer::new(None),
         };
         let api = Api::default();
         // This fails if an earlier input has changed the queue.
@@ -75,6 +76,7 @@ pub fn sns_request(input: &[u8]) -> bool {
             url: "http://localhost/sns".to_owned(),
             region: "r".to_owned(),
             trace: None,
+            renderer: NotificationRenderer::new(None),
         };
         let api = logmill_sns::Api::default();
         for form in SETUP {

@@ -19,6 +19,8 @@ use logmill_engine::{Budgets, HttpClient, Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{BudgetKind, ModuleDigest, Record, ShardId, TopicName};
 use logmill_service::{Batches, Caller, Fault, Handler, Service, Stored, hash_token, ops};
+use logmill_sns::SubscriberFormatFactory;
+use logmill_sqs::{NotificationRenderer, parse_queue_policy};
 use logmill_wire::Protocol;
 use tempfile::TempDir;
 
@@ -72,13 +74,17 @@ impl Machine {
     }
 
     fn options(&self, disk: &Disk) -> Options {
+        let secrets_key = Some(Arc::new(SecretsKey::new(&[7; SecretsKey::BYTES])));
+        let renderer = NotificationRenderer::new(secrets_key.clone());
         let mut options = Options {
             create_topics: false,
             budgets: Budgets::new(self.budget_bytes),
             shared_code_cache: Some(logmill_tests::caches::code()),
             clock: Clock::new(Box::new(self.clock.clone())),
             retention_interval: clock::TICK,
-            secrets_key: Some(Arc::new(SecretsKey::new(&[7; SecretsKey::BYTES]))),
+            secrets_key,
+            webhook_formats: vec![Arc::new(SubscriberFormatFactory::new(renderer))],
+            queue_policy_parser: Some(parse_queue_policy),
             http_client: Some(Arc::new(self.receiver.clone())),
             ..Options::new(Arc::new(disk.clone()), self.data_dir.path().to_owned())
         };

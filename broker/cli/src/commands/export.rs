@@ -184,7 +184,7 @@ fn remove_with_bindings(live: &mut Live, topic: &TopicName, is_source: bool) {
 /// Removes the bindings, webhooks and topics of HTTP subscriptions, and returns whether there were any.
 fn remove_subscriptions(live: &mut Live) -> bool {
     let is_part = |DeploymentDescription { settings, .. }: &mut DeploymentDescription| {
-        settings.sns_subscriber().is_some()
+        settings.webhook_subscriber().is_some()
             || (settings.subscription().is_some() && !settings.needs_queue())
     };
     let removed: Vec<_> = live.deployments.extract_if(.., is_part).collect();

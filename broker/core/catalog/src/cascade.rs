@@ -100,7 +100,7 @@ fn related_topics<'a>(
 ) -> BTreeMap<TopicName, &'a TopicRecord> {
     // Later versions may have replaced these two.
     let backlog = settings.queue().and_then(|_| name.as_str().parse().ok());
-    let dead_letters = settings.sns_subscriber().map(|_| name.dead_letter_topic());
+    let dead_letters = settings.webhook_subscriber().map(|_| name.dead_letter_topic());
     let all = settings.topics().cloned().chain(backlog).chain(dead_letters);
     all.filter_map(|name| catalog.topic(&name).map(|topic| (name, &**topic))).collect()
 }

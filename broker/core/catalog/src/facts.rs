@@ -6,7 +6,8 @@ use std::sync::Arc;
 use logmill_model::internal::TokenRecord;
 use logmill_model::{
     CronName, DeploymentName, DeploymentSpec, GroupName, ModuleDescription, ModuleDigest, Offset,
-    PartitionId, ReaderNaming, SealedSecret, Secret, Timestamp, TokenName, TopicName,
+    PartitionId, QueuePolicyParser, ReaderNaming, SealedSecret, Secret, Timestamp, TokenName,
+    TopicName,
 };
 use logmill_wire::CronEntry;
 
@@ -25,6 +26,8 @@ pub struct Environment {
     pub create_topics: bool,
     /// How the protocols name the readers of their topics.
     pub reader_namings: &'static [ReaderNaming],
+    /// Validates the access policies of queues. If `None`, queues cannot have one.
+    pub queue_policy_parser: Option<QueuePolicyParser>,
     /// The partition count of a topic that a cron entry creates, if it may.
     pub partitions_on_demand: Option<u32>,
 }

@@ -584,7 +584,7 @@ fn widens_privileges(settings: &DeploymentSpec, active: Option<&DeploymentSpec>)
             match current.filter(|current| current.secret_headers.contains(header)) {
                 Some(current) => current.url != webhook.url,
                 // An SNS subscriber provides its own credentials, which are encrypted for only its webhook.
-                None => header.name != "authorization" || settings.sns_subscriber().is_none(),
+                None => header.name != "authorization" || settings.webhook_subscriber().is_none(),
             }
         });
     }
@@ -755,13 +755,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_credentials_of_an_sns_subscriber_are_a_secret_that_needs_no_administrator() {
+    fn only_the_credentials_of_a_subscriber_are_a_secret_that_needs_no_administrator() {
         let webhook = |subscriber: &str, url: &str, header: &str| {
             let mut settings = DeploymentSpec::new(&"w".parse().unwrap(), World::Webhook);
             if let DeploymentKind::Webhook { target, .. } = &mut settings.kind {
-                target.sns = logmill_model::SnsSubscriber::parse(subscriber).map(|subscriber| {
-                    logmill_model::SnsWebhook { subscriber, api_url: String::new() }.into()
-                });
+                target.subscriber =
+                    logmill_model::FanOutSubscriber::parse(subscriber).map(|subscriber| {
+                        logmill_model::SubscriberWebhook { subscriber, api_url: String::new() }
+                            .into()
+                    });
                 url.clone_into(&mut target.url);
                 target.secret_headers.push(SecretHeader { name: header.to_owned(), value: None });
             }

@@ -15,7 +15,7 @@ use logmill_model::internal::{TopicRecord, VersionRecord};
 use logmill_model::{
     DeathHistory, DeliverySpec, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
     DesiredState, ExchangeRef, HttpGrants, HttpLimits, Idempotency, ModuleDescription,
-    ModuleLimits, OnFailure, Order, OutputGrant, Owner, QueuePolicy, QueueSpec, RouteTarget,
+    ModuleLimits, OnFailure, Order, OutputGrant, Owner, QueuePolicyParser, QueueSpec, RouteTarget,
     StartPosition, TopicName, World, format_duration,
 };
 use logmill_wire::DeployRequest;
@@ -100,6 +100,7 @@ impl ResolvedSettings {
         worlds: Option<&[World]>,
         is_stream: bool,
         catalog: &Catalog,
+        policy_parser: Option<QueuePolicyParser>,
     ) -> Result<Self, Error> {
         let existing = catalog.deployment(&request.name);
         let before = catalog.active_version(&request.name);
@@ -142,7 +143,9 @@ impl ResolvedSettings {
         }
         stream::resolve_lanes(&mut settings, request, active, catalog)?;
         check(&settings)?;
-        settings.queue().map_or(Ok(()), |queue| check_queue(name, queue, catalog))?;
+        settings
+            .queue()
+            .map_or(Ok(()), |queue| check_queue(name, queue, catalog, policy_parser))?;
         if settings.subscription().is_some_and(|subscription| !subscription.fits(name, &settings)) {
             return Err(rejected(
                 "the name and topics of a subscription must match its ARN and queues",
@@ -180,8 +183,14 @@ impl ResolvedSettings {
         catalog: &Catalog,
         machine: u64,
     ) -> Result<Self, Error> {
-        let resolved =
-            Self::resolve(principal, request, Some(&module.worlds), module.is_stream, catalog)?;
+        let resolved = Self::resolve(
+            principal,
+            request,
+            Some(&module.worlds),
+            module.is_stream,
+            catalog,
+            None,
+        )?;
         check_limits(
             &resolved.limits,
             resolved.settings.world(),
@@ -385,7 +394,12 @@ fn check(settings: &DeploymentSpec) -> Result<(), Error> {
 }
 
 /// Checks the settings that only a queue has. The topic of its route need not exist.
-fn check_queue(name: &DeploymentName, queue: &QueueSpec, catalog: &Catalog) -> Result<(), Error> {
+fn check_queue(
+    name: &DeploymentName,
+    queue: &QueueSpec,
+    catalog: &Catalog,
+    policy_parser: Option<QueuePolicyParser>,
+) -> Result<(), Error> {
     if !LEASE_MS_RANGE.contains(&queue.lease_ms) {
         let lease = format_duration(queue.lease_ms);
         return Err(rejected(format!("lease must be between 1s and 12h, got {lease}")));
@@ -403,8 +417,10 @@ fn check_queue(name: &DeploymentName, queue: &QueueSpec, catalog: &Catalog) -> R
         ));
     }
     if let Some(policy) = &queue.policy {
-        QueuePolicy::parse(policy, name.as_str())
-            .map_err(|why| rejected(format!("invalid policy: {why}")))?;
+        let Some(parse) = policy_parser else {
+            return Err(rejected("invalid policy: this broker supports no queue policies"));
+        };
+        parse(policy, name.as_str()).map_err(|why| rejected(format!("invalid policy: {why}")))?;
     }
     let OnFailure::Route { route } = &queue.delivery.on_failure else { return Ok(()) };
     route

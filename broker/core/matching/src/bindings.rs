@@ -41,7 +41,7 @@ pub struct Binding {
     queues: HashMap<TopicName, DeploymentName>,
     is_marked: bool,
     /// The name of the SNS topic, if it is a subscription.
-    sns_topic: Option<String>,
+    fan_out_topic: Option<String>,
     unrouted: Unrouted,
     /// Permits for batches whose records it copies.
     pub permits: Arc<Semaphore>,
@@ -76,7 +76,7 @@ impl Binding {
             needs_queue: settings.needs_queue(),
             queues: settings.outputs().cloned().zip(queues.cloned()).collect(),
             is_marked: mark.is_some(),
-            sns_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
+            fan_out_topic: subscriber.map(|subscriber| subscriber.topic_name().to_owned()),
             unrouted: settings.unrouted().cloned().unwrap_or_default(),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
         })
@@ -119,7 +119,7 @@ pub trait Routes {
         &self,
         _topic: &TopicName,
         _queue: Option<&DeploymentName>,
-        _sns_topic: Option<&str>,
+        _fan_out_topic: Option<&str>,
     ) -> Option<Restriction> {
         None
     }
@@ -349,8 +349,8 @@ fn missing_queue(
     input: &MatchInput<'_>,
 ) -> Option<NoQueue> {
     let restriction =
-        routes.restriction(topic, binding.queues.get(topic), binding.sns_topic.as_deref())?;
-    restriction.check(|| input.sqs_message_bytes())
+        routes.restriction(topic, binding.queues.get(topic), binding.fan_out_topic.as_deref())?;
+    restriction.check(|| input.queue_message_bytes())
 }
 
 /// The topics that receive a copy of a record that is written to `source`.
@@ -536,7 +536,7 @@ mod tests {
                 needs_queue: false,
                 queues: HashMap::new(),
                 is_marked: false,
-                sns_topic: None,
+                fan_out_topic: None,
                 matcher: Matcher::new(&conditions).unwrap(),
                 headers: ConstantHeaders::default(),
                 to: to.split(',').map(topic).collect(),

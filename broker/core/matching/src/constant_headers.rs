@@ -70,7 +70,7 @@ impl ConstantHeaders {
         match (sources, mark) {
             (_, None) => Ok(self),
             ([source], Some(mark)) if mark.len() <= MARK_BYTES_MAX => {
-                self.headers.push(Header::new(Header::MARK, format!("{source} {mark}")));
+                self.headers.push(Header::new(Header::SUBSCRIBER, format!("{source} {mark}")));
                 Ok(Self::from_record(Record { headers: self.headers, ..Record::default() }))
             }
             (_, Some(_)) => Err(InvalidHeaders::Mark),

@@ -7,7 +7,7 @@ mod rule;
 
 use cel::common::types::{CelList, CelMap, CelMapKey};
 use cel::common::value::Val;
-use logmill_model::{FilterPolicyScope, SnsProtocol};
+use logmill_model::{FilterPolicyScope, SubscriberProtocol};
 use serde_json::{Map, Value};
 
 use super::{MatchInput, OverBudget, TooCostly};
@@ -84,7 +84,7 @@ impl FilterPolicy {
     pub(super) fn matches(
         &self,
         input: &MatchInput<'_>,
-        protocol: Option<SnsProtocol>,
+        protocol: Option<SubscriberProtocol>,
     ) -> Result<bool, OverBudget> {
         let Some(root) = &self.root else { return Ok(true) };
         let document = match self.scope {

@@ -10,7 +10,7 @@ use cel::common::types::{
 };
 use cel::common::value::Val;
 use logmill_model::{
-    DeathHistory, Header, HeaderRole, MessageAttribute, RecordRef, SnsProtocol, TTL_HEADER,
+    DeathHistory, Header, HeaderRole, MessageAttribute, RecordRef, SubscriberProtocol, TTL_HEADER,
 };
 use serde::de::{DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -37,7 +37,7 @@ pub struct MatchInput<'r> {
     repaired: OnceLock<Document<'r>>,
     /// The messages that replace the value for the protocols of SNS; `None` if there is no such message.
     messages: [OnceLock<Option<Document<'r>>>; 3],
-    sqs_message_bytes: OnceLock<usize>,
+    queue_message_bytes: OnceLock<usize>,
     /// The record that this is a copy of, which parses the value for both.
     original: Option<&'r dyn Original>,
 }
@@ -45,7 +45,7 @@ pub struct MatchInput<'r> {
 /// A [`MatchInput`] of any lifetime.
 trait Original: Sync {
     fn shared_value(&self) -> Result<&dyn Val, TooCostly>;
-    fn shared_body(&self, protocol: Option<SnsProtocol>) -> Result<&dyn Val, TooCostly>;
+    fn shared_body(&self, protocol: Option<SubscriberProtocol>) -> Result<&dyn Val, TooCostly>;
 }
 
 impl Original for MatchInput<'_> {
@@ -53,7 +53,7 @@ impl Original for MatchInput<'_> {
         self.value()
     }
 
-    fn shared_body(&self, protocol: Option<SnsProtocol>) -> Result<&dyn Val, TooCostly> {
+    fn shared_body(&self, protocol: Option<SubscriberProtocol>) -> Result<&dyn Val, TooCostly> {
         self.body(protocol)
     }
 }
@@ -70,7 +70,7 @@ impl<'r> MatchInput<'r> {
             attributes: OnceLock::new(),
             repaired: OnceLock::new(),
             messages: Default::default(),
-            sqs_message_bytes: OnceLock::new(),
+            queue_message_bytes: OnceLock::new(),
             original: None,
         }
     }
@@ -117,16 +117,19 @@ impl<'r> MatchInput<'r> {
 
     /// The message for a protocol of SNS, or else the value, as a [`Document`]. Unlike
     /// [`value`](Self::value), it is [repaired](repair) if necessary.
-    pub(super) fn body(&self, protocol: Option<SnsProtocol>) -> Result<&(dyn Val + 'r), TooCostly> {
+    pub(super) fn body(
+        &self,
+        protocol: Option<SubscriberProtocol>,
+    ) -> Result<&(dyn Val + 'r), TooCostly> {
         if let Some(original) = self.original {
             return original.shared_body(protocol);
         }
         if let Some(protocol) = protocol {
-            let [sqs, http, https] = &self.messages;
+            let [queue, http, https] = &self.messages;
             let cell = match protocol {
-                SnsProtocol::Sqs => sqs,
-                SnsProtocol::Http => http,
-                SnsProtocol::Https => https,
+                SubscriberProtocol::Queue => queue,
+                SubscriberProtocol::Http => http,
+                SubscriberProtocol::Https => https,
             };
             if let Some(message) = cell.get_or_init(|| message_for(self.record, protocol)) {
                 return borrow(message);
@@ -163,14 +166,16 @@ impl<'r> MatchInput<'r> {
         &**self.attributes.get_or_init(|| attributes(self.record))
     }
 
-    /// The [size](sns_message_bytes) of the message for a subscribed queue.
-    pub(super) fn sqs_message_bytes(&self) -> usize {
-        *self.sqs_message_bytes.get_or_init(|| sns_message_bytes(self.record, SnsProtocol::Sqs))
+    /// The [size](subscriber_message_bytes) of the message for a subscribed queue.
+    pub(super) fn queue_message_bytes(&self) -> usize {
+        *self
+            .queue_message_bytes
+            .get_or_init(|| subscriber_message_bytes(self.record, SubscriberProtocol::Queue))
     }
 }
 
 /// The size of the SNS message for a protocol: its text and its attributes, without an envelope.
-pub fn sns_message_bytes(record: RecordRef<'_>, protocol: SnsProtocol) -> usize {
+pub fn subscriber_message_bytes(record: RecordRef<'_>, protocol: SubscriberProtocol) -> usize {
     let types = data_types(record);
     let body = record.control(&protocol.message_header()).or(record.value);
     let mut bytes = body.unwrap_or_default().len();
@@ -187,7 +192,8 @@ pub fn sns_message_bytes(record: RecordRef<'_>, protocol: SnsProtocol) -> usize 
 fn data_types<'r>(record: RecordRef<'r>) -> HashMap<&'r str, &'r [u8]> {
     let mut types: HashMap<&'r str, &'r [u8]> = HashMap::new();
     for (role, name, value) in record.headers_with_roles() {
-        if let (HeaderRole::Native, Some(name)) = (role, name.strip_prefix(Header::SQS_TYPE_PREFIX))
+        if let (HeaderRole::Native, Some(name)) =
+            (role, name.strip_prefix(Header::ATTRIBUTE_TYPE_PREFIX))
         {
             types.entry(name).or_insert(value);
         }
@@ -233,7 +239,7 @@ fn field<'r>(data_type: &[u8], value: &'r [u8]) -> Box<dyn Val + 'r> {
     }
 }
 
-fn message_for<'r>(record: RecordRef<'r>, protocol: SnsProtocol) -> Option<Document<'r>> {
+fn message_for<'r>(record: RecordRef<'r>, protocol: SubscriberProtocol) -> Option<Document<'r>> {
     let name = protocol.message_header();
     let message: &'r [u8] = record.control(&name)?;
     Some(match Json::parse(message) {

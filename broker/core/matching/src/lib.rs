@@ -18,14 +18,14 @@ mod number;
 mod repair;
 pub mod shared_map;
 
-use logmill_model::{RecordConditions, SnsProtocol, TopicName};
+use logmill_model::{RecordConditions, SubscriberProtocol, TopicName};
 
 pub use expression::cost::yield_with;
 pub use expression::{Expression, InvalidExpression, TooCostly};
 pub use failures::FailureCounter;
 use filter_policy::FilterPolicy;
 pub use filter_policy::{InvalidFilterPolicy, check_filter_policy};
-pub use input::{MatchInput, sns_message_bytes};
+pub use input::{MatchInput, subscriber_message_bytes};
 use key_pattern::{KeyPattern, WORDS_MAX};
 
 /// Headers that a binding may name.
@@ -78,7 +78,7 @@ pub(crate) struct Matcher {
     expression: Option<Expression>,
     policy: Option<FilterPolicy>,
     /// The protocol of the SNS subscriber, which selects the message body that the policy applies to.
-    protocol: Option<SnsProtocol>,
+    protocol: Option<SubscriberProtocol>,
 }
 
 impl Matcher {

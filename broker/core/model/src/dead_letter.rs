@@ -291,7 +291,7 @@ impl DeadLetter {
     /// Copies the dead letter with another value, to replace the one at `offset`.
     pub fn edited(dead_letter: &Record, value: Bytes, offset: Offset, now: Timestamp) -> Record {
         let mut edited = Record { value: Some(value), ..dead_letter.clone() };
-        crate::sns::mark_edited(&mut edited);
+        crate::subscription::revoke_origin(&mut edited);
         let outdated = [EDITED_FROM, EDITED_TS];
         edited.headers.retain(|header| !outdated.iter().any(|name| header.is_control(name)));
         edited.headers.push(Header::new(EDITED_FROM, offset.to_string()));

@@ -69,13 +69,13 @@ impl HeaderRole {
 impl Header {
     /// The names of the headers with which applications control the broker.
     pub const CONTROLS: [&str; 3] = [TTL_HEADER, DeliverAt::HEADER, Idempotency::HEADER];
-    /// The reserved header of a copy whose binding is a [subscription](crate::SnsSubscription): the
-    /// binding's source topic, a space and the mark.
-    pub const MARK: &str = "logmill-mark";
+    /// The reserved header of a copy whose binding is a [subscription](crate::FanOutSubscription): the
+    /// binding's source topic, a space and the [subscriber](crate::FanOutSubscriber).
+    pub const SUBSCRIBER: &str = "logmill-mark";
     /// The prefix of the headers in which the SQS API keeps the metadata of messages.
     pub const SQS_PREFIX: &str = "sqs-";
     /// Followed by the name of a message attribute, the header with its data type, unless that is `String`.
-    pub const SQS_TYPE_PREFIX: &str = "sqs-type-";
+    pub const ATTRIBUTE_TYPE_PREFIX: &str = "sqs-type-";
     /// The prefix of the headers in which the AMQP listener keeps the metadata of messages. Other native
     /// headers with it are an application's data.
     pub const AMQP_PREFIX: &str = "amqp-";
@@ -93,7 +93,7 @@ impl Header {
     /// The header with the [priority](crate::Record::priority) of any other record. It is data to all other readers.
     pub const PRIORITY: &str = "priority";
     /// The header of a delayed SQS message that names the topic it was sent to.
-    pub const SQS_DELAYED_FOR: &str = "sqs-delayed-for";
+    pub const DELAYED_FOR: &str = "sqs-delayed-for";
 
     /// Creates a header, which is a control if its name is one of [`CONTROLS`](Self::CONTROLS).
     pub fn new(name: impl Into<String>, value: impl Into<Bytes>) -> Self {

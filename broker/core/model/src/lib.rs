@@ -7,7 +7,6 @@
 #![warn(unnameable_types)]
 
 mod access;
-mod access_policy;
 mod batch;
 mod budget;
 mod chunk_map;
@@ -51,6 +50,7 @@ mod pointer;
 mod position;
 mod private_name;
 mod producer;
+mod queue_policy;
 mod rate;
 mod read;
 mod record;
@@ -59,9 +59,9 @@ mod rfc3339;
 mod schedule;
 mod search;
 mod secret;
-mod sns;
 mod source_position;
 mod stream;
+mod subscription;
 mod text;
 mod topic;
 mod transaction;
@@ -69,7 +69,6 @@ pub mod varint;
 mod webhook;
 
 pub use access::{Grant, Quotas, ResourceKind, Right, Rights, TokenDescription};
-pub use access_policy::{QueuePolicy, UnsupportedPolicy, allows_only_accounts};
 pub use batch::{
     BatchBuilder, BatchPacker, EncodedRecord, PlainBatch, RECORD_OVERHEAD_BYTES, RecordBatch,
     Records,
@@ -133,20 +132,21 @@ pub use private_name::{PrivateKind, PrivateName};
 pub use producer::{
     BatchKeys, DuplicateRecord, OutputSources, ProducerIdentity, RecordIndex, SequencedBatch,
 };
+pub use queue_policy::{QueuePolicy, QueuePolicyParser, UnsupportedPolicy};
 pub use rate::{Rate, TokenBucket};
 pub use read::{CorrectedPage, ReadRecord, ReadRecords};
 pub use record::{Record, RecordParts, RecordRef, RecordView};
 pub use schedule::{DeliverAt, ScheduleId};
 pub use search::{Search, SearchCursor, SearchFailure, SearchMatch, SearchPage};
 pub use secret::{SealedSecret, Secret};
-pub use sns::{
-    SnsEndpoint, SnsMessageType, SnsProtocol, SnsSubscriber, SnsSubscription, SnsWebhook,
-    SubscriptionState, sns_header,
-};
 pub use source_position::{is_source_position, split_source_position, without_source_positions};
 pub use stream::{
     Clocks, Due, Entry, EventTime, InvalidEventTime, InvalidTimer, MisplacedKeys, NoEventTime,
     StreamSpec, TimeDomain, Timer,
+};
+pub use subscription::{
+    FanOutSubscriber, FanOutSubscription, SubscriberEndpoint, SubscriberMessageType,
+    SubscriberProtocol, SubscriberWebhook, SubscriptionState,
 };
 pub use text::{NotUtf8, decode_text, is_unsafe_to_display, shell_word, strip_bom};
 pub use topic::{

@@ -37,7 +37,7 @@ impl MessageAttribute {
     /// The headers that store it.
     pub fn to_headers(&self, name: &str) -> impl Iterator<Item = Header> + use<> {
         let data_type = (self.data_type != Self::TEXT).then(|| {
-            Header::new(format!("{}{name}", Header::SQS_TYPE_PREFIX), self.data_type.clone())
+            Header::new(format!("{}{name}", Header::ATTRIBUTE_TYPE_PREFIX), self.data_type.clone())
         });
         std::iter::once(Header::data(name, self.value.clone())).chain(data_type)
     }
@@ -51,7 +51,8 @@ impl Record {
             if role.is_metadata(name) || value.is_empty() || attributes.contains_key(name) {
                 continue;
             }
-            let data_type = match self.control(&format!("{}{name}", Header::SQS_TYPE_PREFIX)) {
+            let data_type = match self.control(&format!("{}{name}", Header::ATTRIBUTE_TYPE_PREFIX))
+            {
                 Some(bytes) => String::from_utf8_lossy(bytes).into_owned(),
                 None if std::str::from_utf8(value).is_ok() => MessageAttribute::TEXT.to_owned(),
                 None => MessageAttribute::BINARY.to_owned(),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DeploymentName, SealedSecret, SnsWebhook, Timestamp};
+use crate::{DeploymentName, SealedSecret, SubscriberWebhook, Timestamp};
 
 /// The settings of an outgoing webhook.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -27,9 +27,9 @@ pub struct WebhookSettings {
     /// Headers of each request whose values are secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_headers: Vec<SecretHeader>,
-    /// Present if it sends SNS messages.
-    #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub sns: Option<Box<SnsWebhook>>,
+    /// The HTTP subscriber that the webhook sends to, if the webhook is part of a fan-out subscription.
+    #[serde(default, rename = "sns", skip_serializing_if = "crate::is_default")]
+    pub subscriber: Option<Box<SubscriberWebhook>>,
     /// The name of the format in which a gateway renders its requests, if they are no Standard Webhooks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<String>,
@@ -38,7 +38,16 @@ pub struct WebhookSettings {
 impl WebhookSettings {
     /// Whether it is a subscription of another protocol, which determines its requests.
     pub fn is_subscription(&self) -> bool {
-        self.sns.is_some() || self.format.is_some()
+        self.format_name().is_some()
+    }
+
+    /// The name of the format that renders the webhook's requests; `None` for Standard Webhooks.
+    pub fn format_name(&self) -> Option<&str> {
+        if self.subscriber.is_some() {
+            Some(SubscriberWebhook::FORMAT)
+        } else {
+            self.format.as_deref()
+        }
     }
 
     /// How an error names what a private address needs. The SNS API replaces it with its own attribute.

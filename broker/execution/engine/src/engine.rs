@@ -15,7 +15,6 @@ use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::{InFlightFile, RUN_SLOTS};
 use logmill_runtime::modules::workers::Workers;
 use logmill_runtime::modules::{Modules, crash_reports};
-use logmill_runtime::notifications::Notifications;
 use logmill_runtime::rules::wait::{FormatReason, WaitReason};
 use logmill_runtime::supervisor::Supervisor;
 use logmill_state::Outcome;
@@ -440,11 +439,6 @@ impl Engine {
     /// Tokens.
     pub fn tokens(&self) -> &Tokens {
         &self.0.tokens
-    }
-
-    /// The messages that SNS subscribers get.
-    pub fn notifications(&self) -> &Notifications {
-        &self.0.supervisor.lane_services().outbox.notifications
     }
 
     /// The lineage of records.

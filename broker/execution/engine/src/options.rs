@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_log::{Cluster, LogStore};
-use logmill_model::ReaderNaming;
+use logmill_model::{QueuePolicyParser, ReaderNaming};
 use logmill_runtime::lanes::breaker::PauseRequest;
 use logmill_runtime::modules::in_flight::InFlightFile;
 use logmill_runtime::modules::pool;
 use logmill_runtime::outbox::Outbox;
-use logmill_runtime::outbox::format::NamedWebhookFormat;
+use logmill_runtime::outbox::format::WebhookFormatFactory;
 use logmill_runtime::supervisor::LaneServices;
 use logmill_state::budget::Budgets;
 use logmill_state::clock::Clock;
@@ -63,7 +63,9 @@ pub struct Options {
     /// Sends outgoing HTTP requests. If `None`, none are sent.
     pub http_client: Option<Arc<dyn HttpClient>>,
     /// The formats that webhooks can have.
-    pub webhook_formats: &'static [NamedWebhookFormat],
+    pub webhook_formats: Vec<Arc<dyn WebhookFormatFactory>>,
+    /// Parses the access policies of queues. If `None`, queues cannot have one.
+    pub queue_policy_parser: Option<QueuePolicyParser>,
     /// How the protocols name the readers of their topics.
     pub reader_namings: &'static [ReaderNaming],
     /// Receives tracing spans. If `None`, tracing is disabled.
@@ -100,7 +102,8 @@ impl Options {
             cluster: None,
             secrets_key: None,
             http_client: None,
-            webhook_formats: &[],
+            webhook_formats: Vec::new(),
+            queue_policy_parser: None,
             reader_namings: &[],
             tracer: None,
             before_call: None,
@@ -146,8 +149,9 @@ impl Options {
             outbox: Arc::new(Outbox::new(
                 self.http_client.clone(),
                 Secrets(self.secrets_key.clone()),
-                self.webhook_formats,
+                self.webhook_formats.clone(),
             )),
+            queue_policy_parser: self.queue_policy_parser,
             before_call: self.before_call.clone(),
             before_lane_poll: self.before_lane_poll.clone(),
             tracer: self.tracer.clone(),

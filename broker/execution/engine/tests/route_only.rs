@@ -9,8 +9,8 @@ use logmill_engine::{
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
-    DeploymentPatch, Header, Offset, OutputGrant, ProducerIdentity, ProducerStamp, Record,
-    RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription, TopicName, TopicPolicy,
+    DeploymentPatch, FanOutSubscriber, FanOutSubscription, Header, Offset, OutputGrant,
+    ProducerIdentity, ProducerStamp, Record, RecordBatch, RecordConditions, TopicName, TopicPolicy,
     TransactionalId, Unrouted,
 };
 use logmill_state::testing::MockClock;
@@ -61,10 +61,10 @@ async fn create_queue_topic(engine: &Engine, topic: &str, policy: TopicPolicy) {
 
 /// Subscribes a queue to the SNS topic `first`.
 async fn subscribe(engine: &Engine, queue: &str) {
-    let subscriber = SnsSubscriber::parse("sns sqs raw arn:aws:sns:r:1:first:id").unwrap();
+    let subscriber = FanOutSubscriber::parse("sns sqs raw arn:aws:sns:r:1:first:id").unwrap();
     let binding = subscriber.binding();
     let subscription =
-        SnsSubscription::new(subscriber, String::new(), vec![queue.parse().unwrap()]);
+        FanOutSubscription::new(subscriber, String::new(), vec![queue.parse().unwrap()]);
     let patch = DeploymentPatch {
         out: Some(vec![queue.parse().unwrap()]),
         subscription: Some(subscription.into()),

@@ -60,8 +60,8 @@ impl HttpClient for Receiver {
     fn send(&self, request: HttpRequest) -> TaskFuture<'_, Result<HttpResponse, HttpError>> {
         let header = |name| request.headers.get(name).unwrap().to_str().unwrap().to_owned();
         let key = header("idempotency-key");
-        let is_sns = request.headers.contains_key("x-amz-sns-message-type");
-        let signatures = if is_sns {
+        let is_for_subscriber = request.headers.contains_key(subscriptions::FORMAT_HEADER);
+        let signatures = if is_for_subscriber {
             0
         } else {
             assert_eq!(key, header("webhook-id"));
@@ -143,6 +143,8 @@ async fn open(
         budgets: Budgets::new(|_| PARKED_MAX * OPEN_RECORD_BYTES / 4 * 5),
         secrets_key: Some(Arc::new(SecretsKey::new(&[7; 32]))),
         http_client: Some(Arc::new(Receiver { respond, sent: log })),
+        webhook_formats: vec![Arc::new(subscriptions::PlainFormat)],
+        queue_policy_parser: Some(subscriptions::ALLOW_ONE_TOPIC),
         ..options(storage, modules.path())
     };
     (Engine::open(options).await.unwrap(), sent)

@@ -11,7 +11,6 @@ mod error;
 pub mod lanes;
 pub mod limits;
 pub mod modules;
-pub mod notifications;
 pub mod outbox;
 pub mod queues;
 pub mod requests;

@@ -53,9 +53,6 @@ pub(crate) const QUEUE_DISPATCH_WAIT: Duration = Duration::from_millis(50);
 /// Spans that a queue's lane keeps open for leased records. Beyond that, those of the oldest
 /// records are dropped.
 pub(crate) const QUEUE_SPANS_MAX: usize = 16_384;
-/// The signatures of SNS messages that a shard remembers, at about 450 bytes each. A subscriber
-/// that is further behind than the others has its messages signed again.
-pub(crate) const SNS_SIGNATURES_MAX: usize = 32_768;
 /// Requests that wait for a queue's lane.
 pub(crate) const QUEUE_REQUESTS_MAX: usize = 256;
 /// How long a failed record that its route cannot take stays in its queue until it is due again, in

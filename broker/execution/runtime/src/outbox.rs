@@ -18,7 +18,6 @@ pub mod outcome;
 pub(crate) mod request_key;
 pub(crate) mod sender;
 pub(crate) mod signature;
-mod sns;
 pub mod webhook;
 
 use std::sync::Arc;
@@ -36,8 +35,7 @@ use logmill_state::secrets_key::{Secrets, SecretsKeyError};
 use tokio::sync::Semaphore;
 
 use crate::limits::{SEND_BYTES_PER_SECOND_MIN, SENDING_KIB_MAX};
-use crate::notifications::Notifications;
-use format::NamedWebhookFormat;
+use format::WebhookFormatFactory;
 use gate::Hosts;
 
 /// The longest sleep of a sender before it reads the clock again, since that may have been adjusted.
@@ -146,8 +144,6 @@ pub enum SetupError {
     Decrypt(DeploymentName, SecretsKeyError),
     #[error("bad secret; run `logmill webhook rotate {0}`")]
     BadSecret(DeploymentName),
-    #[error("only the SNS API can create a webhook that sends SNS messages")]
-    NotASubscription,
     #[error("this broker has no webhook format {0:?}")]
     UnknownFormat(String),
     #[error(transparent)]
@@ -162,8 +158,7 @@ pub enum SetupError {
 pub struct Outbox {
     client: Option<Arc<dyn HttpClient>>,
     secrets: Secrets,
-    pub notifications: Notifications,
-    formats: &'static [NamedWebhookFormat],
+    formats: Vec<Arc<dyn WebhookFormatFactory>>,
     hosts: Hosts,
     /// A permit for each KiB of records that are being sent.
     memory: Arc<Semaphore>,
@@ -173,11 +168,10 @@ impl Outbox {
     pub fn new(
         client: Option<Arc<dyn HttpClient>>,
         secrets: Secrets,
-        formats: &'static [NamedWebhookFormat],
+        formats: Vec<Arc<dyn WebhookFormatFactory>>,
     ) -> Self {
         let memory = Arc::new(Semaphore::new(SENDING_KIB_MAX as usize));
-        let notifications = Notifications::new(secrets.clone());
-        Self { client, secrets, notifications, formats, hosts: Hosts::default(), memory }
+        Self { client, secrets, formats, hosts: Hosts::default(), memory }
     }
 
     fn client(&self) -> Result<Arc<dyn HttpClient>, SetupError> {

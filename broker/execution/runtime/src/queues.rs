@@ -199,7 +199,8 @@ pub struct QueuedRecord {
 
 /// Whether a record is a message of SNS or AMQP, whose publisher does not know the delay of its queue.
 pub fn takes_default_delay(record: &Record) -> bool {
-    (record.control(Header::MARK).is_some() || record.headers.iter().any(Header::is_amqp_metadata))
+    (record.control(Header::SUBSCRIBER).is_some()
+        || record.headers.iter().any(Header::is_amqp_metadata))
         && record.control(DeadLetter::MARKER).is_none()
 }
 

@@ -24,7 +24,8 @@ use logmill_catalog::Catalog;
 use logmill_matching::bindings::NoRoute;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
-    DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, RecordBatch, RecordIndex,
+    DuplicateRecord, IdempotencyScope, PartitionId, PlainBatch, QueuePolicyParser, RecordBatch,
+    RecordIndex,
 };
 use logmill_state::database::Database;
 use logmill_state::fingerprints;
@@ -66,8 +67,12 @@ pub enum OnFailure {
 }
 
 impl Rules {
-    pub fn new(db: &Arc<Database>, pool: Pool) -> Arc<Self> {
-        let empty = RoutingTable::new(db.quarantine.everything());
+    pub fn new(
+        db: &Arc<Database>,
+        pool: Pool,
+        policy_parser: Option<QueuePolicyParser>,
+    ) -> Arc<Self> {
+        let empty = RoutingTable::new(db.quarantine.everything(), policy_parser);
         let table = RwLock::new(Arc::new(empty.updated(db.views.catalog())));
         Arc::new(Self { db: Arc::clone(db), pool, table, building: Mutex::default() })
     }

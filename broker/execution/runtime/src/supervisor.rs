@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use logmill_catalog::dependencies::check_filter;
 use logmill_catalog::{Catalog, Role};
 use logmill_model::internal::DeploymentRecord;
-use logmill_model::{DeploymentName, DesiredState, ModuleDigest, TopicName};
+use logmill_model::{DeploymentName, DesiredState, ModuleDigest, QueuePolicyParser, TopicName};
 use logmill_state::database::Database;
 use logmill_wasm::CancelFlag;
 use parking_lot::RwLock;
@@ -74,6 +74,8 @@ pub struct LaneServices {
     /// Requests to pause deployments whose module fails on every record.
     pub pauses: mpsc::Sender<PauseRequest>,
     pub outbox: Arc<Outbox>,
+    /// Parses the access policies of queues, for the routing table.
+    pub queue_policy_parser: Option<QueuePolicyParser>,
 }
 
 impl Supervisor {
@@ -88,7 +90,8 @@ impl Supervisor {
             let inits = Semaphore::new(INITS_MAX);
             let this = Weak::clone(this);
             let stopping = CancelFlag::default();
-            let rules = Rules::new(&db, workers.front_pool.clone());
+            let rules =
+                Rules::new(&db, workers.front_pool.clone(), lane_services.queue_policy_parser);
             Self {
                 db,
                 modules,

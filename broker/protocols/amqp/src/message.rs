@@ -177,7 +177,7 @@ pub(crate) fn readable(value: &AMQPValue) -> Option<(Vec<u8>, Option<&'static st
 
 /// The name of the header that has the type of another.
 fn type_header(name: &str) -> String {
-    [Header::SQS_TYPE_PREFIX, name].concat()
+    [Header::ATTRIBUTE_TYPE_PREFIX, name].concat()
 }
 
 /// A record as a client receives it.

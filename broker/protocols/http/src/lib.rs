@@ -54,12 +54,13 @@ mod write_timeout;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use axum::Router;
 use axum::middleware::from_fn_with_state;
+use axum::{Extension, Router};
 use logmill_console::{History, SAMPLE_INTERVAL};
 use logmill_service::{
     EssentialTasks, Phase, SecretsKey, Service, Tunnel, clock, metrics, spawn_logged,
 };
+use logmill_sqs::NotificationRenderer;
 use logmill_wire::{Fault, Protocol};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -144,11 +145,13 @@ pub struct Started {
 }
 
 impl HttpServer {
-    /// Binds the listener and serves the public routes, even before the log is open.
+    /// Binds the listener and serves the public routes, even before the log is open. `renderer` renders the SNS
+    /// messages that SQS clients receive, and has the certificate that verifies them.
     pub async fn open(
         address: SocketAddr,
         phase: watch::Receiver<Phase>,
         tasks: &EssentialTasks,
+        renderer: NotificationRenderer,
     ) -> std::io::Result<Self> {
         let listener = logmill_service::tcp::bind(address)?;
         let address = listener.local_addr()?;
@@ -160,7 +163,7 @@ impl HttpServer {
             live_pages: Arc::new(Semaphore::new(limits::LIVE_PAGES_MAX)),
         });
         let stop = CancellationToken::new();
-        let routes = public(&endpoint).merge(guarded(&endpoint));
+        let routes = public(&endpoint).merge(guarded(&endpoint, renderer));
         let routes = routes.fallback(|| async { no_such_path() });
         let (tunnels, incoming) = mpsc::channel(limits::TUNNELS_QUEUED_MAX);
         let accepting =
@@ -200,7 +203,7 @@ fn public(endpoint: &Arc<Endpoint>) -> Router {
 }
 
 /// Returns all non-public routes.
-fn guarded(endpoint: &Arc<Endpoint>) -> Router {
+fn guarded(endpoint: &Arc<Endpoint>, renderer: NotificationRenderer) -> Router {
     let all = records::routes()
         .into_router()
         .merge(queues::routes().into_router())
@@ -209,7 +212,7 @@ fn guarded(endpoint: &Arc<Endpoint>) -> Router {
         // These forward their requests themselves: the console after it has applied its mode, SQS
         // after it has found the queue in the body, and SNS always to shard 0.
         .merge(console::routes(endpoint))
-        .merge(sns::routes(sqs::routes()));
+        .merge(sns::routes(sqs::routes()).route_layer(Extension(renderer)));
     all.route_layer(from_fn_with_state(Arc::clone(endpoint), guard::check))
 }
 

@@ -12,7 +12,7 @@ use axum::{Extension, Router};
 use logmill_model::as_uuid;
 use logmill_service::{Resource, Route, hash_token, random_token};
 use logmill_sns::{Api, Error, Kind};
-use logmill_sqs::{Client, Signature};
+use logmill_sqs::{Client, NotificationRenderer, Signature};
 use logmill_wire::Protocol;
 
 use super::body::charged;
@@ -45,23 +45,32 @@ pub(super) fn is_addressed(request: &Request) -> bool {
 async fn divert(
     state: State<Arc<Api>>,
     visitor: Extension<Visitor>,
+    renderer: Extension<NotificationRenderer>,
     request: Request,
     next: Next,
 ) -> Response {
     let is_sns = request.method() == Method::POST && is_addressed(&request);
-    if is_sns { serve(state, visitor, request).await } else { next.run(request).await }
+    if is_sns { serve(state, visitor, renderer, request).await } else { next.run(request).await }
 }
 
 async fn serve(
     State(api): State<Arc<Api>>,
     Extension(visitor): Extension<Visitor>,
+    Extension(renderer): Extension<NotificationRenderer>,
     request: Request,
 ) -> Response {
     let visitor = visitor.speaking(Protocol::Sns);
-    Box::pin(handle(&api, &visitor, request)).await.unwrap_or_else(|error| error_response(&error))
+    Box::pin(handle(&api, &visitor, renderer, request))
+        .await
+        .unwrap_or_else(|error| error_response(&error))
 }
 
-async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Response, Error> {
+async fn handle(
+    api: &Api,
+    visitor: &Visitor,
+    renderer: NotificationRenderer,
+    request: Request,
+) -> Result<Response, Error> {
     let shard = match visitor.locate(&Resource::Controller).await? {
         Route::Local(shard) => shard,
         Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
@@ -72,12 +81,12 @@ async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Respon
     // Any web page can cause a GET request, so an unsigned one never gets the rights of anonymous clients.
     let response = if head.method != Method::POST && !head.headers.contains_key(AUTHORIZATION) {
         let request = logmill_sns::Request::decode(query, b"")?;
-        api.follow_link(&visitor.peer, &shard, &url, request).await?
+        api.follow_link(&visitor.peer, &shard, &url, &renderer, request).await?
     } else {
         let sqs::Authenticated { caller, region, body, memory: _memory } =
             sqs::authenticate(visitor, &shard, &head, body).await?;
         let request = logmill_sns::Request::decode(query, &body)?;
-        let client = Client { caller, url, region, trace: sqs::trace_of(&head) };
+        let client = Client { caller, url, region, trace: sqs::trace_of(&head), renderer };
         api.handle(&client, request).await?
     };
     let id = request_id();
@@ -88,18 +97,27 @@ async fn handle(api: &Api, visitor: &Visitor, request: Request) -> Result<Respon
 }
 
 /// Serves the certificate that verifies the signatures of messages. It needs no credentials.
-async fn certificate(Extension(visitor): Extension<Visitor>, request: Request) -> Response {
+async fn certificate(
+    Extension(visitor): Extension<Visitor>,
+    Extension(renderer): Extension<NotificationRenderer>,
+    request: Request,
+) -> Response {
     let visitor = visitor.speaking(Protocol::Sns);
-    find_certificate(&visitor, request).await.unwrap_or_else(|error| error_response(&error))
+    find_certificate(&visitor, &renderer, request)
+        .await
+        .unwrap_or_else(|error| error_response(&error))
 }
 
-async fn find_certificate(visitor: &Visitor, request: Request) -> Result<Response, Error> {
-    let shard = match visitor.locate(&Resource::Any).await? {
-        Route::Local(shard) => shard,
-        Route::Remote(tunnel) => return Ok(forward(visitor, tunnel, request).await?),
-    };
+async fn find_certificate(
+    visitor: &Visitor,
+    renderer: &NotificationRenderer,
+    request: Request,
+) -> Result<Response, Error> {
+    if let Route::Remote(tunnel) = visitor.locate(&Resource::Any).await? {
+        return Ok(forward(visitor, tunnel, request).await?);
+    }
     let name = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-    match shard.signing_certificate().await?.filter(|found| found.file_name == name) {
+    match renderer.certificate().await?.filter(|found| found.file_name == name) {
         Some(found) => Ok(([(CONTENT_TYPE, "application/x-pem-file")], found.pem).into_response()),
         None => Err(Error::new(
             Kind::NotFound,

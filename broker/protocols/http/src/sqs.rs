@@ -12,7 +12,7 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use logmill_service::{Caller, MemoryPermit, Resource, Route, Shard, Tunnel, random_token};
-use logmill_sqs::{Api, Client, Error, Kind, Signature};
+use logmill_sqs::{Api, Client, Error, Kind, NotificationRenderer, Signature};
 use logmill_wire::Protocol;
 
 use super::body::{charged, receive, receive_signed};
@@ -43,6 +43,7 @@ pub(super) fn routes() -> Router {
 async fn serve(
     State(api): State<Arc<Api>>,
     Extension(visitor): Extension<Visitor>,
+    Extension(renderer): Extension<NotificationRenderer>,
     request: Request,
 ) -> Response {
     let target = request.headers().get(TARGET).and_then(|value| value.to_str().ok());
@@ -50,7 +51,8 @@ async fn serve(
         return reject_query_protocol();
     };
     let operation = operation.to_owned();
-    let result = handle(&api, &visitor.speaking(Protocol::Sqs), &operation, request).await;
+    let result =
+        handle(&api, &visitor.speaking(Protocol::Sqs), renderer, &operation, request).await;
     match result {
         Ok(Handled::Here(body)) => with_headers((StatusCode::OK, body).into_response()),
         Ok(Handled::Forwarded(response)) => response,
@@ -109,6 +111,7 @@ impl From<Failure> for Error {
 async fn handle(
     api: &Api,
     visitor: &Visitor,
+    renderer: NotificationRenderer,
     operation: &str,
     request: Request,
 ) -> Result<Handled, Error> {
@@ -128,7 +131,7 @@ async fn handle(
             .await;
     }
     let url = format!("{}{PATH}", origin(visitor, &head.headers));
-    let client = Client { caller, url, region, trace: trace_of(&head) };
+    let client = Client { caller, url, region, trace: trace_of(&head), renderer };
     let json = api.handle(&client, operation, &body).await?;
     let mut memory = visitor.peer.responses.permit();
     memory.grow(json.len(), 0).await;

@@ -36,7 +36,7 @@ use googleapis_tonic_google_pubsub_v1::google::pubsub::v1 as api;
 
 pub use connection::serve;
 pub use names::SUBSCRIPTION_NAMING;
-pub use push::PUSH_FORMAT;
+pub use push::PushFormatFactory;
 
 /// For fuzzing: whether bytes are a valid filter, `PublishRequest` or `Subscription`.
 #[doc(hidden)]

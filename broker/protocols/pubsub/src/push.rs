@@ -6,22 +6,33 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use logmill_service::{BoxError, NamedWebhookFormat, WebhookDelivery, WebhookFormat};
+use logmill_model::{DeploymentName, DeploymentSpec};
+use logmill_service::{BoxError, WebhookDelivery, WebhookFormat, WebhookFormatFactory};
 use serde_json::json;
 
 use crate::api::PubsubMessage;
 use crate::api::push_config::Wrapper;
 use crate::{message, settings};
 
-/// The format of the webhooks of push subscriptions. A broker needs it even while its Pub/Sub listener is off.
-pub const PUSH_FORMAT: NamedWebhookFormat = NamedWebhookFormat {
-    name: settings::PUSH_FORMAT_NAME,
-    new: |spec| {
+/// Creates the format of the webhooks of push subscriptions. A broker needs it even while its Pub/Sub listener is off.
+#[derive(Debug, Clone, Copy)]
+pub struct PushFormatFactory;
+
+impl WebhookFormatFactory for PushFormatFactory {
+    fn name(&self) -> &'static str {
+        settings::PUSH_FORMAT_NAME
+    }
+
+    fn create(
+        &self,
+        _webhook: &DeploymentName,
+        spec: &DeploymentSpec,
+    ) -> Result<Box<dyn WebhookFormat>, BoxError> {
         let subscription = settings::from_spec(spec).ok_or("it is no Pub/Sub subscription")?;
         let wrapper = subscription.push_config.and_then(|config| config.wrapper);
         Ok(Box::new(PushFormat { subscription: subscription.name, wrapper }))
-    },
-};
+    }
+}
 
 struct PushFormat {
     subscription: String,

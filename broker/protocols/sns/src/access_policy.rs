@@ -3,8 +3,7 @@
 //! All tokens belong to the broker's only account, of which every account ID is an alias, and their grants
 //! control access. So a statement that allows actions to an account already holds, and no other can be honored.
 
-use logmill_model::allows_only_accounts;
-use logmill_sqs::ACCOUNT;
+use logmill_sqs::{ACCOUNT, allows_only_accounts};
 use serde_json::{Value, json};
 
 use crate::Error;

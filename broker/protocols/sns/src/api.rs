@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use logmill_service::{Peer, Shard};
-use logmill_sqs::Client;
+use logmill_sqs::{Client, NotificationRenderer};
 
 use crate::form::{Form, excerpt};
 use crate::requests::confirmations::{self, LinkRequest};
@@ -114,10 +114,11 @@ impl Api {
         peer: &'a Peer,
         shard: &'a Arc<Shard>,
         url: &'a str,
+        renderer: &'a NotificationRenderer,
         request: Request,
     ) -> BoxFuture<'a, Result<Response, Error>> {
         Box::pin(async move {
-            let link = LinkRequest { peer, shard, url };
+            let link = LinkRequest { peer, shard, url, renderer };
             match request.action.as_str() {
                 "ConfirmSubscription" => {
                     let client = link.authenticate_confirmation(&request.form)?;

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use logmill_model::{DeploymentName, ForeignName, SnsSubscriber, TopicName};
+use logmill_model::{DeploymentName, FanOutSubscriber, ForeignName, TopicName};
 use logmill_sqs::{ACCOUNT, FIFO};
 
 use crate::Error;
@@ -88,7 +88,7 @@ impl SubscriptionArn {
 
     /// The binding that stores the subscription.
     pub(crate) fn binding(&self) -> DeploymentName {
-        SnsSubscriber::binding_name(&self.topic.name, &self.id)
+        FanOutSubscriber::binding_name(&self.topic.name, &self.id)
     }
 }
 

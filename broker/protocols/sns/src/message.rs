@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use logmill_model::{
-    Header, Idempotency, MessageAttribute, Record, SnsProtocol, Timestamp, sns_header,
-};
-use logmill_sqs::{AttributeJson, check_message_id, parse_attribute};
+use logmill_model::{Header, Idempotency, MessageAttribute, Record, SubscriberProtocol, Timestamp};
+use logmill_sqs::{AttributeJson, check_message_id, parse_attribute, sns_header};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
@@ -142,10 +140,12 @@ fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Er
         serde_json::from_str(json).map_err(|error| Error::json(NAME, &error))?;
     let text = |key: &str| texts.get(key).and_then(Value::as_str).map(str::to_owned);
     let is_empty = |key: &str| texts.get(key).and_then(Value::as_str) == Some("");
-    if is_empty("default") || SnsProtocol::ALL.iter().any(|protocol| is_empty(protocol.as_str())) {
+    if is_empty("default")
+        || SubscriberProtocol::ALL.iter().any(|protocol| is_empty(protocol.as_str()))
+    {
         return Err(Error::parameter(NAME, "a message must not be empty"));
     }
-    for protocol in SnsProtocol::ALL {
+    for protocol in SubscriberProtocol::ALL {
         headers.extend(
             text(protocol.as_str()).map(|text| Header::new(protocol.message_header(), text)),
         );
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn an_attribute_is_never_metadata() {
-        for name in [Header::MARK, sns_header::SUBJECT, "ttl"] {
+        for name in [Header::SUBSCRIBER, sns_header::SUBJECT, "ttl"] {
             let record = convert(&topic("t"), &attribute(name, "String")).unwrap();
             assert_eq!(record.control(name), None);
             assert_eq!(record.message_attributes()[name].value, "x");
@@ -227,8 +227,8 @@ mod tests {
         let form = r#"MessageStructure=json&Message={"default":"d","sqs":"q","http":1}"#;
         let record = convert(&topic("t"), form).unwrap();
         assert_eq!(record.value.as_ref().unwrap(), "d");
-        assert_eq!(record.control(&SnsProtocol::Sqs.message_header()).unwrap(), "q");
-        assert_eq!(record.control(&SnsProtocol::Http.message_header()), None);
+        assert_eq!(record.control(&SubscriberProtocol::Queue.message_header()).unwrap(), "q");
+        assert_eq!(record.control(&SubscriberProtocol::Http.message_header()), None);
     }
 
     #[test]

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentPatch, DeploymentSpec, FilterPolicyScope, Order, Rate,
-    RecordConditions, SecretHeader, SnsEndpoint, SnsProtocol, SnsSubscriber, SnsSubscription,
-    SnsWebhook, SubscriptionState, TopicName, WebhookSettings,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FanOutSubscriber, FanOutSubscription,
+    FilterPolicyScope, Order, Rate, RecordConditions, SecretHeader, SubscriberEndpoint,
+    SubscriberProtocol, SubscriberWebhook, SubscriptionState, TopicName, WebhookSettings,
 };
 use logmill_service::{Binding, check_filter_policy};
 use logmill_sqs::{ACCOUNT, is_fifo};
@@ -37,13 +37,13 @@ pub(crate) struct Subscription {
     pub(crate) arn: SubscriptionArn,
     /// The region of the client that created the subscription. Its messages name this region.
     pub(crate) region: String,
-    pub(crate) protocol: SnsProtocol,
+    pub(crate) protocol: SubscriberProtocol,
     /// The topic that gets its copies.
     pub(crate) destination: TopicName,
     /// The topic of the queue in its redrive policy.
     pub(crate) dead_letters: Option<TopicName>,
     pub(crate) attributes: Attributes,
-    pub(crate) endpoint: SnsEndpoint,
+    pub(crate) endpoint: SubscriberEndpoint,
     /// The name of the token that created it.
     pub(crate) principal: String,
 }
@@ -141,7 +141,7 @@ impl Attributes {
 impl Subscription {
     /// Reads a binding for a client in this region. None if it is not a subscription.
     pub(crate) fn from_binding(region: &str, binding: &Binding) -> Option<Self> {
-        let SnsSubscription { subscriber, dead_letters, endpoint, .. } =
+        let FanOutSubscription { subscriber, dead_letters, endpoint, .. } =
             *binding.subscription.clone()?;
         let annotation = |name: &str| binding.annotations.get(&format!("{PREFIX}{name}")).cloned();
         let topic = TopicArn::new(region, subscriber.topic_name()).ok()?;
@@ -179,7 +179,7 @@ impl Subscription {
             .into_iter()
             .filter_map(|(name, value)| Some((format!("{PREFIX}{name}"), value?)));
         let queues = [self.queue(), self.attributes.dead_letter_queue()].into_iter();
-        let subscription = SnsSubscription {
+        let subscription = FanOutSubscription {
             subscriber: self.subscriber(),
             queues: queues.map_while(|queue| queue.ok().flatten()).collect(),
             dead_letters: self.dead_letters.clone().filter(|_| !self.is_queue()),
@@ -218,7 +218,9 @@ impl Subscription {
             allow_private: self.endpoint.allow_private,
             headers,
             secret_headers: credentials.into_iter().collect(),
-            sns: Some(SnsWebhook { subscriber, api_url: self.endpoint.api_url.clone() }.into()),
+            subscriber: Some(
+                SubscriberWebhook { subscriber, api_url: self.endpoint.api_url.clone() }.into(),
+            ),
             ..WebhookSettings::default()
         };
         let patch = DeploymentPatch {
@@ -234,9 +236,9 @@ impl Subscription {
         Ok(DeployRequest { complete: true, ..DeployRequest::webhook(name, target, patch) })
     }
 
-    pub(crate) fn subscriber(&self) -> SnsSubscriber {
+    pub(crate) fn subscriber(&self) -> FanOutSubscriber {
         let topic = TopicArn { region: self.region.clone(), ..self.arn.topic.clone() };
-        SnsSubscriber {
+        FanOutSubscriber {
             protocol: self.protocol,
             is_raw: self.attributes.is_raw,
             topic_arn: topic.to_string(),
@@ -245,7 +247,7 @@ impl Subscription {
     }
 
     pub(crate) fn is_queue(&self) -> bool {
-        self.protocol == SnsProtocol::Sqs
+        self.protocol == SubscriberProtocol::Queue
     }
 
     /// Its queue; None for a URL.
@@ -366,15 +368,15 @@ mod tests {
         let mut subscription = Subscription {
             arn: SubscriptionArn { topic: TopicArn::new("r", "t").unwrap(), id },
             region: "r".to_owned(),
-            protocol: SnsProtocol::Http,
+            protocol: SubscriberProtocol::Http,
             destination: "unset".parse().unwrap(),
             dead_letters: None,
             principal: String::new(),
             attributes: Attributes::default(),
-            endpoint: SnsEndpoint {
+            endpoint: SubscriberEndpoint {
                 state: SubscriptionState::Pending,
                 secret: "ab".to_owned(),
-                ..SnsEndpoint::default()
+                ..SubscriberEndpoint::default()
             },
         };
         subscription.destination = subscription.subscriber().webhook_topic();

@@ -4,7 +4,7 @@ use logmill_model::{DeploymentName, Right, Timestamp};
 use logmill_service::{Caller, ErrorCode, Queue as Handle};
 
 use crate::settings::{ACCOUNT, Queue, parse_queue_name};
-use crate::{Error, Kind};
+use crate::{Error, Kind, NotificationRenderer};
 
 /// The sender of a request.
 #[derive(Clone)]
@@ -17,6 +17,8 @@ pub struct Client {
     pub region: String,
     /// The request's header `X-Amzn-Trace-Id`, which its messages keep as `AWSTraceHeader`.
     pub trace: Option<String>,
+    /// Renders and signs the SNS messages that the client receives. All clients share one renderer.
+    pub renderer: NotificationRenderer,
 }
 
 impl Client {

@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use logmill_model::{
-    DeadLetter, DedupeScope, Header, Idempotency, Offset, Record, RecordOrigin, SnsSubscriber,
+    DeadLetter, DedupeScope, FanOutSubscriber, Header, Idempotency, Offset, Record, RecordOrigin,
     Timestamp, as_uuid,
 };
 use logmill_service::{Queue as Handle, QueuedRecord};
@@ -322,7 +322,7 @@ impl Received<'_> {
         let first_receive = first_failed_ts.map_or(self.now, |failed| {
             Timestamp(failed.0.saturating_sub(self.visibility_ms)).max(*append_ts)
         });
-        let sender = match SnsSubscriber::from_record(record) {
+        let sender = match FanOutSubscriber::from_record(record) {
             Some(_) => SENDER.to_owned(),
             None => record.control(SENDER_HEADER).map_or_else(|| ACCOUNT.to_owned(), text),
         };

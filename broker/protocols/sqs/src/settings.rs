@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use logmill_model::{
-    DedupeScope, DeliverySpec, DeploymentName, DeploymentPatch, DeploymentSpec, Order, QueuePolicy,
-    TopicName, TopicPolicy,
+    DedupeScope, DeliverySpec, DeploymentName, DeploymentPatch, DeploymentSpec, Order, TopicName,
+    TopicPolicy,
 };
 use logmill_service::Queue as Handle;
 use serde::Deserialize;
 
+use crate::access_policy::parse_queue_policy;
 use crate::{Error, Kind};
 
 /// The AWS account ID. A broker has a single account.
@@ -301,7 +302,7 @@ impl Attributes {
                 REDRIVE_ALLOW => drop(AllowPolicy::parse(value)?),
                 "KmsMasterKeyId" if value.is_empty() => return Ok(()),
                 POLICY => {
-                    if let Err(error) = QueuePolicy::parse(value, queue.as_str()) {
+                    if let Err(error) = parse_queue_policy(value, queue.as_str()) {
                         return bad(&error.to_string());
                     }
                 }

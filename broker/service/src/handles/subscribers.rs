@@ -1,9 +1,9 @@
-//! The messages that the subscribers of SNS topics get, and the links in them.
+//! The credentials of the HTTP subscribers of fan-out topics, and the links in the messages that they get.
 
 use std::sync::Arc;
 
-use logmill_engine::{Binding, Notification, SigningCertificate, Token};
-use logmill_model::{DeploymentName, Grant, Record, Right, Rights, Secret, SecretHeader};
+use logmill_engine::{Binding, Token};
+use logmill_model::{DeploymentName, Grant, Right, Rights, Secret, SecretHeader};
 use logmill_wire::{ErrorCode, Fault};
 
 use crate::Result;
@@ -12,31 +12,7 @@ use crate::credential::Credential;
 use crate::peer::Peer;
 use crate::shard::Shard;
 
-impl Caller {
-    /// Renders a record that it has received for the subscriber in the record's mark, as
-    /// [`Notifications::render_marked`](logmill_engine::Notifications::render_marked) does. None if it has no such mark.
-    ///
-    /// # Errors
-    /// Internal, if the message cannot be signed.
-    pub async fn notification(
-        &self,
-        record: &Record,
-        url: &str,
-        identity: &str,
-    ) -> Result<Option<Notification>> {
-        Ok(self.home().engine.notifications().render_marked(record, url, identity).await?)
-    }
-}
-
 impl Shard {
-    /// The public certificate that verifies SNS messages; None without a secrets key.
-    ///
-    /// # Errors
-    /// Internal, if the key cannot be generated.
-    pub async fn signing_certificate(&self) -> Result<Option<SigningCertificate>> {
-        Ok(self.engine.notifications().certificate().await?)
-    }
-
     /// Encrypts the `authorization` header of a subscriber, for its webhook and URL.
     ///
     /// # Errors

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Exchange,
-    ExchangeRef, Grant, Header, ModuleLimits, OutputGrant, Quotas, Record, RecordConditions,
-    RecordSelection, Rights, RouteTarget, SnsSubscriber, SnsSubscription, TokenName, TopicName,
+    ExchangeRef, FanOutSubscriber, FanOutSubscription, Grant, Header, ModuleLimits, OutputGrant,
+    Quotas, Record, RecordConditions, RecordSelection, Rights, RouteTarget, TokenName, TopicName,
     TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
 };
 
@@ -50,16 +50,16 @@ impl From<Exchange> for ExchangeSettings {
     }
 }
 
-impl From<Subscription> for SnsSubscription {
+impl From<Subscription> for FanOutSubscription {
     fn from(Subscription { subscriber, endpoint, queues, is_raw }: Subscription) -> Self {
-        Self::new(SnsSubscriber { is_raw, ..subscriber }, endpoint, queues)
+        Self::new(FanOutSubscriber { is_raw, ..subscriber }, endpoint, queues)
     }
 }
 
-impl From<SnsSubscription> for Subscription {
-    fn from(SnsSubscription { subscriber, endpoint, queues, .. }: SnsSubscription) -> Self {
+impl From<FanOutSubscription> for Subscription {
+    fn from(FanOutSubscription { subscriber, endpoint, queues, .. }: FanOutSubscription) -> Self {
         let is_raw = subscriber.is_raw;
-        let subscriber = SnsSubscriber { is_raw: false, ..subscriber };
+        let subscriber = FanOutSubscriber { is_raw: false, ..subscriber };
         Self { subscriber, endpoint: endpoint.address, queues, is_raw }
     }
 }

@@ -10,9 +10,9 @@ use std::str::FromStr;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use logmill_model::{
     Backoff, CronName, DedupeScope, DedupeWindow, DeliverySpec, DeploymentName, EventTime,
-    ExchangeKind, FailureAction, FilterPolicyScope, Grant, Idempotency, IdempotencyScope,
-    KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order, OutputGrant, Overflow,
-    Pointer, ProjectName, Rate, RecordSize, RetentionLimit, SnsSubscriber, StartPosition,
+    ExchangeKind, FailureAction, FanOutSubscriber, FilterPolicyScope, Grant, Idempotency,
+    IdempotencyScope, KafkaChange, KafkaSettings, MisplacedKeys, OnExpired, OnFull, Order,
+    OutputGrant, Overflow, Pointer, ProjectName, Rate, RecordSize, RetentionLimit, StartPosition,
     TokenName, TopicName, Unrouted, WebhookScheme, World, format_duration, limits,
 };
 use serde_json::{Value as Json, json};
@@ -77,9 +77,9 @@ scalars! {
     Overflow, TEXT, "drop-head, reject-publish or reject-publish-dlx";
     DedupeScope, TEXT, "queue or key";
     ExchangeKind, TEXT, "direct, fanout, topic or headers";
-    SubscriptionArn => SnsSubscriber, TEXT, "the ARN of a subscription",
-        |arn| SnsSubscriber::parse(&format!("sns sqs envelope {arn}")).ok_or("expected arn:aws:sns:REGION:ACCOUNT:TOPIC:ID"),
-        SnsSubscriber::arn;
+    SubscriptionArn => FanOutSubscriber, TEXT, "the ARN of a subscription",
+        |arn| FanOutSubscriber::parse(&format!("sns sqs envelope {arn}")).ok_or("expected arn:aws:sns:REGION:ACCOUNT:TOPIC:ID"),
+        FanOutSubscriber::arn;
     FailureAction, TEXT, "dead-letter or drop";
     FilterPolicyScope, TEXT, "MessageAttributes or MessageBody";
     Unrouted, TEXT, "keep or refuse", values::parse_unrouted;

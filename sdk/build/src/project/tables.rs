@@ -10,8 +10,8 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use logmill_model::{
-    CronName, DeploymentName, ExchangeKind, FailureAction, Grant, KafkaSettings, OutputGrant,
-    Pointer, SnsSubscriber, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme, World,
+    CronName, DeploymentName, ExchangeKind, FailureAction, FanOutSubscriber, Grant, KafkaSettings,
+    OutputGrant, Pointer, TokenName, TopicName, TopicPolicy, Unrouted, WebhookScheme, World,
 };
 
 use super::form::{Context, Definitions, Form, Located, or};
@@ -199,7 +199,7 @@ table! {
     /// The subscription of a queue to an SNS topic, as `logmill export` writes it. Only an administrator can apply it.
     Subscription {
         /// The ARN of the subscription, from which the name and the source of its binding derive.
-        "arn" subscriber: SnsSubscriber as SubscriptionArn;
+        "arn" subscriber: FanOutSubscriber as SubscriptionArn;
         /// The ARN of the queue.
         "endpoint" endpoint: String;
         /// The queue of each topic in `to`: the subscribed one, and then any dead-letter queue.

@@ -5,8 +5,8 @@ pub(crate) mod policies;
 
 use logmill_engine::{Binding, BindingEnds};
 use logmill_model::{
-    DeploymentPatch, FailureAction, Record, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
-    TopicPolicy,
+    DeploymentPatch, FailureAction, FanOutSubscriber, FanOutSubscription, Record, RecordBatch,
+    ShardId, TopicPolicy,
 };
 use logmill_wire::DeployRequest;
 
@@ -25,9 +25,9 @@ const IDS: [&str; 3] = ["one", "two", "three"];
 /// The subscription of a queue to an SNS topic. A second queue gets its dead letters.
 pub(crate) fn subscription(sns_topic: &str, id: &str, queues: &[&str]) -> Binding {
     let subscriber =
-        SnsSubscriber::parse(&format!("sns sqs raw arn:aws:sns:r:1:{sns_topic}:{id}")).unwrap();
+        FanOutSubscriber::parse(&format!("sns sqs raw arn:aws:sns:r:1:{sns_topic}:{id}")).unwrap();
     let names = queues.iter().map(|name| deployment(name)).collect();
-    let subscription = SnsSubscription::new(subscriber, String::new(), names);
+    let subscription = FanOutSubscription::new(subscriber, String::new(), names);
     Binding {
         fallback: queues.get(1).map(|name| topic(name)),
         ..Binding::for_subscription(subscription, topic(queues[0]))

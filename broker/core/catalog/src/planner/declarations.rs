@@ -8,8 +8,8 @@ use std::sync::Arc;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
     Annotations, DeploymentId, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec,
-    ExchangeKind, FilterPolicyScope, OutputGrant, RecordConditions, Right, ShardId,
-    SnsSubscription, TopicLifetime, TopicName, TopicPolicy, Unrouted, World,
+    ExchangeKind, FanOutSubscription, FilterPolicyScope, OutputGrant, RecordConditions, Right,
+    ShardId, TopicLifetime, TopicName, TopicPolicy, Unrouted, World,
 };
 use logmill_wire::DeployRequest;
 
@@ -83,7 +83,7 @@ pub struct Binding {
     /// The queue with which it is deleted.
     pub queue: Option<DeploymentName>,
     /// The SNS subscription that it implements.
-    pub subscription: Option<Box<SnsSubscription>>,
+    pub subscription: Option<Box<FanOutSubscription>>,
     /// Its annotations, at most 64 KiB.
     pub annotations: Annotations,
 }
@@ -138,7 +138,7 @@ impl Binding {
 
     /// The binding that implements a subscription.
     #[must_use]
-    pub fn for_subscription(subscription: SnsSubscription, destination: TopicName) -> Self {
+    pub fn for_subscription(subscription: FanOutSubscription, destination: TopicName) -> Self {
         let plain = Self::new(
             subscription.subscriber.binding(),
             subscription.subscriber.topic(),

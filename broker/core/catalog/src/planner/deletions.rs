@@ -63,10 +63,9 @@ impl Planner<'_> {
         let (principal, catalog) = (self.principal, &self.catalog);
         principal.authorize_exclusive(catalog, &name.as_str().parse::<TopicName>().ok())?;
         let settings = &active.settings;
-        if let Some(other) = settings
-            .owner()
-            .filter(|_| settings.subscription().is_some() || settings.sns_subscriber().is_some())
-        {
+        if let Some(other) = settings.owner().filter(|_| {
+            settings.subscription().is_some() || settings.webhook_subscriber().is_some()
+        }) {
             let may_delete = |part: &DeploymentName| {
                 catalog.settings(part).is_none_or(|settings| {
                     principal.allows_name(Right::Deploy, ResourceKind::Deployment, part.as_str())
@@ -207,7 +206,7 @@ impl Planner<'_> {
         let subscriber = settings
             .subscription()
             .map(|found| &found.subscriber)
-            .or_else(|| settings.sns_subscriber());
+            .or_else(|| settings.webhook_subscriber());
         let mut parts = Vec::from_iter(subscriber.map(|subscriber| {
             format!("its subscription to SNS topic {}", subscriber.topic_name())
         }));

@@ -75,6 +75,7 @@ impl Planner<'_> {
             worlds.as_deref(),
             is_stream == Some(true),
             &self.catalog,
+            self.environment.queue_policy_parser,
         )?;
         let keeps_version = resolved.keeps_version();
         let ResolvedSettings { settings, limits, state, declared: in_file, previous } = resolved;
@@ -199,7 +200,7 @@ impl Planner<'_> {
             )));
         }
         // Nothing else would delete the webhook.
-        match settings.sns_subscriber().map(|subscriber| subscriber.binding()) {
+        match settings.webhook_subscriber().map(|subscriber| subscriber.binding()) {
             Some(binding)
                 if self.catalog.settings(&binding).and_then(DeploymentSpec::owner).as_ref()
                     != Some(name) =>

@@ -2,7 +2,7 @@
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentId, DeploymentName, DeploymentSpec, ShardId, SnsSubscription, TopicName,
+    DeploymentId, DeploymentName, DeploymentSpec, FanOutSubscription, ShardId, TopicName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ impl Observed {
     /// The subscriptions of a topic for these endpoints, as they are now.
     #[must_use]
     pub fn subscriptions(catalog: &Catalog, topic: &TopicName, endpoints: Endpoints) -> Self {
-        let is_selected = |found: &SnsSubscription| match &endpoints {
+        let is_selected = |found: &FanOutSubscription| match &endpoints {
             Endpoints::Queue(queue) => found.queues.first() == Some(queue),
             Endpoints::Url(url) => {
                 let settings = catalog.settings(&found.subscriber.webhook());

@@ -204,7 +204,7 @@ mod tests {
         let worlds = Some(&[World::Consumer][..]);
         let operator = &Principal::Operator;
         let ResolvedSettings { settings, limits, state, declared, .. } =
-            ResolvedSettings::resolve(operator, &request, worlds, is_stream, catalog)?;
+            ResolvedSettings::resolve(operator, &request, worlds, is_stream, catalog, None)?;
         check_deploy(catalog, &name, &settings)?;
         let record = DeploymentRecord {
             state,

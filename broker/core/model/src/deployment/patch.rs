@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Annotations, Backoff, DeadLetterRoute, DedupeScope, DeploymentKind, DeploymentName,
-    DeploymentSpec, EventTime, FailureAction, Idempotency, IdempotencyScope, MisplacedKeys,
-    ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate, RecordConditions, RecordSelection,
-    SnsSubscription, StartPosition, TopicName, Unrouted, WebhookSettings, World,
+    DeploymentSpec, EventTime, FailureAction, FanOutSubscription, Idempotency, IdempotencyScope,
+    MisplacedKeys, ModuleLimits, OnFailure, Order, OutputGrant, Overflow, Rate, RecordConditions,
+    RecordSelection, StartPosition, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// A setting that a kind of deployment does not have.
@@ -280,7 +280,7 @@ settings! {
     /// The queue with which a binding is deleted.
     queue: DeploymentName, "a bound queue" in Option<DeploymentName> => field!(self.spec.kind, DeploymentKind::Binding.queue);
     /// The SNS subscription that a binding implements.
-    subscription: Box<SnsSubscription>, "a subscription" in Option<Box<SnsSubscription>>
+    subscription: Box<FanOutSubscription>, "a subscription" in Option<Box<FanOutSubscription>>
         => field!(self.spec.kind, DeploymentKind::Binding.subscription);
     /// Where a webhook sends records, and how.
     target: WebhookSettings, "a URL" => field!(self.spec.kind, DeploymentKind::Webhook.target);

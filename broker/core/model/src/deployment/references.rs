@@ -2,7 +2,7 @@
 
 use crate::internal::ResourceName;
 use crate::{
-    DeploymentKind, DeploymentName, DeploymentSpec, SnsSubscriber, TopicName, Unrouted, World,
+    DeploymentKind, DeploymentName, DeploymentSpec, FanOutSubscriber, TopicName, Unrouted, World,
 };
 
 /// How a deployment refers to a resource, from the weakest to the strongest.
@@ -58,7 +58,7 @@ impl DeploymentSpec {
             DeploymentKind::Binding { queue, .. } => {
                 queue.clone().filter(|_| self.outputs().all(|output| self.exists_for(output)))
             }
-            _ => self.sns_subscriber().map(SnsSubscriber::binding),
+            _ => self.webhook_subscriber().map(FanOutSubscriber::binding),
         }
     }
 }

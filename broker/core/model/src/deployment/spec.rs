@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, HttpGrants, HttpLimits,
-    Idempotency, IdempotencyScope, MisplacedKeys, OnFailure, Order, OutputGrant, QueueLifetime,
-    QueueSpec, Rate, RecordConditions, RecordSelection, SnsSubscriber, SnsSubscription,
-    StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
+    Backoff, DeadLetterRoute, DeploymentName, EventTime, ExchangeRef, FanOutSubscriber,
+    FanOutSubscription, HttpGrants, HttpLimits, Idempotency, IdempotencyScope, MisplacedKeys,
+    OnFailure, Order, OutputGrant, QueueLifetime, QueueSpec, Rate, RecordConditions,
+    RecordSelection, StartPosition, StreamSpec, TopicName, Unrouted, WebhookSettings, World,
 };
 
 /// Texts by name that a gateway stores with a deployment, such as the tags of an SQS queue. The engine never reads them.
@@ -70,7 +70,7 @@ pub enum DeploymentKind {
         queue: Option<DeploymentName>,
         /// The SNS subscription that it implements.
         #[serde(default, skip_serializing_if = "crate::is_default")]
-        subscription: Option<Box<SnsSubscription>>,
+        subscription: Option<Box<FanOutSubscription>>,
     },
 }
 
@@ -307,7 +307,7 @@ impl DeploymentSpec {
     }
 
     /// The SNS subscription that a binding implements.
-    pub fn subscription(&self) -> Option<&SnsSubscription> {
+    pub fn subscription(&self) -> Option<&FanOutSubscription> {
         if let DeploymentKind::Binding { subscription, .. } = &self.kind {
             subscription.as_deref()
         } else {
@@ -315,7 +315,7 @@ impl DeploymentSpec {
         }
     }
 
-    /// Whether it is the subscription of a [queue](SnsSubscription::queues).
+    /// Whether it is the subscription of a [queue](FanOutSubscription::queues).
     pub fn needs_queue(&self) -> bool {
         self.subscription().is_some_and(|subscription| !subscription.queues.is_empty())
     }
@@ -476,8 +476,8 @@ impl DeploymentSpec {
     }
 
     /// The subscriber of a webhook that sends SNS messages. Other deployments have none.
-    pub fn sns_subscriber(&self) -> Option<&SnsSubscriber> {
-        Some(&self.webhook()?.sns.as_ref()?.subscriber)
+    pub fn webhook_subscriber(&self) -> Option<&FanOutSubscriber> {
+        Some(&self.webhook()?.subscriber.as_ref()?.subscriber)
     }
 
     /// The settings for display, with the encrypted secrets removed.

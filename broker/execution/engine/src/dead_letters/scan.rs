@@ -6,9 +6,10 @@ use std::ops::Range;
 use logmill_catalog::Catalog;
 use logmill_log::StoredBatch;
 use logmill_model::limits::DEAD_LETTERS_PAGE_MAX;
-use logmill_model::{DeploymentName, Offset, PartitionId, RecordBatch, SnsMessageType, TopicName};
+use logmill_model::{
+    DeploymentName, Offset, PartitionId, RecordBatch, SubscriberMessageType, TopicName,
+};
 use logmill_runtime::limits::READ_BYTES_MAX;
-use logmill_runtime::notifications::message_type;
 use logmill_state::database::Reader;
 use logmill_state::internal::RecordPosition;
 use logmill_wire::{DeadLetterSummary, DeadLettersPage};
@@ -118,7 +119,8 @@ impl DeadLetters {
                 })
                 .collect();
             let is_confirmation = |entry: DeadLetterEntry| {
-                message_type(&entry.record) != SnsMessageType::Notification
+                SubscriberMessageType::from_record(&entry.record)
+                    != SubscriberMessageType::Notification
             };
             let found = dlq.find(&self.db.reader, open, is_confirmation).await?;
             if !found.values().all(|letter| matches!(letter, Lookup::Letter(true))) {

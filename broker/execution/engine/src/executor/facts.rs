@@ -84,6 +84,7 @@ impl Executor {
             memory_bytes: *MEMORY_BYTES,
             create_topics: self.options.create_topics,
             reader_namings: self.options.reader_namings,
+            queue_policy_parser: self.options.queue_policy_parser,
             partitions_on_demand: self
                 .options
                 .topics_on_demand

@@ -114,7 +114,7 @@ impl Executor {
                 let open = self.dead_letters.count_open_in(&catalog, dlq);
                 // The undelivered confirmations of a subscription are of no further use.
                 let may_be_confirmations = open > 0
-                    && settings.sns_subscriber().is_some()
+                    && settings.webhook_subscriber().is_some()
                     && *dlq == name.dead_letter_topic()
                     && db.topics.get(dlq)?.partitions == 1;
                 if may_be_confirmations && self.dead_letters.has_only_confirmations(name).await? {

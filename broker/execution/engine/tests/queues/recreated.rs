@@ -10,7 +10,7 @@ use crate::harness::topic;
 
 /// Appends a record like a delayed message that was sent to `target` at `create_ts`.
 async fn append(bench: &Bench, target: Option<&str>, create_ts: Timestamp) {
-    let header = target.map(|name| Header::new(Header::SQS_DELAYED_FOR, name.to_owned()));
+    let header = target.map(|name| Header::new(Header::DELAYED_FOR, name.to_owned()));
     let headers = header.into_iter().collect();
     let record = Record { key: None, value: Some("job".into()), headers, create_ts };
     let batch = RecordBatch::from_records([&record]).unwrap();

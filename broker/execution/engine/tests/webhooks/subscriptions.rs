@@ -1,19 +1,60 @@
 //! The webhooks and topics of SNS subscriptions are deleted with their bindings, and their dead letters obey
 //! the policies of queues.
 
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
 use logmill_engine::{
-    Binding, BindingEnds, CatalogError, Command, DeclaredTopics, Error, QueueDeclaration, RemoveIf,
+    Binding, BindingEnds, BoxError, CatalogError, Command, DeclaredTopics, Error, QueueDeclaration,
+    RemoveIf, WebhookDelivery, WebhookFormat, WebhookFormatFactory,
 };
+use logmill_log::TaskFuture;
 use logmill_model::{
-    DeploymentName, DeploymentPatch, FailureAction, PolicyChange, Record, RecordBatch,
-    SnsSubscriber, SnsSubscription, SnsWebhook, SubscriptionState, Timestamp, TopicLifetime,
-    TopicName, TopicPolicy, Update, WebhookSettings,
+    DeploymentName, DeploymentPatch, DeploymentSpec, FailureAction, FanOutSubscriber,
+    FanOutSubscription, PolicyChange, QueuePolicy, QueuePolicyParser, Record, RecordBatch,
+    SubscriberWebhook, SubscriptionState, Timestamp, TopicLifetime, TopicName, TopicPolicy, Update,
+    WebhookSettings,
 };
 use logmill_wire::{DeployRequest, Mode, ops};
 
 use super::Bench;
 use crate::harness::changes::Changes;
 use crate::harness::until;
+
+/// The header by which the receiver recognizes the requests of [`PlainFormat`].
+pub(super) const FORMAT_HEADER: &str = "x-subscriber";
+
+/// Reads a queue's policy as the name of the only topic that it allows.
+pub(super) const ALLOW_ONE_TOPIC: QueuePolicyParser =
+    |topic, _| Ok(QueuePolicy { topic_patterns: vec![topic.to_owned()] });
+
+/// A format for the webhooks of subscribers that sends the value of each record unchanged.
+pub(super) struct PlainFormat;
+
+impl WebhookFormatFactory for PlainFormat {
+    fn name(&self) -> &'static str {
+        SubscriberWebhook::FORMAT
+    }
+
+    fn create(
+        &self,
+        _: &DeploymentName,
+        _: &DeploymentSpec,
+    ) -> Result<Box<dyn WebhookFormat>, BoxError> {
+        Ok(Box::new(Self))
+    }
+}
+
+impl WebhookFormat for PlainFormat {
+    fn render<'a>(
+        &'a self,
+        delivery: WebhookDelivery<'a>,
+        headers: &'a mut HeaderMap,
+    ) -> TaskFuture<'a, Result<Bytes, BoxError>> {
+        headers.insert(FORMAT_HEADER, HeaderValue::from_static("true"));
+        let body = delivery.queued.record.value.clone().unwrap_or_default();
+        Box::pin(std::future::ready(Ok(body)))
+    }
+}
 
 fn orders() -> TopicName {
     "topic..orders".parse().unwrap()
@@ -65,11 +106,13 @@ async fn unbind(bench: &Bench, binding: &Binding) {
 
 async fn subscribe(bench: &Bench, id: &str) -> Subscription {
     let mark = format!("sns https raw arn:aws:sns:us-east-1:000000000000:orders:{id}");
-    let subscriber = SnsSubscriber::parse(&mark).unwrap();
+    let subscriber = FanOutSubscriber::parse(&mark).unwrap();
     let destination = subscriber.webhook_topic();
     let webhook = subscriber.webhook();
-    let sns =
-        SnsWebhook { subscriber: subscriber.clone(), api_url: "http://localhost/sns".to_owned() };
+    let sns = SubscriberWebhook {
+        subscriber: subscriber.clone(),
+        api_url: "http://localhost/sns".to_owned(),
+    };
     let patch = DeploymentPatch {
         on: Some(vec![destination.clone()]),
         dlq: Some(webhook.dead_letter_topic()),
@@ -77,12 +120,12 @@ async fn subscribe(bench: &Bench, id: &str) -> Subscription {
     };
     let target = WebhookSettings {
         url: "https://example.com/".to_owned(),
-        sns: Some(sns.into()),
+        subscriber: Some(sns.into()),
         ..WebhookSettings::default()
     };
     let request = DeployRequest::webhook(webhook.clone(), target, patch);
     let binding = Binding::for_subscription(
-        SnsSubscription::new(subscriber, String::new(), Vec::new()),
+        FanOutSubscription::new(subscriber, String::new(), Vec::new()),
         destination,
     );
     bind(bench, binding.clone()).await;
@@ -304,9 +347,9 @@ async fn a_binding_cannot_imitate_a_subscription() {
 
     let source: TopicName = "topic..other".parse().unwrap();
     create_topic(&bench, &source).await;
-    let subscriber = SnsSubscriber::parse("sns https raw arn:aws:sns:r:1:other:1").unwrap();
+    let subscriber = FanOutSubscriber::parse("sns https raw arn:aws:sns:r:1:other:1").unwrap();
     let foreign = Binding::for_subscription(
-        SnsSubscription::new(subscriber, String::new(), Vec::new()),
+        FanOutSubscription::new(subscriber, String::new(), Vec::new()),
         genuine.binding.destination.clone(),
     );
     for binding in [renamed, foreign] {
@@ -366,9 +409,7 @@ async fn an_expired_subscription_is_deleted_with_all_its_parts() {
 
 /// Creates or changes the queue `failed`, which allows one SNS topic, and messages of up to 1,024 bytes.
 async fn restrict_queue(bench: &Bench, sns_topic: &str) {
-    let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
-        "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:NAME"}}}}"#;
-    let policy = Some(Update::Set(policy.replace("NAME", sns_topic)));
+    let policy = Some(Update::Set(sns_topic.to_owned()));
     let on = Some(vec!["failed".parse().unwrap()]);
     let patch =
         DeploymentPatch { on, policy, max_message_bytes: Some(1024), ..DeploymentPatch::default() };

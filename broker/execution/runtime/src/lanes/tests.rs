@@ -343,7 +343,7 @@ impl Bench {
             let channels = LaneChannels { redrives: requests, status: self.status.clone(), stop };
             LaneDriver::new(Arc::clone(&self.db), input.0, spec(input), &cursor, channels)
         };
-        let rules = Rules::new(&self.db, self.workers.front_pool.clone());
+        let rules = Rules::new(&self.db, self.workers.front_pool.clone(), None);
         Lane::new(inputs.iter().map(driver).collect(), rules, context)
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::HeaderMap;
 use logmill_log::TaskFuture;
-use logmill_model::{DeploymentSpec, TopicId};
+use logmill_model::{DeploymentName, DeploymentSpec, TopicId};
 
 use super::BoxError;
 use crate::queues::QueuedRecord;
@@ -35,11 +35,19 @@ pub struct WebhookDelivery<'a> {
     pub queued: &'a QueuedRecord,
 }
 
-/// A format that webhooks can [name](logmill_model::WebhookSettings::format).
-#[derive(Debug, Clone, Copy)]
-pub struct NamedWebhookFormat {
-    /// Its name, which is stored.
-    pub name: &'static str,
-    /// Creates it for the settings of a webhook, or returns why they do not fit.
-    pub new: fn(&DeploymentSpec) -> Result<Box<dyn WebhookFormat>, BoxError>,
+/// Creates the [`WebhookFormat`] of each webhook that [names](logmill_model::WebhookSettings::format_name) a certain format.
+/// A gateway implements this trait, and the server passes the implementation to the engine.
+pub trait WebhookFormatFactory: Send + Sync {
+    /// The name by which webhooks select the format. Webhooks store this name, so it must not change.
+    fn name(&self) -> &'static str;
+
+    /// Creates the format for the webhook named `webhook`, whose settings are `spec`.
+    ///
+    /// # Errors
+    /// The reason that the webhook cannot use the format. The webhook then does not run.
+    fn create(
+        &self,
+        webhook: &DeploymentName,
+        spec: &DeploymentSpec,
+    ) -> Result<Box<dyn WebhookFormat>, BoxError>;
 }

@@ -150,8 +150,11 @@ mod tests {
 
     #[test]
     fn a_secret_is_in_the_request_and_in_no_record() {
-        let outbox =
-            Outbox::new(Some(Arc::new(Client)), logmill_state::secrets_key::Secrets(None), &[]);
+        let outbox = Outbox::new(
+            Some(Arc::new(Client)),
+            logmill_state::secrets_key::Secrets(None),
+            Vec::new(),
+        );
         let error = ModuleRequests::new(&grants("env:OTHER"), HttpLimits::default(), &outbox)
             .err()
             .unwrap()

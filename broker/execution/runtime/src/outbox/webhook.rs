@@ -18,7 +18,6 @@ use serde::de::IgnoredAny;
 
 use super::format::{WebhookDelivery, WebhookFormat};
 use super::gate::Gate;
-use super::sns::SnsFormat;
 use super::{BoxError, HttpRequest, Outbox, SetupError, cloud_events, signature};
 use crate::limits::RESPONSE_QUOTED_BYTES_MAX;
 use crate::spans::trace_headers;
@@ -80,14 +79,12 @@ impl Webhook {
             headers.insert(header, value);
         }
         let gate = outbox.hosts.gate(&url::host_of(&url));
-        let format = match (SnsFormat::new(name, spec, &outbox.notifications)?, &settings.format) {
-            (None, None) => None,
-            (Some(sns), None) => Some(Box::new(sns) as Box<dyn WebhookFormat>),
-            (Some(_), Some(_)) => return Err(SetupError::NotASubscription),
-            (None, Some(wanted)) => {
-                let found = outbox.formats.iter().find(|format| format.name == wanted);
-                let found = found.ok_or_else(|| SetupError::UnknownFormat(wanted.clone()))?;
-                Some((found.new)(spec).map_err(SetupError::Format)?)
+        let format = match settings.format_name() {
+            None => None,
+            Some(wanted) => {
+                let found = outbox.formats.iter().find(|factory| factory.name() == wanted);
+                let factory = found.ok_or_else(|| SetupError::UnknownFormat(wanted.to_owned()))?;
+                Some(factory.create(name, spec).map_err(SetupError::Format)?)
             }
         };
         let timeout = Duration::from_millis(spec.http_limits().effective_timeout_ms());

@@ -254,7 +254,7 @@ impl Selection {
 /// Whether a record is an SQS message that was still delayed when the queue on `topic` was deleted.
 fn is_left_over(queued: &QueuedRecord, topic: &TopicName, deleted_ts: Timestamp) -> bool {
     let QueuedRecord { record, append_ts, hops, redriven_from, .. } = queued;
-    let target = record.control(Header::SQS_DELAYED_FOR);
+    let target = record.control(Header::DELAYED_FOR);
     target.is_some_and(|name| name == topic.as_str().as_bytes())
         && record.create_ts <= deleted_ts
         && *append_ts > deleted_ts

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use logmill_matching::bindings::{NoQueue, Restriction};
 use logmill_matching::shared_map::NestedMap;
-use logmill_matching::sns_message_bytes;
+use logmill_matching::subscriber_message_bytes;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, QueuePolicy, Record, RecordBatch, SnsSubscriber, TopicName,
+    DeploymentName, DeploymentSpec, FanOutSubscriber, QueuePolicy, QueuePolicyParser, Record,
+    RecordBatch, TopicName,
 };
 
 use crate::Error;
@@ -21,20 +22,30 @@ pub struct QueuePolicies {
 }
 
 impl QueuePolicies {
-    /// Adds or removes those of a queue with these settings.
-    pub(super) fn set(
+    /// Adds the policy and the size limit of a deployment, if it is a queue that has any. Without a `parser`, a policy
+    /// denies every topic.
+    pub(super) fn insert(
         &mut self,
-        queue: &DeploymentName,
+        name: &DeploymentName,
         settings: &DeploymentSpec,
-        is_added: bool,
+        parser: Option<QueuePolicyParser>,
     ) {
-        let added = settings.queue().filter(|_| is_added);
-        let json = added.and_then(|queue| queue.policy.as_deref());
-        let policy = json.map(|json| QueuePolicy::parse(json, queue.as_str()).ok().map(Arc::new));
-        let size_limit = added.and_then(|queue| queue.max_message_bytes);
+        let Some(queue) = settings.queue() else { return };
+        let policy = queue.policy.as_deref().map(|text| {
+            let parse = parser?;
+            parse(text, name.as_str()).ok().map(Arc::new)
+        });
         for topic in &settings.on {
-            self.policies.set_in(topic, queue, policy.clone());
-            self.size_limits.set_in(topic, queue, size_limit);
+            self.policies.set_in(topic, name, policy.clone());
+            self.size_limits.set_in(topic, name, queue.max_message_bytes);
+        }
+    }
+
+    /// Removes the entries that [`insert`](Self::insert) has added for the same name and settings.
+    pub(super) fn remove(&mut self, name: &DeploymentName, settings: &DeploymentSpec) {
+        for topic in &settings.on {
+            self.policies.set_in(topic, name, None);
+            self.size_limits.set_in(topic, name, None);
         }
     }
 
@@ -43,9 +54,9 @@ impl QueuePolicies {
         &self,
         topic: &TopicName,
         queue: Option<&DeploymentName>,
-        sns_topic: &str,
+        fan_out_topic: &str,
     ) -> Option<Restriction> {
-        if self.denies(topic, sns_topic) {
+        if self.denies(topic, fan_out_topic) {
             return Some(Restriction::All(NoQueue::Denied));
         }
         self.message_bytes_max(topic, queue?).map(Restriction::LargerThan)
@@ -56,7 +67,7 @@ impl QueuePolicies {
     pub(crate) fn check_dead_letter(
         &self,
         topic: &TopicName,
-        subscriber: &SnsSubscriber,
+        subscriber: &FanOutSubscriber,
         record: &Record,
     ) -> Result<Option<NoQueue>, Error> {
         let limits = self.size_limits.iter_in(topic);
@@ -66,7 +77,7 @@ impl QueuePolicies {
         };
         let records = RecordBatch::from_records([record])?.decompressed()?;
         let Some(record) = records.iter().next() else { return Ok(None) };
-        Ok(restriction.check(|| sns_message_bytes(record, subscriber.protocol)))
+        Ok(restriction.check(|| subscriber_message_bytes(record, subscriber.protocol)))
     }
 
     /// The size of the largest SNS message that a queue of this topic accepts, if it has a limit.
@@ -75,9 +86,9 @@ impl QueuePolicies {
     }
 
     /// Whether any queue of a topic denies an SNS topic. Each queue of a topic gets all its copies.
-    fn denies(&self, topic: &TopicName, sns_topic: &str) -> bool {
+    fn denies(&self, topic: &TopicName, fan_out_topic: &str) -> bool {
         let mut all = self.policies.iter_in(topic);
-        all.any(|(_, policy)| policy.as_ref().is_none_or(|policy| !policy.allows(sns_topic)))
+        all.any(|(_, policy)| policy.as_ref().is_none_or(|policy| !policy.allows(fan_out_topic)))
     }
 }
 
@@ -91,32 +102,32 @@ mod tests {
     fn the_policy_and_the_size_limit_of_a_queue_apply_until_it_is_removed() {
         let queue: DeploymentName = "q".parse().unwrap();
         let topic: TopicName = "t".parse().unwrap();
-        let json = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "sqs:*",
-            "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:r:1:a"}}}}"#;
+        let allow_one: QueuePolicyParser =
+            |topic, _| Ok(QueuePolicy { topic_patterns: vec![topic.to_owned()] });
         let mut settings = DeploymentSpec::new(&queue, World::Queue);
         settings.on.push(topic.clone());
         if let DeploymentKind::Queue(queue) = &mut settings.kind {
-            queue.policy = Some(json.to_owned());
+            queue.policy = Some("a".to_owned());
             queue.max_message_bytes = Some(1024);
         }
         let mut policies = QueuePolicies::default();
-        policies.set(&queue, &settings, true);
+        policies.insert(&queue, &settings, Some(allow_one));
         assert!(!policies.denies(&topic, "a") && policies.denies(&topic, "b"));
         assert_eq!(policies.message_bytes_max(&topic, &queue), Some(1024));
         assert_eq!(policies.message_bytes_max(&topic, &"other".parse().unwrap()), None);
-        for (sns_topic, bytes, expected) in [
+        for (fan_out_topic, bytes, expected) in [
             ("a", 1024, None),
             ("a", 1025, Some(NoQueue::TooLarge)),
             ("b", 1, Some(NoQueue::Denied)),
         ] {
-            let mark = format!("sns http raw arn:aws:sns:r:1:{sns_topic}:1");
-            let subscriber = SnsSubscriber::parse(&mark).unwrap();
+            let text = format!("sns http raw arn:aws:sns:r:1:{fan_out_topic}:1");
+            let subscriber = FanOutSubscriber::parse(&text).unwrap();
             let message = Header::new(subscriber.protocol.message_header(), "x".repeat(bytes));
             let record = Record { headers: vec![message], ..Record::default() };
             assert_eq!(policies.check_dead_letter(&topic, &subscriber, &record).unwrap(), expected);
         }
 
-        policies.set(&queue, &settings, false);
+        policies.remove(&queue, &settings);
         assert_eq!(policies, QueuePolicies::default());
     }
 }

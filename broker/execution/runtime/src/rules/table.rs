@@ -17,7 +17,8 @@ use logmill_matching::limits::BATCHES_MAX;
 use logmill_matching::shared_map::{NestedMap, SharedMap};
 use logmill_matching::{FailureCounter, InvalidBinding, MatchInput};
 use logmill_model::{
-    DedupeScope, DeploymentKind, DeploymentName, DesiredState, Timestamp, TopicName,
+    DedupeScope, DeploymentKind, DeploymentName, DesiredState, QueuePolicyParser, Timestamp,
+    TopicName,
 };
 use logmill_state::Append;
 use logmill_state::internal::{ResourceName, VersionRecord};
@@ -43,6 +44,8 @@ pub struct RoutingTable {
     /// The exchanges with an alternate. Each routes to it like a binding of its own name, with these permits.
     alternating: SharedMap<TopicName, (DeploymentName, Arc<Semaphore>)>,
     pub policies: QueuePolicies,
+    /// Parses the access policies of queues. If `None`, each policy denies every topic.
+    policy_parser: Option<QueuePolicyParser>,
     paths: paths::Cache,
 }
 
@@ -84,8 +87,8 @@ fn is_temporary(catalog: &Catalog, name: &TopicName) -> bool {
 
 impl RoutingTable {
     /// The table of an empty catalog.
-    pub(super) fn new(quarantine: Option<&str>) -> Self {
-        Self { quarantine: quarantine.map(str::to_owned), ..Self::default() }
+    pub(super) fn new(quarantine: Option<&str>, policy_parser: Option<QueuePolicyParser>) -> Self {
+        Self { quarantine: quarantine.map(str::to_owned), policy_parser, ..Self::default() }
     }
 
     /// The table of a later version of its catalog.
@@ -99,6 +102,7 @@ impl RoutingTable {
             blocked: self.blocked.clone(),
             alternating: self.alternating.clone(),
             policies: self.policies.clone(),
+            policy_parser: self.policy_parser,
             paths: paths::Cache::default(),
         };
         for name in &changed {
@@ -110,14 +114,14 @@ impl RoutingTable {
                 }
             };
             if let Some(old) = self.catalog.active_version(name) {
-                table.policies.set(name, &old.settings, false);
+                table.policies.remove(name, &old.settings);
             }
             let known = self.compiled.get(name);
             if let Some(known) = known {
                 table.set_binding(name, known, false);
             }
             let Some(version) = table.catalog.active_version(name) else { continue };
-            table.policies.set(name, &version.settings, true);
+            table.policies.insert(name, &version.settings, self.policy_parser);
             // A pause keeps the failures of the version.
             let known = known.filter(|known| Arc::ptr_eq(&known.version, version)).cloned();
             if let Some(compiled) = known.or_else(|| Compiled::new(&table.catalog, name, version)) {
@@ -273,12 +277,12 @@ impl Routes for RoutingTable {
         &self,
         topic: &TopicName,
         queue: Option<&DeploymentName>,
-        sns_topic: Option<&str>,
+        fan_out_topic: Option<&str>,
     ) -> Option<Restriction> {
         if self.catalog.queues_on(topic).next().is_none() {
             return Some(Restriction::All(NoQueue::Missing));
         }
-        self.policies.restriction(topic, queue, sns_topic?)
+        self.policies.restriction(topic, queue, fan_out_topic?)
     }
 
     fn queue_emptied_ts(&self, topic: &TopicName) -> Option<Timestamp> {

@@ -19,7 +19,9 @@ async fn get(address: SocketAddr, path: &str) -> String {
 async fn only_monitors_are_served_before_the_log_is_open() {
     let (_phase, phase) = watch::channel(logmill_service::Phase::Serving);
     let tasks = logmill_service::EssentialTasks::default();
-    let server = super::super::HttpServer::open("127.0.0.1:0".parse().unwrap(), phase, &tasks);
+    let renderer = logmill_sqs::NotificationRenderer::new(None);
+    let server =
+        super::super::HttpServer::open("127.0.0.1:0".parse().unwrap(), phase, &tasks, renderer);
     let server = server.await.unwrap();
     assert!(get(server.address, "/healthz").await.starts_with("HTTP/1.1 200"));
     let unready = get(server.address, "/readyz").await;

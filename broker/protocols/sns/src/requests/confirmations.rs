@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{Header, Record, SnsMessageType, SubscriptionState, sns_header};
+use logmill_model::{Header, Record, SubscriberMessageType, SubscriptionState};
 use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token, unless_missing};
-use logmill_sqs::Client;
+use logmill_sqs::{Client, NotificationRenderer, sns_header};
 
 use super::{Context, new_id, rebind};
 use crate::arn::{SubscriptionArn, TopicArn};
@@ -26,19 +26,19 @@ pub(super) async fn request(
         "You have chosen to subscribe to the topic {}.\nTo confirm the subscription, visit the SubscribeURL included in this message.",
         topic.arn
     );
-    send(cx, topic, subscription, SnsMessageType::SubscriptionConfirmation, text).await
+    send(cx, topic, subscription, SubscriberMessageType::SubscriptionConfirmation, text).await
 }
 
 async fn send(
     cx: &Context<'_>,
     topic: &Topic,
     subscription: &Subscription,
-    kind: SnsMessageType,
+    kind: SubscriberMessageType,
     text: String,
 ) -> Result<(), Error> {
     let caller = &cx.client.caller;
     let mut headers = identity_headers(topic, &new_id()?);
-    headers.push(Header::new(sns_header::TYPE, kind.as_str()));
+    headers.push(Header::new(SubscriberMessageType::HEADER, kind.as_str()));
     headers.push(Header::new(sns_header::TOKEN, subscription.token()));
     let record = Record {
         key: None,
@@ -87,7 +87,7 @@ pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), E
     let text = format!(
         "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
     );
-    send(cx, &topic, &subscription, SnsMessageType::UnsubscribeConfirmation, text).await
+    send(cx, &topic, &subscription, SubscriberMessageType::UnsubscribeConfirmation, text).await
 }
 
 fn unsigned() -> Error {
@@ -101,6 +101,7 @@ pub(crate) struct LinkRequest<'a> {
     pub(crate) shard: &'a Arc<Shard>,
     /// The URL of the API.
     pub(crate) url: &'a str,
+    pub(crate) renderer: &'a NotificationRenderer,
 }
 
 impl LinkRequest<'_> {
@@ -146,6 +147,7 @@ impl LinkRequest<'_> {
                 url: self.url.to_owned(),
                 region: region.clone(),
                 trace: None,
+                renderer: self.renderer.clone(),
             })),
             Err(fault) if fault.code == ErrorCode::Unauthenticated => Ok(None),
             Err(fault) => Err(fault.into()),

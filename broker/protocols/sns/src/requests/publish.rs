@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use logmill_model::{Header, Record, Right, Timestamp, TopicName, sns_header};
+use logmill_model::{Header, Record, Right, Timestamp, TopicName};
 use logmill_service::{Batches, Stored};
-use logmill_sqs::{TRACE, check_batch};
+use logmill_sqs::{TRACE, check_batch, sns_header};
 use parking_lot::Mutex;
 
 use super::{Context, new_id};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SnsEndpoint, SnsProtocol,
-    SubscriptionState, TopicName,
+    DeploymentName, DeploymentSpec, Right, Secret, SecretHeader, SubscriberEndpoint,
+    SubscriberProtocol, SubscriptionState, TopicName,
 };
 use logmill_service::{Binding, BindingEnds, Command, Endpoints, Permission, random_token};
 use logmill_sqs::{ACCOUNT, is_fifo, without_prompt};
@@ -40,11 +40,12 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         .transpose()?;
     let returns_arn = form.flag("ReturnSubscriptionArn")?;
     form.finish()?;
-    let needed = if protocol == SnsProtocol::Sqs.as_str() { Right::Consume } else { Right::Deploy };
+    let needed =
+        if protocol == SubscriberProtocol::Queue.as_str() { Right::Consume } else { Right::Deploy };
     let topic = cx.topic_for(&arn, needed).await?;
     let mut attributes = Attributes::default();
     attributes.set(&requested)?;
-    let protocol: SnsProtocol = protocol.parse().map_err(|_| {
+    let protocol: SubscriberProtocol = protocol.parse().map_err(|_| {
         let reason = format!("{:?} is not supported; use sqs, http or https", excerpt(&protocol));
         Error::parameter("Protocol", reason)
     })?;
@@ -169,7 +170,7 @@ async fn has_attributes(
 
 /// Whether a subscription was created with this URL. As in AWS, one with another password is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
-    let SnsEndpoint { address: endpoint, credentials, .. } = &subscription.endpoint;
+    let SubscriberEndpoint { address: endpoint, credentials, .. } = &subscription.endpoint;
     if credentials.is_none() {
         return endpoint == url;
     }
@@ -223,11 +224,11 @@ fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<()
 /// Returns the queue of an endpoint; None for a URL.
 fn check_endpoint(
     topic: &Topic,
-    protocol: SnsProtocol,
+    protocol: SubscriberProtocol,
     endpoint: &str,
 ) -> Result<Option<DeploymentName>, Error> {
     let bad = |reason: &str| Err(Error::parameter("Endpoint", reason));
-    if protocol == SnsProtocol::Sqs {
+    if protocol == SubscriberProtocol::Queue {
         let queue = parse_queue("Endpoint", endpoint)?;
         if is_fifo(&queue) && !topic.arn.is_fifo() {
             return bad("a FIFO queue cannot subscribe to a standard SNS topic");
@@ -251,7 +252,7 @@ fn check_endpoint(
 async fn create(
     cx: &Context<'_>,
     topic: &Topic,
-    protocol: SnsProtocol,
+    protocol: SubscriberProtocol,
     endpoint: String,
     queue: Option<DeploymentName>,
     attributes: Attributes,
@@ -262,7 +263,7 @@ async fn create(
     attributes.check_endpoint(queue.as_ref())?;
     caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
     // Generates the signing key now, and not while a receiver holds leases.
-    caller.home().signing_certificate().await?;
+    cx.client.renderer.certificate().await?;
     let mut subscription = Subscription {
         arn: SubscriptionArn { topic: topic.arn.clone(), id: new_id()? },
         region: topic.arn.region.clone(),
@@ -270,7 +271,7 @@ async fn create(
         destination: source,
         dead_letters: None,
         attributes,
-        endpoint: SnsEndpoint { address: endpoint, ..SnsEndpoint::default() },
+        endpoint: SubscriberEndpoint { address: endpoint, ..SubscriberEndpoint::default() },
         principal: caller.principal().name().to_owned(),
     };
     subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;

@@ -26,7 +26,7 @@ pub(super) async fn delay(
     })?;
     sent.message_id = as_uuid(&random);
     record.headers.push(Header::new(MESSAGE_ID, sent.message_id.clone()));
-    record.headers.push(Header::new(Header::SQS_DELAYED_FOR, topic.to_string()));
+    record.headers.push(Header::new(Header::DELAYED_FOR, topic.to_string()));
     let deliver = DeliverAt::Delay(seconds * 1000);
     let request = ScheduleRequest { topic, partition: None, record, deliver };
     handle.schedule(request).await?;

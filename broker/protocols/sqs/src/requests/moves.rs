@@ -437,7 +437,7 @@ async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result
         // duplicate, or as a delayed message of a deleted queue.
         record.headers.retain(|header| {
             !header.is_control(Idempotency::HEADER)
-                && !header.is_control(Header::SQS_DELAYED_FOR)
+                && !header.is_control(Header::DELAYED_FOR)
                 && header.check_produced().is_ok()
         });
         record

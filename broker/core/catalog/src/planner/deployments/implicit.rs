@@ -45,7 +45,7 @@ impl Planner<'_> {
 
         let owned = TopicLifetime::OwnedBy(id);
         let is_owner = settings.queue_lifetime().is_limited()
-            || settings.sns_subscriber().is_some()
+            || settings.webhook_subscriber().is_some()
             || (settings.subscription().is_some() && !settings.needs_queue());
         if is_owner || request.queue_topic.is_some() {
             let lifetime = if is_owner { owned } else { TopicLifetime::WhileReferenced };
@@ -129,7 +129,7 @@ impl Planner<'_> {
         );
         for topic in &missing {
             self.check_creatable(name, spec, topic)?;
-            let record = if spec.sns_subscriber().is_some() {
+            let record = if spec.webhook_subscriber().is_some() {
                 let policy = TopicPolicy {
                     retention_time_ms: Some(SUBSCRIBER_DEAD_LETTER_RETENTION_MS),
                     ..TopicPolicy::default()
@@ -165,7 +165,7 @@ impl Planner<'_> {
         spec: &DeploymentSpec,
         topic: &TopicName,
     ) -> Result<(), Error> {
-        let is_subscription = spec.sns_subscriber().is_some();
+        let is_subscription = spec.webhook_subscriber().is_some();
         // A part of the subscription, which must not be created without its webhook.
         if is_subscription && *topic == name.dead_letter_topic() {
             return Ok(());

@@ -55,6 +55,7 @@ impl Fixture {
                 shard_count,
                 memory_bytes: 4096 * MIB,
                 create_topics: true,
+                queue_policy_parser: None,
                 reader_namings: &[
                     ReaderNaming {
                         kinds: &["pull", "push"],

@@ -85,7 +85,7 @@ async fn a_record_with_too_many_hops_is_not_copied() {
     let bench = Bench::open(&MemoryStore::default());
     bench.prepare(0).await;
     bind(&bench, 1, Vec::new()).await;
-    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone());
+    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone(), None);
     for (hops, fits) in [(HOPS_MAX, true), (HOPS_MAX + 1, false)] {
         let record = Record::default();
         let write = RecordWrite::new(name("out"), record, hops);
@@ -136,7 +136,7 @@ async fn unrouted_records_are_counted_by_the_outcome_of_their_commit() {
         let record = CatalogRecord::Topic(topic, Some(record)).encode();
         bench.append(PartitionId::CATALOG, &[record]).await;
     }
-    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone());
+    let rules = Rules::new(&bench.db, bench.workers.front_pool.clone(), None);
     let mut commits =
         CommitPipeline::<()>::new(&bench.db, rules, LANE, &"scripted".parse().unwrap());
     let append = |partition: PartitionId, record: Record| {

@@ -19,7 +19,7 @@ pub(super) fn check_redrive_queue(
     let LaneDriver { spec, db, .. } = driver;
     let catalog = db.views.catalog();
     let version = catalog.active_version(&spec.deployment);
-    let Some(subscriber) = version.and_then(|version| version.settings.sns_subscriber()) else {
+    let Some(subscriber) = version.and_then(|version| version.settings.webhook_subscriber()) else {
         return Ok(true);
     };
     if spec.dlq == spec.deployment.dead_letter_topic() {

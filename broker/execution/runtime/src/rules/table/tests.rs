@@ -2,9 +2,9 @@
 
 use logmill_matching::limits::ROUTE_DEPTH_MAX;
 use logmill_model::{
-    DeadLetterRoute, DeploymentId, DeploymentSpec, Exchange, ExchangeKind, ExchangeRef, OnFailure,
-    OutputGrant, QueueSpec, Record, RecordBatch, RecordConditions, SnsSubscriber, SnsSubscription,
-    TopicId, Unrouted, World,
+    DeadLetterRoute, DeploymentId, DeploymentSpec, Exchange, ExchangeKind, ExchangeRef,
+    FanOutSubscriber, FanOutSubscription, OnFailure, OutputGrant, QueueSpec, Record, RecordBatch,
+    RecordConditions, TopicId, Unrouted, World,
 };
 use logmill_state::internal::{CatalogRecord, DeploymentRecord, TopicRecord};
 use logmill_state::views::view::DurableView;
@@ -111,11 +111,11 @@ fn change() -> impl Strategy<Value = Vec<CatalogRecord>> {
                 }
                 7 | 8 => {
                     let subscriber =
-                        SnsSubscriber::parse("sns sqs raw arn:aws:sns:r:1:t:1").unwrap();
+                        FanOutSubscriber::parse("sns sqs raw arn:aws:sns:r:1:t:1").unwrap();
                     let queues = Vec::from_iter((kind == 8).then(|| name(0)));
                     if let DeploymentKind::Binding { subscription, .. } = &mut settings.kind {
                         *subscription =
-                            Some(SnsSubscription::new(subscriber, String::new(), queues).into());
+                            Some(FanOutSubscription::new(subscriber, String::new(), queues).into());
                     }
                 }
                 9 => return vec![create_exchange(on, ExchangeRef::new("", topic(to[0]).as_str()))],

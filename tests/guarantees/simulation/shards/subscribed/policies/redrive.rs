@@ -2,8 +2,8 @@
 
 use logmill_engine::{Binding, BindingEnds};
 use logmill_model::{
-    DeploymentName, DeploymentPatch, RecordBatch, ShardId, SnsSubscriber, SnsSubscription,
-    SnsWebhook, TopicPolicy, WebhookSettings,
+    DeploymentName, DeploymentPatch, FanOutSubscriber, FanOutSubscription, RecordBatch, ShardId,
+    SubscriberWebhook, TopicPolicy, WebhookSettings,
 };
 use logmill_wire::{DeployRequest, Mode};
 
@@ -37,8 +37,8 @@ pub(crate) fn run() -> Result<(), String> {
     })
 }
 
-fn subscriber(sns_topic: &str) -> SnsSubscriber {
-    SnsSubscriber::parse(&format!("sns https raw {}:id", arn(sns_topic))).unwrap()
+fn subscriber(sns_topic: &str) -> FanOutSubscriber {
+    FanOutSubscriber::parse(&format!("sns https raw {}:id", arn(sns_topic))).unwrap()
 }
 
 fn webhook(sns_topic: &str) -> DeploymentName {
@@ -106,7 +106,7 @@ async fn subscribe(driver: &Driver) -> Checked {
         Box::pin(topics.create(&source(sns_topic), 1, policy)).await?;
         Box::pin(topics.create(&destination, 1, TopicPolicy::default())).await?;
         let sns = Some(
-            SnsWebhook {
+            SubscriberWebhook {
                 subscriber: subscriber.clone(),
                 api_url: "http://localhost/sns".to_owned(),
             }
@@ -118,13 +118,13 @@ async fn subscribe(driver: &Driver) -> Checked {
             ..DeploymentPatch::default()
         };
         let binding = Binding::for_subscription(
-            SnsSubscription::new(subscriber.clone(), String::new(), Vec::new()),
+            FanOutSubscription::new(subscriber.clone(), String::new(), Vec::new()),
             destination,
         );
         let ends = BindingEnds::default();
         engine.bind(binding, ends).await?;
         let url = format!("https://{}/", host(sns_topic));
-        let target = WebhookSettings { url, sns, ..WebhookSettings::default() };
+        let target = WebhookSettings { url, subscriber: sns, ..WebhookSettings::default() };
         let request = DeployRequest::webhook(webhook(sns_topic), target, patch);
         let request = DeployRequest { mode: Mode::Force, ..request };
         engine.deploy(request).await?;

@@ -9,7 +9,7 @@
 
 use std::convert::Infallible;
 
-use logmill_state::secrets_key::SecretsKey;
+use logmill_service::SecretsKey;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
@@ -18,18 +18,36 @@ use rsa::pkcs8::EncodePrivateKey as _;
 use rsa::rand_core::{TryCryptoRng, TryRng};
 use sha2::{Digest as _, Sha256};
 
-/// The size that AWS uses.
+/// The size of the RSA key in bits, as in AWS.
 const KEY_BITS: usize = 2048;
 
 /// The self-signed certificate of the key that signs SNS messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SigningCertificate {
-    /// The last segment of its URL, `SimpleNotificationService-HASH.pem`.
+    /// The last segment of the certificate's URL, `SimpleNotificationService-HASH.pem`.
     pub file_name: String,
-    /// X.509 in PEM format.
+    /// The X.509 certificate in PEM format.
     pub pem: String,
 }
 
+/// The hash function of a signature, which the topic's attribute `SignatureVersion` selects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum SignatureHash {
+    Sha1,
+    Sha256,
+}
+
+impl SignatureHash {
+    /// The `SignatureVersion` of a message that is signed with this hash function.
+    pub(super) fn signature_version(self) -> &'static str {
+        match self {
+            Self::Sha1 => "1",
+            Self::Sha256 => "2",
+        }
+    }
+}
+
+/// A failure to derive the RSA key, or to sign with it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum KeyError {
     #[error("RSA failed: {0}")]
@@ -44,6 +62,7 @@ pub(super) enum KeyError {
     Certificate(rcgen::Error),
 }
 
+/// The RSA key, once in the representation of each library, and its certificate.
 pub(super) struct Signer {
     for_sha1: PrivateKey,
     for_sha256: RsaKeyPair,
@@ -51,25 +70,27 @@ pub(super) struct Signer {
 }
 
 impl Signer {
-    /// Blocks for about a second.
+    /// Derives the RSA key and its certificate from the broker's secrets key. Blocks for about a second.
     pub(super) fn derive(secrets: &SecretsKey) -> Result<Self, KeyError> {
         let mut stream = KeyStream { secrets, blocks: 0 };
         let key = PrivateKey::new(&mut stream, KEY_BITS).map_err(KeyError::Rsa)?;
         let encoded = key.to_pkcs8_der().map_err(KeyError::Encoding)?;
         let pair = KeyPair::try_from(encoded.as_bytes()).map_err(KeyError::Certificate)?;
+
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = DistinguishedName::new();
         parameters.distinguished_name.push(DnType::CommonName, "Logmill SNS");
         let pem = parameters.self_signed(&pair).map_err(KeyError::Certificate)?.pem();
         let hash = hex::encode(&Sha256::digest(&pem)[..16]);
         let file_name = format!("SimpleNotificationService-{hash}.pem");
+
         let for_sha256 = RsaKeyPair::from_pkcs8(encoded.as_bytes()).map_err(KeyError::Rejected)?;
         Ok(Self { for_sha1: key, for_sha256, certificate: SigningCertificate { file_name, pem } })
     }
 
-    /// Signs with PKCS #1 v1.5, and SHA-256 or else SHA-1.
-    pub(super) fn sign(&self, text: &[u8], is_sha256: bool) -> Result<Vec<u8>, KeyError> {
-        if !is_sha256 {
+    /// Returns the PKCS #1 v1.5 signature of `text`.
+    pub(super) fn sign(&self, text: &[u8], hash: SignatureHash) -> Result<Vec<u8>, KeyError> {
+        if hash == SignatureHash::Sha1 {
             return self.for_sha1.pkcs1v15_sign::<sha1::Sha1>(text).map_err(KeyError::Rsa);
         }
         let mut signature = vec![0; KEY_BITS / 8];
@@ -83,6 +104,7 @@ impl Signer {
 /// Pseudorandom bytes that depend only on the secrets key: a key derivation in counter mode.
 struct KeyStream<'a> {
     secrets: &'a SecretsKey,
+    /// The number of blocks derived so far, which is the counter of the next one.
     blocks: u64,
 }
 

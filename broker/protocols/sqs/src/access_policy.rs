@@ -7,11 +7,14 @@
 
 use std::collections::BTreeMap;
 
+use logmill_model::{QueuePolicy, UnsupportedPolicy, matches_wildcards};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::matches_wildcards;
-
+/// The error for any queue policy that the broker cannot enforce.
+const UNSUPPORTED: UnsupportedPolicy = UnsupportedPolicy(
+    "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`",
+);
 const SOURCE_ARN: &str = "aws:SourceArn";
 /// The condition keys for the account that a request comes from. Conditions on them always hold.
 const ACCOUNT_KEYS: [&str; 2] = ["aws:SourceAccount", "aws:SourceOwner"];
@@ -154,39 +157,18 @@ pub fn allows_only_accounts(policy: &str) -> bool {
     parse_statements(policy).is_some_and(|all| all.iter().all(Statement::allows_only_accounts))
 }
 
-/// The `Policy` of an SQS queue: the SNS topics that may send to it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueuePolicy {
-    /// Patterns of topic names, in which `*` matches any text.
-    topics: Vec<String>,
-}
-
-/// A queue's policy is malformed, or has a statement that cannot be honored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`"
-)]
-pub struct UnsupportedPolicy;
-
-impl QueuePolicy {
-    /// Parses the JSON policy of the queue with this name.
-    ///
-    /// # Errors
-    /// [`UnsupportedPolicy`] unless each statement allows SNS topics or accounts, or is for other queues.
-    pub fn parse(policy: &str, queue: &str) -> Result<Self, UnsupportedPolicy> {
-        let statements = parse_statements(policy).ok_or(UnsupportedPolicy)?;
-        let mut topics = Vec::new();
-        for statement in &statements {
-            let allowed = statement.sns_topics(queue).ok_or(UnsupportedPolicy)?;
-            topics.extend(allowed.into_iter().map(str::to_owned));
-        }
-        Ok(Self { topics })
+/// Parses the JSON `Policy` attribute of the queue named `queue`, and returns the SNS topics that may send to it.
+///
+/// # Errors
+/// [`UnsupportedPolicy`] unless each statement allows SNS topics or accounts, or is for other queues.
+pub fn parse_queue_policy(policy: &str, queue: &str) -> Result<QueuePolicy, UnsupportedPolicy> {
+    let statements = parse_statements(policy).ok_or(UNSUPPORTED)?;
+    let mut topic_patterns = Vec::new();
+    for statement in &statements {
+        let allowed = statement.sns_topics(queue).ok_or(UNSUPPORTED)?;
+        topic_patterns.extend(allowed.into_iter().map(str::to_owned));
     }
-
-    /// Whether the SNS topic of this name may send to the queue.
-    pub fn allows(&self, topic: &str) -> bool {
-        self.topics.iter().any(|pattern| matches_wildcards(pattern, topic))
-    }
+    Ok(QueuePolicy { topic_patterns })
 }
 
 /// Returns the resource name in an ARN pattern that covers this service. The name may contain `*`. All regions
@@ -235,13 +217,13 @@ fn strings(value: &Value) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use logmill_model::DeploymentName;
     use serde_json::json;
 
     use super::*;
-    use crate::DeploymentName;
 
     fn sns_topics(policy: &str, queue: &str) -> Option<String> {
-        QueuePolicy::parse(policy, queue).ok().map(|policy| policy.topics.join(" "))
+        parse_queue_policy(policy, queue).ok().map(|policy| policy.topic_patterns.join(" "))
     }
 
     #[test]
@@ -254,7 +236,7 @@ mod tests {
                 "Action": "sqs:*",
                 "Condition": {"ArnLike": {"aws:SourceArn": format!("arn:aws:sns:r:1:{topic}")}},
             });
-            QueuePolicy::parse(&json!({"Statement": statement}).to_string(), name.as_str()).ok()
+            parse_queue_policy(&json!({"Statement": statement}).to_string(), name.as_str()).ok()
         };
         let policy = stored("a*").unwrap();
         assert!(policy.allows("ab") && !policy.allows("b"));
@@ -332,7 +314,7 @@ mod tests {
         let shared = json!({"Statement": [statement("a"), statement("b")]}).to_string();
         assert_eq!(sns_topics(&shared, "a").as_deref(), Some("to-a"));
         assert_eq!(sns_topics(&shared, "b").as_deref(), Some("to-b"));
-        assert!(!QueuePolicy::parse(&shared, "c").unwrap().allows("to-a"));
+        assert!(!parse_queue_policy(&shared, "c").unwrap().allows("to-a"));
         assert_eq!(sns_topics(&json!({"Statement": statement("?")}).to_string(), "a"), None);
     }
 
