@@ -1016,6 +1016,7 @@ async fn the_broker_checks_the_owner_with_each_change_and_deletion() {
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         webhook_key: None,
     };
     let webhook =

@@ -166,6 +166,7 @@ async fn add_owned_resources(broker: &Broker) {
         owner: owner(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
     };
     admin.call(create).await.unwrap();

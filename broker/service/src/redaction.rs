@@ -35,6 +35,7 @@ impl Context {
         }
         for topic in status.topics.iter_mut().filter(|topic| !principal.sees(&topic.name)) {
             topic.labels.0.clear();
+            topic.gateway = None;
             topic.exchange = None;
         }
         for deployment in &mut status.deployments {

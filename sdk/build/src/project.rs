@@ -26,7 +26,7 @@ pub use file::json_schema;
 pub use form::Located;
 pub use syntax::Location;
 pub use tables::{
-    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, Expect, Input,
+    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, Expect, Gateway, Input,
     ModuleDeclaration, Queue, Subscription, Test, Token, Topic, Webhook,
 };
 pub use variables::Variables;

@@ -324,6 +324,7 @@ impl Export {
             Topic {
                 kafka_settings,
                 labels,
+                gateway: topic.gateway.clone().map(Into::into),
                 exchange: topic.exchange.clone().map(Into::into),
                 shard_offset,
                 spread,

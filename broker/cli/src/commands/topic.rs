@@ -127,6 +127,7 @@ impl Commands {
                     owner: None,
                     kafka_settings: kafka.change(Vec::new())?,
                     labels: labels.change(Vec::new())?.set,
+                    gateway: None,
                     exchange: None,
                 };
                 let topic = session.admin().await?.call(create).await?;
@@ -167,6 +168,7 @@ impl Commands {
                     change,
                     kafka_settings,
                     labels,
+                    gateway: None,
                     partitions,
                     webhook_key,
                     ..ops::TopicAlter::new(topic.clone())

@@ -74,6 +74,14 @@ pub enum Error {
     /// The labels of a topic have an invalid name or exceed a limit.
     #[error("invalid topic labels: {0}")]
     TopicLabels(String),
+    /// The name and the settings that a gateway stores with a topic exceed their size limit.
+    #[error("the name, attributes and tags of a topic must have at most {max} bytes, got {bytes}")]
+    GatewayTopicSize {
+        /// The size of the name and the settings, in bytes.
+        bytes: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
     /// A backoff has none of the supported forms.
     #[error("invalid backoff {0:?}; use fixed:1s, exp:100ms..30s or list:1s,10s,1m")]
     Backoff(String),

@@ -38,7 +38,7 @@ const NAMESPACE_HASH_BYTES: usize = 12;
 /// A resource as the client of another protocol identifies it. Any text of any length is valid.
 ///
 /// Resources that differ in kind, namespace or name get different names. The empty namespace is the
-/// default one. A hash is not reversible, so keep the original in a [label](crate::TopicLabels).
+/// default one. A hash is not reversible, so keep the original in a [`GatewayTopic`](crate::GatewayTopic).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForeignName<'a> {
     /// A queue, by its name.

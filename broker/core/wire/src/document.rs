@@ -131,6 +131,7 @@ fn openings() -> Vec<(&'static str, Frame)> {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
     });
     let produce = ProduceOpen { topic: topic(), partition: None, producer: None };

@@ -86,6 +86,7 @@ impl From<ModelError> for Fault {
             | ModelError::Position(_)
             | ModelError::TopicPolicy(_)
             | ModelError::TopicLabels(_)
+            | ModelError::GatewayTopicSize { .. }
             | ModelError::Backoff(_)
             | ModelError::Rate(_)
             | ModelError::OutputGrant(_)

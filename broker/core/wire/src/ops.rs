@@ -50,6 +50,8 @@ operations! {
         /// Its labels.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: TopicLabels,
+        /// The name and the settings that a gateway keeps for the topic, if the topic is for a gateway's clients.
+        pub gateway: Option<logmill_model::GatewayTopic>,
         /// Its settings as an AMQP exchange.
         pub exchange: Option<Exchange>,
         /// Its placement in a cluster. The broker derives what is absent.
@@ -71,6 +73,8 @@ operations! {
         /// The change of its labels.
         #[serde(default, skip_serializing_if = "logmill_model::is_default")]
         pub labels: LabelChange,
+        /// The name and the settings that a gateway keeps for the topic, which replace the stored ones. `None` keeps those.
+        pub gateway: Option<logmill_model::GatewayTopic>,
         /// Its new settings as an AMQP exchange; absent keeps them.
         pub exchange: Option<Exchange>,
         /// The new number of partitions; it can only grow.
@@ -682,7 +686,17 @@ impl TopicCreate {
     #[must_use]
     pub fn new(topic: TopicName, partitions: u32, policy: TopicPolicy) -> Self {
         let (kafka_settings, labels, placement, owner) = Default::default();
-        Self { topic, partitions, policy, kafka_settings, labels, placement, owner, exchange: None }
+        Self {
+            topic,
+            partitions,
+            policy,
+            kafka_settings,
+            labels,
+            gateway: None,
+            placement,
+            owner,
+            exchange: None,
+        }
     }
 }
 
@@ -696,6 +710,7 @@ impl TopicAlter {
             change,
             kafka_settings,
             labels,
+            gateway: None,
             exchange,
             partitions,
             webhook_key: None,

@@ -1,24 +1,38 @@
 //! Finds the topic that a Pub/Sub name refers to.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use logmill_model::internal::TopicRecord;
-use logmill_model::{Right, TopicLifetime};
+use logmill_model::{GatewayTopic, Right, TopicLifetime};
 use logmill_service::{Topology, unless_missing};
+use serde::{Deserialize, Serialize};
 
 use crate::api;
 use crate::error::{Error, Result};
+use crate::limits::RETENTION_MS_DEFAULT;
 use crate::message::to_duration;
 use crate::names::Name;
 
-/// The label with the name of a topic that a Pub/Sub client has created. Only those can be changed or deleted.
-pub(crate) const NAME_LABEL: &str = "pubsub-topic";
+/// The Pub/Sub settings of a topic that have no counterpart in its policy. They are stored in its
+/// [`GatewayTopic`].
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TopicSettings {
+    /// The `message_retention_duration` that the client has set, in milliseconds. The topic may keep messages longer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) requested_retention_ms: Option<u64>,
+    /// The topic's Pub/Sub labels.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+}
 
-/// The label with the requested retention, in milliseconds.
-pub(crate) const RETENTION_LABEL: &str = "pubsub-retention";
-
-/// The label with the topic's own labels, as JSON.
-pub(crate) const LABELS_LABEL: &str = "pubsub-labels";
+impl TopicSettings {
+    /// How long the topic keeps messages, in milliseconds: the requested time, but at least [`RETENTION_MS_DEFAULT`].
+    pub(crate) fn retention_ms(&self) -> u64 {
+        self.requested_retention_ms.unwrap_or(0).max(RETENTION_MS_DEFAULT)
+    }
+}
 
 /// A topic that can act as one of Pub/Sub.
 pub(crate) struct Topic {
@@ -53,30 +67,27 @@ impl Topic {
         )))
     }
 
-    fn label(&self, name: &str) -> Option<&str> {
-        self.record.labels.0.get(name).map(String::as_str)
-    }
-
     pub(crate) fn is_hidden(&self) -> bool {
         self.record.lifetime == TopicLifetime::Draining
     }
 
     pub(crate) fn require_own(&self) -> Result<()> {
-        self.label(NAME_LABEL).map(drop).ok_or_else(|| {
-            let topic = self.name.to_topic();
-            Error::precondition(format!(
-                "no Pub/Sub client has created topic {topic}; use `logmill topic`"
-            ))
-        })
+        if self.record.gateway.is_some() {
+            return Ok(());
+        }
+        let topic = self.name.to_topic();
+        Err(Error::precondition(format!(
+            "no Pub/Sub client has created topic {topic}; use `logmill topic`"
+        )))
     }
 
     pub(crate) fn describe(&self) -> api::Topic {
-        let labels = self.label(LABELS_LABEL).and_then(|json| serde_json::from_str(json).ok());
-        let retention_ms = self.label(RETENTION_LABEL).and_then(|ms| ms.parse().ok());
+        let settings: TopicSettings =
+            self.record.gateway.as_ref().map(GatewayTopic::decode_settings).unwrap_or_default();
         api::Topic {
             name: self.name.to_string(),
-            labels: labels.unwrap_or_default(),
-            message_retention_duration: retention_ms.map(to_duration),
+            labels: settings.labels.into_iter().collect(),
+            message_retention_duration: settings.requested_retention_ms.map(to_duration),
             ..api::Topic::default()
         }
     }

@@ -3,25 +3,22 @@
 //! The subscriptions of a deleted topic keep their messages. So a topic that has any is only hidden: it is
 //! [draining](TopicLifetime::Draining).
 
-use std::collections::BTreeMap;
-
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    LabelChange, PolicyChange, RetentionLimit, Right, TopicLabels, TopicLifetime, TopicName,
-    TopicPolicy,
+    GatewayTopic, PolicyChange, RetentionLimit, Right, TopicLifetime, TopicName, TopicPolicy,
 };
 use logmill_service::{Caller, Command, ops};
 use logmill_wire::Mode;
 
 use crate::error::{Error, Result};
-use crate::limits::{DATA_BYTES_MAX, RETENTION_MS, RETENTION_MS_DEFAULT};
+use crate::limits::{DATA_BYTES_MAX, RETENTION_MS};
 use crate::message::to_ms;
 use crate::names::{Name, TOPIC_KIND, page, parse_project};
-use crate::topic::{LABELS_LABEL, NAME_LABEL, RETENTION_LABEL, Topic};
+use crate::topic::{Topic, TopicSettings};
 use crate::{api, settings, subscriptions};
 
-/// The retention in milliseconds, and the labels.
-fn to_settings(topic: &api::Topic) -> Result<(u64, TopicLabels)> {
+/// Validates the settings in a request, and returns those to store.
+fn to_settings(topic: &api::Topic) -> Result<TopicSettings> {
     Error::if_any([
         (
             topic
@@ -40,24 +37,23 @@ fn to_settings(topic: &api::Topic) -> Result<(u64, TopicLabels)> {
     let requested = requested
         .map(|time| to_ms("message_retention_duration", time, RETENTION_MS))
         .transpose()?;
-    let mut labels = BTreeMap::from([(NAME_LABEL.to_owned(), topic.name.clone())]);
-    labels.extend(requested.map(|ms| (RETENTION_LABEL.to_owned(), ms.to_string())));
-    if !topic.labels.is_empty() {
-        labels.insert(LABELS_LABEL.to_owned(), serde_json::json!(topic.labels).to_string());
-    }
-    Ok((requested.unwrap_or(0).max(RETENTION_MS_DEFAULT), TopicLabels(labels)))
+    let labels = topic.labels.clone().into_iter().collect();
+    Ok(TopicSettings { requested_retention_ms: requested, labels })
 }
 
 pub(crate) async fn create(caller: &Caller, requested: api::Topic) -> Result<api::Topic> {
     let name = Name::topic(&requested.name)?;
-    let (retention_ms, labels) = to_settings(&requested)?;
+    let settings = to_settings(&requested)?;
     let policy = TopicPolicy {
-        retention_time_ms: Some(retention_ms),
+        retention_time_ms: Some(settings.retention_ms()),
         max_record_bytes: Some(DATA_BYTES_MAX),
         ..TopicPolicy::default()
     };
-    match Box::pin(caller.topology()?.declare_topic(&name.to_topic(), policy, labels, None)).await?
-    {
+    let request = ops::TopicCreate {
+        gateway: Some(GatewayTopic::with_settings(&requested.name, &settings)),
+        ..ops::TopicCreate::new(name.to_topic(), 1, policy)
+    };
+    match Box::pin(caller.topology()?.declare_topic(request)).await? {
         None => Ok(requested),
         Some(existing) if existing.lifetime == TopicLifetime::Draining => Err(Error::precondition(
             "a deleted topic of this name is still in use; delete its subscriptions first",
@@ -90,9 +86,10 @@ pub(crate) async fn list(
     Ok(api::ListTopicsResponse { topics, next_page_token })
 }
 
-/// Without a label, such as for a topic of a project file, the name is known only if it needs no escapes.
+/// Returns the Pub/Sub name of a topic. Unless a Pub/Sub client has created the topic, the name is known only if it needs
+/// no escapes.
 fn name_of(topic: &TopicName, record: &TopicRecord) -> Option<Name> {
-    let name = record.labels.0.get(NAME_LABEL).cloned().or_else(|| {
+    let name = record.gateway.as_ref().map(|gateway| gateway.name.clone()).or_else(|| {
         let (project, id) = topic.as_str().split_once("..")?.1.split_once("..")?;
         Some(format!("projects/{project}/topics/{id}"))
     });
@@ -116,7 +113,7 @@ pub(crate) async fn update(
                 "labels" => changed.labels.clone_from(&requested.labels),
                 "message_retention_duration" => {
                     changed.message_retention_duration = requested.message_retention_duration;
-                    let (retention_ms, _) = to_settings(&changed)?;
+                    let retention_ms = to_settings(&changed)?.retention_ms();
                     for subscription in subscriptions::of_topic(&topology, Some(name)).await? {
                         settings::check_retention(&subscription.settings, Some(retention_ms))?;
                     }
@@ -125,12 +122,8 @@ pub(crate) async fn update(
                 _ => return Err(settings::immutable(path)),
             }
         }
-        let (_, set) = to_settings(&changed)?;
-        let unset =
-            [RETENTION_LABEL, LABELS_LABEL].into_iter().filter(|label| !set.0.contains_key(*label));
-        let labels =
-            LabelChange { remove: unset.map(str::to_owned).collect(), set, replace: false };
-        let alter = ops::TopicAlter { change, labels, ..ops::TopicAlter::new(name.to_topic()) };
+        let gateway = Some(GatewayTopic::with_settings(&changed.name, &to_settings(&changed)?));
+        let alter = ops::TopicAlter { change, gateway, ..ops::TopicAlter::new(name.to_topic()) };
         caller.change(alter.into(), Mode::Force).await?;
         Ok(changed)
     };

@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use logmill_model::internal::TopicRecord;
 use logmill_model::limits::VALUE_BYTES_MAX;
-use logmill_model::{ForeignName, PartitionId, Right, TopicLabels, TopicName, TopicPolicy};
-use logmill_service::{Caller, Topology, unless_missing};
+use logmill_model::{ForeignName, GatewayTopic, PartitionId, Right, TopicName, TopicPolicy};
+use logmill_service::{Caller, Topology, ops, unless_missing};
 
 use crate::error::{Error, Result};
 use crate::session::Context;
 use crate::view::View;
 
 pub(crate) const KIND: &str = "stream";
-/// The label with the key of a stream that a Redis client has created. Only those can be deleted.
-const KEY_LABEL: &str = "redis-stream";
 
 /// A topic that can act as a stream.
 #[derive(Clone)]
@@ -67,9 +65,11 @@ impl Stream {
             max_record_bytes: Some(VALUE_BYTES_MAX as u64),
             ..TopicPolicy::default()
         };
-        let labels = TopicLabels([(KEY_LABEL.to_owned(), key.to_owned())].into());
-        let record = match Box::pin(cx.topology.declare_topic(&topic, policy, labels, None)).await?
-        {
+        let request = ops::TopicCreate {
+            gateway: Some(GatewayTopic::new(key)),
+            ..ops::TopicCreate::new(topic.clone(), 1, policy)
+        };
+        let record = match Box::pin(cx.topology.declare_topic(request)).await? {
             Some(record) => record,
             None => cx.topology.topic(&topic).await?,
         };
@@ -79,7 +79,7 @@ impl Stream {
 
     /// Its key, if a Redis client has created it.
     pub(crate) fn own_key(&self) -> Option<&str> {
-        let key = self.record.labels.0.get(KEY_LABEL)?;
+        let key = &self.record.gateway.as_ref()?.name;
         (topic_name(key) == self.topic).then_some(key)
     }
 

@@ -5,7 +5,7 @@
 //! | operations | `api.rs` |
 //! | request parameters, responses | `form.rs`, `xml.rs` |
 //! | ARNs | `arn.rs` |
-//! | topics, as labeled topics | `topic.rs`, `access_policy.rs` |
+//! | topics | `topic.rs`, `access_policy.rs` |
 //! | subscriptions, as bindings | `subscription.rs`, `endpoint.rs`, `delivery_policy.rs` |
 //! | conversion of messages to records | `message.rs` |
 //! | requests to HTTP subscribers | `webhook_format.rs` |

@@ -71,7 +71,7 @@ impl<'a> Context<'a> {
     async fn find_topic(&self, arn: &TopicArn, needed: Right) -> Result<Option<Topic>, Error> {
         let name = arn.topic();
         let record = unless_missing(self.topology.topic_for(&name, Some(needed)).await)?;
-        Ok(record.and_then(|record| Topic::from_labels(&arn.region, name.as_str(), &record.labels)))
+        Ok(record.and_then(|record| Topic::from_record(&arn.region, &name, &record)))
     }
 
     async fn topic(&self, arn: &TopicArn) -> Result<Topic, Error> {

@@ -1,9 +1,13 @@
-//! SNS topics. Their names, attributes and tags are the labels of a topic, prefixed with `sns.`. Pure.
+//! SNS topics, with their attributes and tags. This module performs no IO.
+//!
+//! An SNS topic is a Logmill topic whose [`GatewayTopic`] holds its SNS name and its [`Settings`].
 
 use std::collections::BTreeMap;
 
-use logmill_model::{TopicLabels, TopicPolicy};
+use logmill_model::internal::TopicRecord;
+use logmill_model::{GatewayTopic, TopicName, TopicPolicy, is_default};
 use logmill_sqs::{ACCOUNT, DEDUPE_WINDOW_MS};
+use serde::{Deserialize, Serialize};
 
 use crate::access_policy;
 use crate::arn::TopicArn;
@@ -11,41 +15,99 @@ use crate::delivery_policy::TopicDelivery;
 use crate::form::{excerpt, is_empty_object, parse_bool};
 use crate::{Error, Kind};
 
-/// The start of the names of all SNS topics.
+/// The prefix of the names of the Logmill topics that store SNS topics.
 pub(crate) const NAME_PREFIX: &str = "topic..";
-const NAME: &str = "sns.name";
-const ATTRIBUTE: &str = "sns.attribute.";
-const TAG: &str = "sns.tag.";
+/// The maximum number of tags of a topic, as in AWS.
 const TAGS_MAX: usize = 50;
 
+// The names of the attributes that a client can set.
 pub(crate) const POLICY: &str = "Policy";
 pub(crate) const DELIVERY_POLICY: &str = "DeliveryPolicy";
 const DISPLAY_NAME: &str = "DisplayName";
 const SIGNATURE_VERSION: &str = "SignatureVersion";
 const CONTENT_BASED: &str = "ContentBasedDeduplication";
 const THROUGHPUT_SCOPE: &str = "FifoThroughputScope";
+const TRACING: &str = "TracingConfig";
 
+/// An SNS topic, as a client in the region of its ARN sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Topic {
     pub(crate) arn: TopicArn,
-    /// All labels of the topic, including those that were not set through SNS.
-    pub(crate) labels: TopicLabels,
+    settings: Settings,
+}
+
+/// The attributes and tags of an SNS topic. An attribute is `None` unless a client has set it.
+#[serde_with::skip_serializing_none]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Settings {
+    display_name: Option<String>,
+    /// The JSON of the attribute `Policy`, as the client has written it.
+    policy: Option<String>,
+    /// The normalized JSON of the attribute `DeliveryPolicy`.
+    delivery_policy: Option<String>,
+    signature_version: Option<SignatureVersion>,
+    /// Whether a FIFO topic uses the hash of a message as its deduplication ID, if the publisher provides none.
+    #[serde(skip_serializing_if = "is_default")]
+    content_based_deduplication: bool,
+    throughput_scope: Option<ThroughputScope>,
+    /// Whether a client has set the attribute `TracingConfig` to `PassThrough`, its only supported value.
+    #[serde(skip_serializing_if = "is_default")]
+    tracing_pass_through: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    tags: BTreeMap<String, String>,
+}
+
+/// The attribute `SignatureVersion` of a topic: the hash function with which its messages are signed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum SignatureVersion {
+    /// Version 1, the default.
+    Sha1,
+    /// Version 2.
+    Sha256,
+}
+
+/// The attribute `FifoThroughputScope` of a topic: the messages among which a deduplication ID is unique.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum ThroughputScope {
+    /// All messages of the topic, which is the default.
+    Topic,
+    /// The messages with the same group ID.
+    MessageGroup,
 }
 
 impl Topic {
-    /// A topic without attributes or tags.
+    /// Creates a topic without attributes or tags.
     pub(crate) fn new(arn: TopicArn) -> Self {
-        let labels = TopicLabels(BTreeMap::from([(NAME.to_owned(), arn.name.clone())]));
-        Self { arn, labels }
+        Self { arn, settings: Settings::default() }
     }
 
-    /// None unless these are the labels of the SNS topic that is stored under `name`.
-    pub(crate) fn from_labels(region: &str, name: &str, labels: &TopicLabels) -> Option<Self> {
-        let arn = TopicArn::new(region, labels.0.get(NAME)?).ok()?;
-        (arn.topic().as_str() == name).then(|| Self { arn, labels: labels.clone() })
+    /// Reads the Logmill topic `name` for a client in `region`. Returns `None` if it is not an SNS topic.
+    pub(crate) fn from_record(
+        region: &str,
+        name: &TopicName,
+        record: &TopicRecord,
+    ) -> Option<Self> {
+        Self::from_stored(region, name.as_str(), record.gateway.as_ref()?)
     }
 
-    /// A FIFO topic stores its records for as long as it detects their duplicates.
+    /// The inverse of [`to_stored`](Self::to_stored). Returns `None` unless the stored SNS name maps to the Logmill
+    /// topic `name`.
+    fn from_stored(region: &str, name: &str, stored: &GatewayTopic) -> Option<Self> {
+        let arn = TopicArn::new(region, &stored.name).ok()?;
+        if arn.topic().as_str() != name {
+            return None;
+        }
+        Some(Self { arn, settings: stored.decode_settings() })
+    }
+
+    /// Returns the SNS name, attributes and tags in the form in which the Logmill topic stores them.
+    pub(crate) fn to_stored(&self) -> GatewayTopic {
+        GatewayTopic::with_settings(&self.arn.name, &self.settings)
+    }
+
+    /// Returns the policy of the Logmill topic. A standard topic only routes its messages, and a FIFO topic stores them
+    /// for as long as it detects their duplicates.
     pub(crate) fn storage(&self) -> TopicPolicy {
         let window = self.arn.is_fifo().then_some(DEDUPE_WINDOW_MS);
         TopicPolicy {
@@ -56,132 +118,162 @@ impl Topic {
         }
     }
 
-    fn attribute(&self, name: &str) -> Option<&str> {
-        self.labels.0.get(&format!("{ATTRIBUTE}{name}")).map(String::as_str)
-    }
-
-    fn labels_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let labels = self.labels.0.iter();
-        labels.filter_map(move |(name, value)| Some((name.strip_prefix(prefix)?, value.as_str())))
-    }
-
-    /// Validates and sets an attribute. The empty value restores its default.
+    /// Validates and sets the attribute `name`. For most attributes, the empty value restores the default.
     pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
-        let choose = |choices: &[&str]| match choices.contains(&value) {
-            true => Ok(value.to_owned()),
-            false => Err(Error::parameter(name, format!("must be {}", choices.join(" or ")))),
-        };
-        let is_unsupported = ["KmsMasterKeyId", "ArchivePolicy"].contains(&name)
-            || name.ends_with("FeedbackRoleArn")
-            || name.ends_with("FeedbackSampleRate");
-        // Terraform sends these although nothing is configured.
-        let is_disabled = value.is_empty()
-            || (name.ends_with("FeedbackSampleRate") && value == "0")
-            || (name == "ArchivePolicy" && is_empty_object(value));
-        let stored = match name {
-            THROUGHPUT_SCOPE | "TracingConfig" if value.is_empty() => None,
-            CONTENT_BASED | THROUGHPUT_SCOPE if !self.arn.is_fifo() => {
-                if name == CONTENT_BASED && !parse_bool(name, value)? {
-                    return Ok(());
+        let must_be = |choices: &str| Err(Error::parameter(name, format!("must be {choices}")));
+        let settings = &mut self.settings;
+        match (name, value) {
+            (THROUGHPUT_SCOPE, "") => settings.throughput_scope = None,
+            (CONTENT_BASED | THROUGHPUT_SCOPE, _) if !self.arn.is_fifo() => {
+                let disables = name == CONTENT_BASED && !parse_bool(name, value)?;
+                if !disables {
+                    return Err(Error::parameter(name, "it applies only to FIFO topics"));
                 }
-                return Err(Error::parameter(name, "it applies only to FIFO topics"));
             }
-            CONTENT_BASED => parse_bool(name, value)?.then(|| "true".to_owned()),
-            THROUGHPUT_SCOPE => Some(choose(&["Topic", "MessageGroup"])?),
-            SIGNATURE_VERSION => Some(choose(&["1", "2"])?),
-            "TracingConfig" => Some(choose(&["PassThrough"])?),
-            DISPLAY_NAME | POLICY | DELIVERY_POLICY if value.is_empty() => None,
-            DISPLAY_NAME if value.chars().count() > 100 || value.contains(char::is_control) => {
-                return Err(Error::parameter(name, "must be at most 100 printable characters"));
+            (CONTENT_BASED, _) => settings.content_based_deduplication = parse_bool(name, value)?,
+            (THROUGHPUT_SCOPE, "Topic") => settings.throughput_scope = Some(ThroughputScope::Topic),
+            (THROUGHPUT_SCOPE, "MessageGroup") => {
+                settings.throughput_scope = Some(ThroughputScope::MessageGroup)
             }
-            DISPLAY_NAME => Some(value.to_owned()),
-            POLICY => {
+            (THROUGHPUT_SCOPE, _) => return must_be("Topic or MessageGroup"),
+            (SIGNATURE_VERSION, "1") => settings.signature_version = Some(SignatureVersion::Sha1),
+            (SIGNATURE_VERSION, "2") => settings.signature_version = Some(SignatureVersion::Sha256),
+            (SIGNATURE_VERSION, _) => return must_be("1 or 2"),
+            (TRACING, "") => settings.tracing_pass_through = false,
+            (TRACING, "PassThrough") => settings.tracing_pass_through = true,
+            (TRACING, _) => return must_be("PassThrough"),
+            (DISPLAY_NAME, "") => settings.display_name = None,
+            (DISPLAY_NAME, _) => {
+                if value.chars().count() > 100 || value.contains(char::is_control) {
+                    return must_be("at most 100 printable characters");
+                }
+                settings.display_name = Some(value.to_owned());
+            }
+            (POLICY, "") => settings.policy = None,
+            (POLICY, _) => {
                 access_policy::check(value)?;
-                Some(value.to_owned())
+                settings.policy = Some(value.to_owned());
             }
-            DELIVERY_POLICY => Some(TopicDelivery::parse(value)?.to_json().to_string()),
-            _ if is_unsupported && is_disabled => None,
-            _ if is_unsupported => {
-                let reason = "encryption, archives and delivery status logging are not supported";
-                return Err(Error::parameter(excerpt(name), reason));
+            (DELIVERY_POLICY, "") => settings.delivery_policy = None,
+            (DELIVERY_POLICY, _) => {
+                settings.delivery_policy = Some(TopicDelivery::parse(value)?.to_json().to_string());
             }
-            _ => return Err(Error::unknown_attribute(name)),
-        };
-        let label = format!("{ATTRIBUTE}{name}");
-        match stored {
-            Some(stored) => self.labels.0.insert(label, stored),
-            None => self.labels.0.remove(&label),
-        };
+            _ => return check_unsupported_attribute(name, value),
+        }
         Ok(())
     }
 
-    /// Its attributes with their defaults, except for the counts of subscriptions.
+    /// Returns the attributes for `GetTopicAttributes`, including defaults, but without the counts of subscriptions.
     pub(crate) fn effective_attributes(&self) -> Result<BTreeMap<String, String>, Error> {
-        let mut all = vec![
-            ("TopicArn", self.arn.to_string()),
-            ("Owner", ACCOUNT.to_owned()),
-            (DISPLAY_NAME, String::new()),
-            (POLICY, self.policy()),
-            ("EffectiveDeliveryPolicy", self.delivery()?.effective().to_json().to_string()),
-        ];
-        if self.arn.is_fifo() {
-            all.extend([("FifoTopic", "true".to_owned()), (CONTENT_BASED, "false".to_owned())]);
-        }
-        // The stored attributes come last, and so replace their defaults.
-        all.extend(self.labels_with(ATTRIBUTE).map(|(name, value)| (name, value.to_owned())));
+        let settings = &self.settings;
         let mut attributes = BTreeMap::new();
-        for (name, value) in all {
-            attributes.insert(name.to_owned(), value);
+        let mut add = |name: &str, value: &str| {
+            attributes.insert(name.to_owned(), value.to_owned());
+        };
+
+        add("TopicArn", &self.arn.to_string());
+        add("Owner", ACCOUNT);
+        add(DISPLAY_NAME, settings.display_name.as_deref().unwrap_or_default());
+        add(POLICY, &self.policy());
+        add("EffectiveDeliveryPolicy", &self.delivery()?.effective().to_json().to_string());
+        if self.arn.is_fifo() {
+            add("FifoTopic", "true");
+            add(CONTENT_BASED, &settings.content_based_deduplication.to_string());
+        }
+
+        // These attributes are listed only if a client has set them.
+        if let Some(policy) = &settings.delivery_policy {
+            add(DELIVERY_POLICY, policy);
+        }
+        match settings.signature_version {
+            Some(SignatureVersion::Sha1) => add(SIGNATURE_VERSION, "1"),
+            Some(SignatureVersion::Sha256) => add(SIGNATURE_VERSION, "2"),
+            None => {}
+        }
+        match settings.throughput_scope {
+            Some(ThroughputScope::Topic) => add(THROUGHPUT_SCOPE, "Topic"),
+            Some(ThroughputScope::MessageGroup) => add(THROUGHPUT_SCOPE, "MessageGroup"),
+            None => {}
+        }
+        if settings.tracing_pass_through {
+            add(TRACING, "PassThrough");
         }
         Ok(attributes)
     }
 
+    /// Returns the JSON of the topic's access policy, which is AWS's default policy unless a client has set one.
     pub(crate) fn policy(&self) -> String {
-        self.attribute(POLICY)
-            .map_or_else(|| access_policy::default_policy(&self.arn), str::to_owned)
+        self.settings.policy.clone().unwrap_or_else(|| access_policy::default_policy(&self.arn))
     }
 
+    /// Returns the topic's `DeliveryPolicy`, which has the defaults for its HTTP subscriptions.
     pub(crate) fn delivery(&self) -> Result<TopicDelivery, Error> {
-        self.attribute(DELIVERY_POLICY)
-            .map_or_else(|| Ok(TopicDelivery::default()), TopicDelivery::parse)
+        match &self.settings.delivery_policy {
+            Some(json) => TopicDelivery::parse(json),
+            None => Ok(TopicDelivery::default()),
+        }
     }
 
     pub(crate) fn signs_with_sha256(&self) -> bool {
-        self.attribute(SIGNATURE_VERSION) == Some("2")
+        self.settings.signature_version == Some(SignatureVersion::Sha256)
     }
 
     pub(crate) fn deduplicates_by_content(&self) -> bool {
-        self.attribute(CONTENT_BASED) == Some("true")
+        self.settings.content_based_deduplication
     }
 
     pub(crate) fn deduplicates_per_group(&self) -> bool {
-        self.attribute(THROUGHPUT_SCOPE) == Some("MessageGroup")
+        self.settings.throughput_scope == Some(ThroughputScope::MessageGroup)
     }
 
+    /// Returns the key and the value of each tag, ordered by key.
     pub(crate) fn tags(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.labels_with(TAG)
+        self.settings.tags.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
+    /// Adds `tags`, and replaces those with the same keys. Fails for an invalid tag, or more than [`TAGS_MAX`] in total.
     pub(crate) fn add_tags(&mut self, tags: &BTreeMap<String, String>) -> Result<(), Error> {
         for (key, value) in tags {
             if !(1..=128).contains(&key.chars().count()) || value.chars().count() > 256 {
                 let reason = "a key must have 1 to 128 characters, and a value at most 256";
                 return Err(Error::parameter("Tags", reason));
             }
-            self.labels.0.insert(format!("{TAG}{key}"), value.clone());
+            if key.contains(char::is_control) {
+                return Err(Error::parameter("Tags", "a key must not have control characters"));
+            }
+            self.settings.tags.insert(key.clone(), value.clone());
         }
-        if self.tags().count() > TAGS_MAX {
-            return Err(Error::new(
-                Kind::ManyTags,
-                format!("a topic must have at most {TAGS_MAX} tags"),
-            ));
+        if self.settings.tags.len() > TAGS_MAX {
+            let text = format!("a topic must have at most {TAGS_MAX} tags");
+            return Err(Error::new(Kind::ManyTags, text));
         }
         Ok(())
     }
 
     pub(crate) fn remove_tag(&mut self, key: &str) {
-        self.labels.0.remove(&format!("{TAG}{key}"));
+        self.settings.tags.remove(key);
     }
+}
+
+/// Rejects an attribute that the broker does not implement, unless AWS defines it and `value` disables its feature.
+/// Terraform sends such values although nothing is configured.
+fn check_unsupported_attribute(name: &str, value: &str) -> Result<(), Error> {
+    let is_sample_rate = name.ends_with("FeedbackSampleRate");
+    let is_known = ["KmsMasterKeyId", "ArchivePolicy"].contains(&name)
+        || name.ends_with("FeedbackRoleArn")
+        || is_sample_rate;
+    if !is_known {
+        return Err(Error::unknown_attribute(name));
+    }
+
+    let is_disabled = value.is_empty()
+        || (is_sample_rate && value == "0")
+        || (name == "ArchivePolicy" && is_empty_object(value));
+    if is_disabled {
+        return Ok(());
+    }
+    let reason = "encryption, archives and delivery status logging are not supported";
+    Err(Error::parameter(excerpt(name), reason))
 }
 
 #[cfg(test)]
@@ -193,15 +285,19 @@ mod tests {
     }
 
     #[test]
-    fn attributes_and_tags_have_stable_labels() {
+    fn attributes_and_tags_have_a_stable_stored_form() {
         let mut topic = topic("t.fifo");
         topic.set(CONTENT_BASED, "True").unwrap();
         topic.add_tags(&BTreeMap::from([("k".to_owned(), "v".to_owned())])).unwrap();
-        let expected = serde_json::json!({"sns.name": "t.fifo", "sns.attribute.ContentBasedDeduplication": "true", "sns.tag.k": "v"});
-        assert_eq!(serde_json::json!(topic.labels), expected);
+        let settings = r#"{"content_based_deduplication":true,"tags":{"k":"v"}}"#;
+        let stored = topic.to_stored();
+        assert_eq!(
+            serde_json::json!(stored),
+            serde_json::json!({"name": "t.fifo", "settings": settings})
+        );
         assert_eq!(topic.effective_attributes().unwrap()[CONTENT_BASED], "true");
-        assert_eq!(Topic::from_labels("r", "topic..t.fifo", &topic.labels).as_ref(), Some(&topic));
-        assert_eq!(Topic::from_labels("r", "topic..other", &topic.labels), None);
+        assert_eq!(Topic::from_stored("r", "topic..t.fifo", &stored).as_ref(), Some(&topic));
+        assert_eq!(Topic::from_stored("r", "topic..other", &stored), None);
     }
 
     #[test]

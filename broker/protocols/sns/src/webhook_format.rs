@@ -100,7 +100,10 @@ impl WebhookFormat for SubscriberFormat {
     ) -> BoxFuture<'a, Result<Bytes, BoxError>> {
         Box::pin(async move {
             let Self { subscriber, api_url, renderer } = self;
-            let message = renderer.render(subscriber, &queued.record, api_url, id).await?;
+            let message = renderer
+                .render(subscriber, &queued.record, api_url, id)
+                .await
+                .map_err(|fault| fault.text)?;
             self.add_headers(&message, headers);
             Ok(message.body)
         })

@@ -51,6 +51,7 @@ fn create(name: &str, partitions: u32) -> Request {
 
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
     })
 }
@@ -64,6 +65,7 @@ fn altered(name: &str, change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         webhook_key: None,
     })

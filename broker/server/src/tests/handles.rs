@@ -6,8 +6,7 @@ use std::sync::Arc;
 use logmill_engine::{Engine, Options};
 use logmill_log::MemoryStore;
 use logmill_model::{
-    DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicLabels, TopicName,
-    TopicPolicy,
+    DeploymentPatch, Offset, Right, Rights, ShardId, StartPosition, TopicName, TopicPolicy,
 };
 use logmill_service::{
     Binding, BindingEnds, Caller, Credit, Phase, Polled, Produce, Queue, QueueDeclaration,
@@ -60,6 +59,7 @@ impl Fixture {
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
         };
         operator.call(create).await.unwrap();
@@ -187,6 +187,7 @@ async fn a_former_owner_does_not_invite_the_retry_of_a_change_that_it_may_have_c
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
         })
     };
@@ -304,7 +305,9 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
     Box::pin(topology.declare_queue(jobs())).await.unwrap();
     let events: TopicName = "app.events".parse().unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
-    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default(), None)).await.unwrap();
+    Box::pin(topology.declare_topic(ops::TopicCreate::new(events.clone(), 1, policy)))
+        .await
+        .unwrap();
     let binding = |source: &str, destination: &str| {
         Binding::new(
             "binding..1".parse().unwrap(),
@@ -336,7 +339,9 @@ async fn a_group_cannot_commit_in_a_route_only_topic() {
     let events: TopicName = "events".parse().unwrap();
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     let topology = fixture.operator.topology().unwrap();
-    Box::pin(topology.declare_topic(&events, policy, TopicLabels::default(), None)).await.unwrap();
+    Box::pin(topology.declare_topic(ops::TopicCreate::new(events.clone(), 1, policy)))
+        .await
+        .unwrap();
     let group = fixture.tenant.group("group.commit", "g".parse().unwrap()).unwrap();
     assert_eq!(group.committable_partitions(&topic()).unwrap(), 1);
     assert_eq!(error_code(group.committable_partitions(&events)), Some(ErrorCode::BadRequest));

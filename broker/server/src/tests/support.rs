@@ -216,6 +216,7 @@ impl Client {
 
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
         });
         match self.call(request).await {

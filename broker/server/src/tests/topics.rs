@@ -25,6 +25,7 @@ fn altered(change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         webhook_key: None,
     })

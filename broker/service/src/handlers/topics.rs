@@ -56,6 +56,7 @@ impl Handler for ops::TopicAlter {
             json!(self.kafka_settings),
             json!(self.exchange),
             json!({"labels": label_names(&self.labels.set), "replace_labels": self.labels.replace.then_some(true)}),
+            json!({"gateway": self.gateway.is_some().then_some(true)}),
             json!({"remove_labels": (!self.labels.remove.is_empty()).then_some(&self.labels.remove)}),
         ])
     }

@@ -8,8 +8,8 @@ use logmill_engine::{
 };
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    DeploymentName, DeploymentSpec, Exchange, ExchangeRef, Offset, PrivateKind, PrivateName, Right,
-    SecretHeader, ShardId, TopicLabels, TopicName, TopicPolicy,
+    DeploymentName, DeploymentSpec, ExchangeRef, Offset, PrivateKind, PrivateName, Right,
+    SecretHeader, ShardId, TopicName,
 };
 use logmill_wire::ops::TopicCreate;
 use logmill_wire::{ErrorCode, Fault, Mode};
@@ -248,19 +248,13 @@ impl Topology {
         self.find("topic.ls", &Permission::Authenticated, find).await
     }
 
-    /// Creates a topic with one partition and returns None, or returns the existing one unchanged.
+    /// Creates the topic of `request` and returns `None`, or returns the existing topic of that name unchanged.
     ///
     /// # Errors
-    /// Forbidden; bad request for an invalid policy or labels.
-    pub async fn declare_topic(
-        &self,
-        name: &TopicName,
-        policy: TopicPolicy,
-        labels: TopicLabels,
-        exchange: Option<Exchange>,
-    ) -> Result<Option<Arc<TopicRecord>>> {
-        let new =
-            Box::new(TopicCreate { labels, exchange, ..TopicCreate::new(name.clone(), 1, policy) });
+    /// Forbidden; bad request for invalid settings.
+    pub async fn declare_topic(&self, request: TopicCreate) -> Result<Option<Arc<TopicRecord>>> {
+        let new = Box::new(request);
+        let name = &new.topic;
         // Another client may create it first, and delete it before it is described.
         for _ in 0..DECLARE_TRIES_MAX {
             let found = unless_missing(self.topic_for(name, None).await)?;

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentPatch, DeploymentSpec, Exchange,
-    ExchangeRef, FanOutSubscriber, FanOutSubscription, Grant, Header, ModuleLimits, OutputGrant,
-    Quotas, Record, RecordConditions, RecordSelection, Rights, RouteTarget, TokenName, TopicName,
-    TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
+    ExchangeRef, FanOutSubscriber, FanOutSubscription, GatewayTopic, Grant, Header, ModuleLimits,
+    OutputGrant, Quotas, Record, RecordConditions, RecordSelection, Rights, RouteTarget, TokenName,
+    TopicName, TopicPattern, TopicPolicy, Unrouted, Update, WebhookSettings,
 };
 
 use super::tables::{
-    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, ModuleDeclaration, Queue,
-    Subscription, Token, Topic, Webhook,
+    Binding, Cron, Declarations, Deploy, ExchangeName, ExchangeSettings, Gateway,
+    ModuleDeclaration, Queue, Subscription, Token, Topic, Webhook,
 };
 use super::{Module, Source};
 use crate::values::{SecretSource, WebhookHeaderValue};
@@ -50,6 +50,18 @@ impl From<Exchange> for ExchangeSettings {
     }
 }
 
+impl From<Gateway> for GatewayTopic {
+    fn from(Gateway { name, settings }: Gateway) -> Self {
+        Self { name, settings }
+    }
+}
+
+impl From<GatewayTopic> for Gateway {
+    fn from(GatewayTopic { name, settings }: GatewayTopic) -> Self {
+        Self { name, settings }
+    }
+}
+
 impl From<Subscription> for FanOutSubscription {
     fn from(Subscription { subscriber, endpoint, queues, is_raw }: Subscription) -> Self {
         Self::new(FanOutSubscriber { is_raw, ..subscriber }, endpoint, queues)
@@ -73,6 +85,7 @@ impl Topic {
             policy: TopicPolicy { kafka_cleanup: None, ..*policy },
             kafka_settings: None,
             labels: None,
+            gateway: None,
             exchange: None,
             shard_offset: None,
             spread: None,

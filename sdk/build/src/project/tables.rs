@@ -103,6 +103,9 @@ table! {
         /// Labels, such as `{ team = "billing" }`. Those that the table omits are removed. Default: the topic keeps
         /// its labels.
         "labels" labels: Option<BTreeMap<String, String>> = None;
+        /// The name and the settings that only SNS, Pub/Sub or Redis clients see, as `logmill export` writes them.
+        /// Default: the topic keeps them.
+        "gateway" gateway: Option<Gateway> = None;
         /// In a cluster, the shard of partition 0, modulo the shard count. It cannot change. Default: that of the project.
         "shard_offset" shard_offset: Option<u16> = None;
         /// With `false`, a cluster keeps all partitions in one shard. It cannot change. Default: `true`, unless the
@@ -192,6 +195,16 @@ table! {
         "annotations" annotations: BTreeMap<String, String> = BTreeMap::new();
         /// The SNS subscription that the binding implements. Default: none.
         "subscription" subscription: Option<Subscription> = None;
+    }
+}
+
+table! {
+    /// What the gateway of SNS, Pub/Sub or Redis stores with a topic that its clients may change or delete.
+    Gateway {
+        /// The name of the topic in that protocol.
+        "name" name: String;
+        /// The attributes and tags of the topic, as the JSON text that `logmill export` writes. Default: none.
+        "settings" settings: Option<String> = None;
     }
 }
 

@@ -47,6 +47,7 @@ fn topic() -> TopicDescription {
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         corrections: 0,
     }
@@ -97,6 +98,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None
         })
     );
@@ -119,6 +121,7 @@ async fn a_call_sends_one_request_and_expects_its_kind_of_reply() {
                 owner: None,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
+                gateway: None,
                 exchange: None,
                 webhook_key: None,
             })

@@ -61,6 +61,7 @@ impl Admin {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
             webhook_key: None,
         };

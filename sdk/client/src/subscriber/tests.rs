@@ -284,6 +284,7 @@ async fn describe_with(peer: &Peer, partitions: u32, stable_end: Option<Offset>)
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         corrections: 0,
     };

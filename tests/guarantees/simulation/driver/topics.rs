@@ -349,6 +349,7 @@ impl Driver {
                 policy: specified,
                 kafka_settings: Default::default(),
                 labels: Default::default(),
+                gateway: None,
                 exchange: None,
                 placement: Default::default(),
                 webhook: None,

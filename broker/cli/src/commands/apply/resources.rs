@@ -208,6 +208,7 @@ fn topic(dir: &Path, topic: &file::Topic) -> Result<Converted> {
             .map(KafkaSettings::as_change)
             .unwrap_or_default(),
         labels: topic.labels.clone().map(|all| TopicLabels(all).into_change()).unwrap_or_default(),
+        gateway: topic.gateway.clone().map(Into::into),
         placement: PlacementRequest { shard_offset: topic.shard_offset, spread: topic.spread },
         webhook,
         webhook_key: topic.webhook_key.clone(),

@@ -185,6 +185,7 @@ mod tests {
             shards: Vec::new(),
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
             corrections: 0,
         }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use logmill_model::internal::{CatalogRecord, TopicLayout, TopicRecord, WebhookRecord};
 use logmill_model::limits::PARTITIONS_MAX;
 use logmill_model::{
-    DeploymentName, KafkaSettings, Owner, Placement, PolicyChange, Secret, ShardId, TopicId,
-    TopicLabels, TopicLifetime, TopicName, TopicPolicy, WebhookScheme,
+    DeploymentName, GatewayTopic, KafkaSettings, Owner, Placement, PolicyChange, Secret, ShardId,
+    TopicId, TopicLabels, TopicLifetime, TopicName, TopicPolicy, WebhookScheme,
 };
 use logmill_wire::{ChangeReport, ImpactKind, Mode, SettingChange, TopicSpec, ops};
 
@@ -53,6 +53,7 @@ impl Planner<'_> {
             owner: request.owner.clone(),
             kafka_settings: KafkaSettings::default().changed(&request.kafka_settings)?,
             labels: TopicLabels::default().changed(&request.labels.clone().into_change())?,
+            gateway: checked_gateway(request.gateway.as_ref())?,
             exchange: request.exchange.clone(),
             ..self.new_topic(request.partitions, policy, placement)
         };
@@ -93,6 +94,7 @@ impl Planner<'_> {
             policy: before.policy.changed(&request.change)?,
             kafka_settings: before.kafka_settings.changed(&request.kafka_settings)?,
             labels: before.labels.changed(&request.labels)?,
+            gateway: checked_gateway(request.gateway.as_ref().or(before.gateway.as_ref()))?,
             exchange: request.exchange.clone().or_else(|| before.exchange.clone()),
             webhook_key: request
                 .webhook_key
@@ -187,6 +189,7 @@ impl Planner<'_> {
             policy,
             kafka_settings,
             labels,
+            gateway,
             exchange,
             placement,
             webhook,
@@ -200,6 +203,7 @@ impl Planner<'_> {
                 policy,
                 kafka_settings,
                 labels: labels.set,
+                gateway,
                 exchange,
                 placement,
                 owner,
@@ -234,6 +238,7 @@ impl Planner<'_> {
             change,
             kafka_settings,
             labels,
+            gateway,
             exchange,
             partitions,
             webhook_key: Some(webhook_key.into()),
@@ -276,6 +281,14 @@ impl Planner<'_> {
         self.put_topic(name, TopicRecord { webhook, ..topic });
         Ok(())
     }
+}
+
+/// Checks the size of what a gateway stores with a topic, and returns a copy for the topic's record.
+fn checked_gateway(gateway: Option<&GatewayTopic>) -> Result<Option<GatewayTopic>, Error> {
+    if let Some(gateway) = gateway {
+        gateway.check()?;
+    }
+    Ok(gateway.cloned())
 }
 
 fn check_count(partitions: u32) -> Result<(), Error> {
@@ -328,6 +341,12 @@ fn by_name(topic: &TopicRecord) -> BTreeMap<String, String> {
     }
     for (name, value) in &topic.labels.0 {
         all.insert(format!("labels.{name}"), value.clone());
+    }
+    if let Some(GatewayTopic { name, settings }) = &topic.gateway {
+        all.insert("gateway.name".to_owned(), name.clone());
+        if let Some(settings) = settings {
+            all.insert("gateway.settings".to_owned(), settings.clone());
+        }
     }
     all
 }

@@ -67,6 +67,8 @@ pub struct TopicRecord {
     /// Its labels.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub labels: crate::TopicLabels,
+    /// The name and the settings that a gateway keeps for the topic; `None` unless a gateway's client has created it.
+    pub gateway: Option<crate::GatewayTopic>,
 }
 
 /// The signature settings of a webhook sender.
@@ -105,6 +107,7 @@ impl TopicRecord {
             layout: TopicLayout::default(),
             kafka_settings: KafkaSettings::default(),
             labels: crate::TopicLabels::default(),
+            gateway: None,
         }
     }
 

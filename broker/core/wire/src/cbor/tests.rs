@@ -107,6 +107,7 @@ fn topic() -> TopicDescription {
         shards: Vec::new(),
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         corrections: 0,
     }
@@ -164,6 +165,7 @@ fn alter(change: PolicyChange) -> Request {
         owner: None,
         kafka_settings: Default::default(),
         labels: Default::default(),
+        gateway: None,
         exchange: None,
         webhook_key: None,
     })
@@ -192,6 +194,7 @@ fn requests_that_define_topics_round_trip() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
         }),
         Request::TopicCreate(ops::TopicCreate {
@@ -202,6 +205,7 @@ fn requests_that_define_topics_round_trip() {
             owner: None,
             kafka_settings: Default::default(),
             labels: Default::default(),
+            gateway: None,
             exchange: None,
         }),
         alter(PolicyChange::default()),

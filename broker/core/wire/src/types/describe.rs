@@ -29,6 +29,8 @@ pub struct TopicDescription {
     /// Its labels.
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: logmill_model::TopicLabels,
+    /// The name and the settings that a gateway keeps for the topic; `None` unless a gateway's client has created it.
+    pub gateway: Option<logmill_model::GatewayTopic>,
     /// Its settings as an exchange, if it was declared as one.
     pub exchange: Option<Exchange>,
     /// Its partitions, in order.

@@ -63,6 +63,8 @@ pub struct TopicSpec {
     /// The change of its labels, as in [`ops::TopicAlter`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub labels: LabelChange,
+    /// The name and the settings that a gateway keeps for the topic, which replace the stored ones. `None` keeps those.
+    pub gateway: Option<logmill_model::GatewayTopic>,
     /// Its new settings as an AMQP exchange; absent keeps them.
     pub exchange: Option<Exchange>,
     /// Its placement. A value that differs from that of an existing topic is an error.

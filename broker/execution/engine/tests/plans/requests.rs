@@ -47,6 +47,7 @@ fn topic(name: &str, partitions: u32, policy: TopicPolicy) -> Command {
         policy,
         kafka_settings,
         labels,
+        gateway: None,
         exchange,
         placement,
         webhook,

@@ -8,7 +8,7 @@ use amq_protocol::protocol::exchange;
 use logmill_model::{
     Exchange, ExchangeKind, ExchangeRef, ForeignName, Right, TopicLifetime, TopicName, TopicPolicy,
 };
-use logmill_service::{DeclaredTopics, ErrorCode, unless_missing};
+use logmill_service::{DeclaredTopics, ErrorCode, ops, unless_missing};
 
 use super::{RESERVED_PREFIX, VirtualHost, reserved};
 use crate::arguments;
@@ -143,12 +143,12 @@ impl VirtualHost {
                 if found.is_none() {
                     self.check_exchange_name_is_free(name)?;
                 }
-                let declared = self.topology.declare_topic(
-                    &topic,
-                    TopicPolicy::for_exchange(),
-                    arguments::exchange_labels(&declare.arguments),
-                    Some(received.clone()),
-                );
+                let request = ops::TopicCreate {
+                    labels: arguments::exchange_labels(&declare.arguments),
+                    exchange: Some(received.clone()),
+                    ..ops::TopicCreate::new(topic.clone(), 1, TopicPolicy::for_exchange())
+                };
+                let declared = self.topology.declare_topic(request);
                 let Some(existing) = Box::pin(declared).await? else { return Ok(()) };
                 existing.exchange.clone()
             }

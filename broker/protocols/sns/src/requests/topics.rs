@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logmill_model::{LabelChange, Right, SubscriptionState, TopicLabels};
+use logmill_model::{Right, SubscriptionState};
 use logmill_service::{Command, Permission, ops, unless_missing};
 use logmill_wire::Mode;
 
@@ -26,16 +26,19 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     }
     let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
     let name = arn.topic();
-    let declared = cx.topology.declare_topic(&name, wanted.storage(), wanted.labels, None).await?;
+    let request = ops::TopicCreate {
+        gateway: Some(wanted.to_stored()),
+        ..ops::TopicCreate::new(name.clone(), 1, wanted.storage())
+    };
+    let declared = cx.topology.declare_topic(request).await?;
     let response = Xml::default().text("TopicArn", &arn.to_string());
     let Some(declared) = declared else { return Ok(response) };
-    let found =
-        Topic::from_labels(&arn.region, name.as_str(), &declared.labels).ok_or_else(|| {
-            Error::parameter(
-                "Topic Name",
-                format!("topic {name} exists, and was not created through SNS"),
-            )
-        })?;
+    let found = Topic::from_record(&arn.region, &name, &declared).ok_or_else(|| {
+        Error::parameter(
+            "Topic Name",
+            format!("topic {name} exists, and was not created through SNS"),
+        )
+    })?;
     if configure(found.clone(), &attributes, &tags)? != found {
         let reason = "the topic already exists with different attributes or tags; change them with SetTopicAttributes or TagResource";
         return Err(Error::parameter("Attributes", reason));
@@ -70,7 +73,7 @@ pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error>
     form.finish()?;
     let records = cx.topology.topics(NAME_PREFIX).await?;
     let arns = records.iter().filter_map(|(name, record)| {
-        Topic::from_labels(&cx.client.region, name.as_str(), &record.labels).map(|topic| topic.arn)
+        Topic::from_record(&cx.client.region, name, record).map(|topic| topic.arn)
     });
     let (arns, next) = page.select(arns.collect(), |arn: &TopicArn| arn.topic().to_string());
     let members = arns.iter().map(|arn| Xml::default().text("TopicArn", &arn.to_string()));
@@ -98,15 +101,14 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     let name = form.require("AttributeName")?;
     let value = form.take("AttributeValue").unwrap_or_default();
     form.finish()?;
-    let before = cx.topic_for(&arn, Right::Admin).await?;
-    let mut after = before.clone();
-    after.set(&name, &value)?;
-    let mut commands = vec![relabel(&before, &after)];
+    let mut topic = cx.topic_for(&arn, Right::Admin).await?;
+    topic.set(&name, &value)?;
+    let mut commands = vec![store(&topic)];
     if name == DELIVERY_POLICY {
         cx.client
             .caller
             .authorize("topic.alter", &Permission::Topic(Right::Admin, &arn.topic()))?;
-        commands.extend(subscriptions::deploy_webhooks(cx, &after).await?);
+        commands.extend(subscriptions::deploy_webhooks(cx, &topic).await?);
     }
     cx.apply(commands).await
 }
@@ -166,27 +168,19 @@ async fn resource_topic(cx: &Context<'_>, mut form: Form, needed: Right) -> Resu
     })
 }
 
-/// Stores the labels that `edit` changes.
+/// Applies `edit` to the attributes or tags of `topic`, and stores the result.
 async fn change(
     cx: &Context<'_>,
-    before: Topic,
+    mut topic: Topic,
     edit: impl FnOnce(&mut Topic) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut after = before.clone();
-    edit(&mut after)?;
-    cx.apply(vec![relabel(&before, &after)]).await
+    edit(&mut topic)?;
+    cx.apply(vec![store(&topic)]).await
 }
 
-fn relabel(before: &Topic, after: &Topic) -> Command {
-    let mut set = after.labels.0.clone();
-    set.retain(|name, value| before.labels.0.get(name) != Some(&*value));
-    let remove = before
-        .labels
-        .0
-        .keys()
-        .filter(|name| !after.labels.0.contains_key(*name))
-        .cloned()
-        .collect();
-    let labels = LabelChange { set: TopicLabels(set), remove, replace: false };
-    ops::TopicAlter { labels, mode: Mode::Force, ..ops::TopicAlter::new(after.arn.topic()) }.into()
+/// Returns the command that replaces all stored attributes and tags of a topic. It loses no concurrent change, because
+/// the lookup of the topic is a precondition of the request's commit.
+fn store(topic: &Topic) -> Command {
+    let gateway = Some(topic.to_stored());
+    ops::TopicAlter { gateway, mode: Mode::Force, ..ops::TopicAlter::new(topic.arn.topic()) }.into()
 }

@@ -98,6 +98,7 @@ impl TopicLookup {
             policy: topic.policy,
             kafka_settings: topic.kafka_settings.clone(),
             labels: topic.labels.clone(),
+            gateway: topic.gateway.clone(),
             exchange: topic.exchange.clone(),
             partitions: partitions.collect(),
             placement: topic.layout.placement,

@@ -88,6 +88,7 @@ fn the_settings_of_a_broker_are_declared_as_they_were_applied() {
             Topic {
                 kafka_settings: None,
                 labels: None,
+                gateway: None,
                 shard_offset: None,
                 spread: None,
                 webhook_secret: None,

@@ -1,7 +1,8 @@
 //! Temporary queues come and go in the controller shard, through the service layer, next to a pipeline in all shards.
 
 use logmill_engine::{Binding, BindingEnds, QueueDeclaration, RemoveIf};
-use logmill_model::{Csn, DeploymentPatch, FailureAction, ShardId, TopicLabels, TopicPolicy};
+use logmill_model::{Csn, DeploymentPatch, FailureAction, ShardId, TopicPolicy};
+use logmill_wire::ops::TopicCreate;
 
 use crate::operation::Place;
 use crate::shards::events::cover_on_shards;
@@ -51,7 +52,7 @@ async fn use_queues(driver: &Driver, followers: &[ShardId]) -> Checked {
     let exchange = topic("events");
     let policy = TopicPolicy { route_only: true, ..TopicPolicy::default() };
     driver
-        .response(Box::pin(topology.declare_topic(&exchange, policy, TopicLabels::default(), None)))
+        .response(Box::pin(topology.declare_topic(TopicCreate::new(exchange.clone(), 1, policy))))
         .await??;
     for number in 0..QUEUES {
         let name = deployment(&format!("reply{number}"));
