@@ -1,9 +1,10 @@
-//! The access policies of SQS queues and SNS topics, in the
-//! [IAM policy language](https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html). Pure.
+//! Parses the access policies of SQS queues and SNS topics, which use the [IAM policy
+//! language](https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html).
 //!
-//! Tokens control access, so only two kinds of statements are accepted. One allows actions to an account, and
-//! already holds, because every account ID is an alias of the broker's only account. The other allows SNS
-//! topics to send to a queue, and is enforced by topic name.
+//! Tokens control access, so only two kinds of statements are accepted. One allows actions to an
+//! account, and needs no enforcement, because every account ID is an alias of the broker's only
+//! account. The other allows SNS topics to send to a queue, and the engine enforces it by topic
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,17 @@ use serde_json::Value;
 const UNSUPPORTED: UnsupportedPolicy = UnsupportedPolicy(
     "policies are not supported, except those that only allow SNS topics to send to this queue, or allow actions to its account; grant rights with `logmill token create`",
 );
+/// The condition key for the ARN of the SNS topic that sends a message.
 const SOURCE_ARN: &str = "aws:SourceArn";
-/// The condition keys for the account that a request comes from. Conditions on them always hold.
+/// The condition keys for the account that a request comes from. The broker has one account, so
+/// conditions on them always hold.
 const ACCOUNT_KEYS: [&str; 2] = ["aws:SourceAccount", "aws:SourceOwner"];
+/// The number of digits in an AWS account ID.
 const ACCOUNT_DIGITS: usize = 12;
+/// The service principal as which SNS sends to queues.
 const SNS_PRINCIPAL: &str = "sns.amazonaws.com";
 
-/// A statement as it is written.
+/// The JSON form of a policy statement. Most fields may be either one value or a list.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 struct StatementJson {
@@ -38,18 +43,19 @@ struct StatementJson {
 
 /// An `Allow` statement whose conditions are only on the source of a request.
 struct Statement {
-    /// Never empty.
+    /// The accounts, ARNs or services that the statement applies to, or `*`. Never empty.
     principals: Vec<String>,
     actions: Vec<String>,
-    /// None if the statement has no `Resource`.
+    /// The ARN patterns in the statement's `Resource`; `None` if it has none, and so covers any queue.
     resources: Option<Vec<String>>,
-    /// The values of its condition on `aws:SourceArn`, if it has one.
+    /// The values of the statement's condition on `aws:SourceArn`, if it has one.
     source_arns: Option<Vec<String>>,
+    /// Whether the statement has a condition on one of the [`ACCOUNT_KEYS`].
     has_account_condition: bool,
 }
 
 impl Statement {
-    /// Returns None if the statement is malformed or not supported.
+    /// Parses one statement of a policy. Returns `None` if it is malformed or not supported.
     fn parse(json: &Value) -> Option<Self> {
         let json = StatementJson::deserialize(json).ok()?;
         let principals = match &json.principal {
@@ -61,6 +67,7 @@ impl Statement {
         if json.effect != "Allow" || principals.is_empty() {
             return None;
         }
+
         let mut statement = Self {
             principals,
             actions: strings(&json.action)?,
@@ -76,7 +83,7 @@ impl Statement {
         Some(statement)
     }
 
-    /// Returns None if the condition is not supported.
+    /// Adds the condition that compares `key` with `values` by `operator`. Returns `None` if it is not supported.
     fn add_condition(&mut self, operator: &str, key: &str, values: Vec<String>) -> Option<()> {
         // A message from SNS has exactly one value for each source key, so these qualifiers have no effect.
         let operator =
@@ -87,10 +94,16 @@ impl Statement {
             "StringEquals" if !values.iter().any(|value| value.contains('*')) => {}
             _ => return None,
         }
+
         if key.eq_ignore_ascii_case(SOURCE_ARN) {
             // Two conditions would both have to hold, which a list of patterns cannot express.
-            return self.source_arns.replace(values).is_none().then_some(());
+            if self.source_arns.is_some() {
+                return None;
+            }
+            self.source_arns = Some(values);
+            return Some(());
         }
+
         self.has_account_condition = true;
         let is_supported = ACCOUNT_KEYS.iter().any(|known| known.eq_ignore_ascii_case(key))
             && !values.is_empty()
@@ -98,15 +111,15 @@ impl Statement {
         is_supported.then_some(())
     }
 
-    /// Whether each of its principals is an account, or is limited to accounts by a condition.
+    /// Whether each principal of the statement is an account, or is limited to accounts by a condition.
     fn allows_only_accounts(&self) -> bool {
         self.principals.iter().all(|principal| {
             is_account_principal(principal) || (principal == "*" && self.has_account_condition)
         })
     }
 
-    /// Returns the name patterns of the SNS topics that it allows to send to a queue, or None if it is not
-    /// supported in the policy of that queue.
+    /// Returns the name patterns of the SNS topics that the statement allows to send to `queue`, or `None` if the
+    /// statement is not supported in the policy of that queue.
     fn sns_topics(&self, queue: &str) -> Option<Vec<&str>> {
         if !self.covers_queue(queue)? {
             return Some(Vec::new());
@@ -115,6 +128,7 @@ impl Statement {
         if self.principals.iter().all(|principal| is_account_principal(principal)) {
             return self.source_arns.is_none().then(Vec::new);
         }
+
         let has_condition = self.source_arns.is_some() || self.has_account_condition;
         let is_sns =
             |principal: &String| principal == SNS_PRINCIPAL || (principal == "*" && has_condition);
@@ -129,7 +143,8 @@ impl Statement {
         }
     }
 
-    /// Returns None if that is not known, because a resource is not a supported ARN of queues.
+    /// Whether the statement's `Resource` includes `queue`. `None` if that is unknown, because a resource is not a
+    /// supported ARN of queues.
     fn covers_queue(&self, queue: &str) -> Option<bool> {
         let Some(resources) = &self.resources else { return Some(true) };
         let mut is_known = !resources.is_empty();
@@ -145,7 +160,7 @@ impl Statement {
     }
 }
 
-/// Returns None if the policy is malformed, or has a statement that is not supported.
+/// Parses all statements of a JSON policy. Returns `None` if the policy is malformed, or has a statement that is not supported.
 fn parse_statements(policy: &str) -> Option<Vec<Statement>> {
     let policy: Value = serde_json::from_str(policy).ok()?;
     items(policy.get("Statement")?).iter().map(Statement::parse).collect()
@@ -171,8 +186,8 @@ pub fn parse_queue_policy(policy: &str, queue: &str) -> Result<QueuePolicy, Unsu
     Ok(QueuePolicy { topic_patterns })
 }
 
-/// Returns the resource name in an ARN pattern that covers this service. The name may contain `*`. All regions
-/// and accounts have the same topics and queues.
+/// Returns the resource name in the ARN pattern `arn`, which may contain `*`. `None` unless the pattern is supported
+/// and covers `service`. Its region and account are ignored, because all of them have the same topics and queues.
 fn name_pattern<'a>(arn: &'a str, service: &str) -> Option<&'a str> {
     let mut parts: Vec<&str> = arn.split(':').collect();
     // A final wildcard also matches the omitted parts, as in `arn:aws:sns:*`.
@@ -205,12 +220,12 @@ fn is_account_principal(principal: &str) -> bool {
     account.len() == ACCOUNT_DIGITS && account.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A policy may have one value in place of a list.
+/// Returns the elements of a JSON array, or else the value itself, since a policy may have one value in place of a list.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice)
 }
 
-/// Returns None unless the value is a string or a list of strings.
+/// Converts a JSON string or array of strings to a list. Returns `None` for any other value.
 fn strings(value: &Value) -> Option<Vec<String>> {
     items(value).iter().map(|item| item.as_str().map(str::to_owned)).collect()
 }

@@ -1,4 +1,5 @@
-//! Dispatches operations by name.
+//! The entry point of the SQS API, which decodes a request and dispatches it by the name of its
+//! operation.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use crate::requests::{Addressed, json, moves, queues, receive, send, settle, tag
 use crate::settings::parse_queue_name;
 use crate::{Error, Kind};
 
-/// The maximum number of values in a request; a full batch has about 500. A decoded value can take a hundred times
-/// its encoded size.
+/// The maximum number of JSON values in a request; a full batch has about 500. The limit bounds
+/// memory, because a decoded value can take a hundred times its encoded size.
 const VALUES_MAX: usize = 4096;
 
 /// Handles SQS requests. It holds move tasks and recent receive attempts; all other state is in the
@@ -26,8 +27,11 @@ pub struct Api {
 }
 
 impl Api {
-    /// The resource whose owner must handle a request in a cluster: the controller for a change of a definition, or else
-    /// the queue, with its leases, receive attempts and move tasks. None if any broker can handle the request, or will reject it.
+    /// Returns the resource whose owner must handle a request in a cluster.
+    ///
+    /// That is the controller shard for a request that changes a queue's definition. Otherwise it
+    /// is the queue, whose owner has its leases, receive attempts and move tasks. `None` if any
+    /// broker can handle the request, or will reject it.
     #[must_use]
     pub fn resource(operation: &str, body: &[u8]) -> Option<Resource> {
         let request: Addressed = parse(body).ok()?;
@@ -94,7 +98,8 @@ impl Api {
     }
 }
 
-/// Runs a request that changes a definition.
+/// Decodes `body` and calls `run`, which changes a queue's definition. Calls it again if a
+/// concurrent change has invalidated what it has read.
 async fn change<R: DeserializeOwned + Clone, T, F: Future<Output = Result<T, Error>>>(
     client: &Client,
     body: &[u8],
@@ -107,6 +112,8 @@ async fn change<R: DeserializeOwned + Clone, T, F: Future<Output = Result<T, Err
         .await
 }
 
+/// Decodes the JSON body of a request. An empty body counts as `{}`. Rejects more than about
+/// [`VALUES_MAX`] values.
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     if body.len() > VALUES_MAX && separators(body) > VALUES_MAX {
         let text = format!("bad request: more than {VALUES_MAX} JSON values");
@@ -116,7 +123,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(if body.is_empty() { b"{}" } else { body }).map_err(bad)
 }
 
-/// Counts the commas outside strings.
+/// Counts the commas outside of strings in a JSON text, which approximates its number of values.
 fn separators(json: &[u8]) -> usize {
     let mut bytes = json.iter();
     let mut is_string = false;
@@ -132,7 +139,7 @@ fn separators(json: &[u8]) -> usize {
     count
 }
 
-/// Encodes an empty response.
-fn done(done: Result<(), Error>) -> Result<Vec<u8>, Error> {
-    done.map(|()| b"{}".to_vec())
+/// Returns the empty JSON object as the response to an operation without a result, unless that failed.
+fn done(outcome: Result<(), Error>) -> Result<Vec<u8>, Error> {
+    outcome.map(|()| b"{}".to_vec())
 }

@@ -1,31 +1,39 @@
-//! Recent `ReceiveMessage` responses by `ReceiveRequestAttemptId`, for clients that retry a receive on a
-//! FIFO queue. After an eviction or a restart, the messages return when their visibility timeout expires.
+//! A cache of recent `ReceiveMessage` responses, for clients that retry a receive on a FIFO queue.
+//!
+//! An *attempt* is a receive with a `ReceiveRequestAttemptId`. A retry with the same ID gets the
+//! same messages. After an eviction or a restart, it does not, and the messages return when their
+//! visibility timeout expires.
 
 use logmill_model::{DeploymentName, Timestamp};
 use logmill_wire::LeaseId;
 use lru::LruCache;
 
-/// How long SQS remembers an attempt.
+/// How long an attempt can be retried, in milliseconds: five minutes, as in SQS.
 const WINDOW_MS: u64 = 5 * 60 * 1000;
-/// The memory for all attempts.
+/// The memory limit of the cache, in bytes.
 const BYTES_MAX: usize = 16 << 20;
-/// The memory for an attempt's key and up to ten leases.
+/// The estimated size of a cache entry without its response, in bytes. It covers the key and up to
+/// ten lease IDs.
 const ENTRY_BYTES: usize = 1024;
 
-/// A queue and an attempt id.
+/// Identifies an attempt by its queue and its `ReceiveRequestAttemptId`.
 type Key = (DeploymentName, String);
 
 /// The result of a receive.
 #[derive(Debug, Clone)]
 pub(crate) struct Attempt {
     pub(crate) received_ts: Timestamp,
+    /// The leases of the received messages, which a retry extends.
     pub(crate) leases: Vec<LeaseId>,
+    /// The JSON body of the response.
     pub(crate) response: Vec<u8>,
 }
 
+/// The cached attempts of all queues. Beyond [`BYTES_MAX`], the oldest ones are evicted.
 #[derive(Debug)]
 pub(crate) struct Attempts {
     entries: LruCache<Key, Attempt>,
+    /// The estimated size of all entries, in bytes.
     bytes: usize,
 }
 
@@ -36,6 +44,7 @@ impl Default for Attempts {
 }
 
 impl Attempts {
+    /// Returns the attempt with this key, unless it was evicted or is older than [`WINDOW_MS`].
     pub(crate) fn get(&self, key: &Key, now: Timestamp) -> Option<Attempt> {
         self.entries
             .peek(key)
@@ -43,10 +52,14 @@ impl Attempts {
             .cloned()
     }
 
+    /// Adds or replaces an attempt, and evicts the oldest ones if the cache is then too large.
     pub(crate) fn insert(&mut self, key: Key, attempt: Attempt) {
         let size = |attempt: &Attempt| ENTRY_BYTES + attempt.response.len();
         self.bytes += size(&attempt);
-        self.bytes -= self.entries.put(key, attempt).as_ref().map_or(0, size);
+        if let Some(replaced) = self.entries.put(key, attempt) {
+            self.bytes -= size(&replaced);
+        }
+
         while self.bytes > BYTES_MAX
             && let Some((_, oldest)) = self.entries.pop_lru()
         {

@@ -1,4 +1,5 @@
-//! Validates message attributes. [`MessageAttribute`](Attribute) defines how they are stored.
+//! Validates the message attributes of SQS and SNS, and converts them to and from JSON.
+//! [`MessageAttribute`](Attribute) defines how a record's headers store them.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Kind};
 
-/// The header that stores a delayed message's ID. Other message IDs are computed.
+/// The record header that stores a delayed message's ID. The IDs of other messages are derived from
+/// their position.
 pub(crate) const MESSAGE_ID: &str = "sqs-message-id";
-/// The trace context header.
+/// The record header that stores a message's X-Ray trace context, which SQS calls `AWSTraceHeader`.
 pub const TRACE: &str = "sqs-trace";
 /// The only system attribute that clients can send.
 pub(crate) const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
-/// Maximum attributes per message.
+/// The maximum number of attributes of a message.
 const COUNT_MAX: usize = 10;
-/// Maximum length of a name or data type.
+/// The maximum length of an attribute's name or data type, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The JSON form of an attribute.
+/// A message attribute as it appears in requests and responses.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct AttributeJson {
@@ -40,17 +42,12 @@ pub struct AttributeJson {
 impl From<&Attribute> for AttributeJson {
     fn from(attribute: &Attribute) -> Self {
         let data_type = attribute.data_type.clone();
-        match attribute.is_binary() {
-            true => Self {
-                data_type,
-                binary_value: Some(BASE64_STANDARD.encode(&attribute.value)),
-                string_value: None,
-            },
-            false => Self {
-                data_type,
-                string_value: Some(String::from_utf8_lossy(&attribute.value).into_owned()),
-                binary_value: None,
-            },
+        if attribute.is_binary() {
+            let encoded = BASE64_STANDARD.encode(&attribute.value);
+            Self { data_type, binary_value: Some(encoded), string_value: None }
+        } else {
+            let text = String::from_utf8_lossy(&attribute.value).into_owned();
+            Self { data_type, string_value: Some(text), binary_value: None }
         }
     }
 }
@@ -64,11 +61,13 @@ pub fn parse_attribute(name: &str, json: AttributeJson) -> Result<Attribute, Err
         let hint = "use up to 256 characters from A-Z a-z 0-9 _ - . without a reserved AWS prefix";
         return Err(Error::parameter("message attribute name", format!("{name:?}"), hint));
     }
+
     let bad = |reason: &str| Error::parameter("message attribute", name, reason);
     let AttributeJson { data_type, string_value, binary_value } = json;
     if data_type.len() > NAME_BYTES_MAX {
         return Err(bad("DataType is too long"));
     }
+
     let value: Bytes = match data_type.split('.').next() {
         Some(Attribute::TEXT | "Number") => {
             string_value.ok_or_else(|| bad("StringValue is required"))?.into()
@@ -93,13 +92,16 @@ pub(crate) fn parse(
         let text = format!("a message must have at most {COUNT_MAX} attributes");
         return Err(Error::new(Kind::BadParameter, text));
     }
-    let parsed = attributes.into_iter().map(|(name, json)| {
+
+    let mut parsed = BTreeMap::new();
+    for (name, json) in attributes {
         let attribute = parse_attribute(&name, json)?;
-        Ok((name, attribute))
-    });
-    parsed.collect()
+        parsed.insert(name, attribute);
+    }
+    Ok(parsed)
 }
 
+/// Whether AWS allows `name` as the name of a message attribute.
 fn is_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.');
     let lower = name.to_ascii_lowercase();
@@ -114,7 +116,8 @@ pub(crate) fn to_headers(attributes: &BTreeMap<String, Attribute>) -> Vec<Header
     attributes.iter().flat_map(|(name, attribute)| attribute.to_headers(name)).collect()
 }
 
-/// Returns the attributes that `wants` selects by name. The first header of each name wins.
+/// Returns the message attributes of `record` for whose names `wants` returns true. Of repeated
+/// headers, the first wins.
 pub(crate) fn from_record(
     record: &Record,
     wants: impl Fn(&str) -> bool,

@@ -15,27 +15,29 @@ use md5::{Digest as _, Md5};
 
 use crate::attributes::Attribute;
 
-/// Returns the checksum of a body.
+/// Returns the MD5 checksum of a message body, in hexadecimal.
 pub(crate) fn body_md5(body: &[u8]) -> String {
     hex::encode(Md5::digest(body))
 }
 
-/// Returns the checksum of the attributes, or `None` if there are none.
+/// Returns the MD5 checksum of a message's attributes in hexadecimal, or `None` if there are no
+/// attributes.
 pub(crate) fn attributes_md5(attributes: &BTreeMap<String, Attribute>) -> Option<String> {
     if attributes.is_empty() {
         return None;
     }
     let mut sum = Md5::new();
     for (name, attribute) in attributes {
-        add(&mut sum, name.as_bytes());
-        add(&mut sum, attribute.data_type.as_bytes());
+        add_with_length(&mut sum, name.as_bytes());
+        add_with_length(&mut sum, attribute.data_type.as_bytes());
         sum.update([if attribute.is_binary() { 2 } else { 1 }]);
-        add(&mut sum, &attribute.value);
+        add_with_length(&mut sum, &attribute.value);
     }
     Some(hex::encode(sum.finalize()))
 }
 
-fn add(sum: &mut Md5, part: &[u8]) {
+/// Adds the length of `part` as four big-endian bytes to a checksum, and then `part` itself.
+fn add_with_length(sum: &mut Md5, part: &[u8]) {
     sum.update(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
     sum.update(part);
 }

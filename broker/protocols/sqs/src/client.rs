@@ -6,16 +6,17 @@ use logmill_service::{Caller, ErrorCode, Queue as Handle};
 use crate::settings::{ACCOUNT, Queue, parse_queue_name};
 use crate::{Error, Kind, NotificationRenderer};
 
-/// The sender of a request.
+/// The sender of an SQS or SNS request, with what the broker needs to respond to it.
 #[derive(Clone)]
 pub struct Client {
-    /// The authenticated identity.
+    /// The authenticated identity, through which the request reaches the service.
     pub caller: Caller,
     /// The API's URL as the client sees it, such as `http://127.0.0.1:7461/sqs`.
     pub url: String,
     /// The region that the client is configured for.
     pub region: String,
-    /// The request's header `X-Amzn-Trace-Id`, which its messages keep as `AWSTraceHeader`.
+    /// The request's header `X-Amzn-Trace-Id`, if any. The messages that it sends keep the value as
+    /// `AWSTraceHeader`.
     pub trace: Option<String>,
     /// Renders and signs the SNS messages that the client receives. All clients share one renderer.
     pub renderer: NotificationRenderer,
@@ -47,7 +48,8 @@ impl Client {
         Ok((handle, queue))
     }
 
-    /// Returns a second queue of a request, like [`find`](Self::find). It must be on the same broker.
+    /// Returns the second queue that a request names, such as a dead-letter queue, like
+    /// [`find`](Self::find). `address` is its URL or ARN. Fails if another broker has that queue.
     pub(crate) fn find_other(&self, address: &str, right: Option<Right>) -> Result<Queue, Error> {
         let name = parse_queue_name(address)?;
         match self.find(name.clone(), right) {
@@ -63,6 +65,7 @@ impl Client {
         self.caller.home().now()
     }
 
+    /// Returns the URL by which this client addresses `queue`.
     pub(crate) fn queue_url(&self, queue: &DeploymentName) -> String {
         format!("{}/{ACCOUNT}/{queue}", self.url)
     }

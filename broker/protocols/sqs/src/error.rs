@@ -1,11 +1,12 @@
-//! Errors in the format that AWS SDKs expect.
+//! The errors of the SQS API, in the format that AWS SDKs expect.
 
 use std::fmt::Display;
 
 use logmill_service::{Fault, metrics};
 use serde_json::json;
 
-/// Defines the error kinds: JSON type name, query protocol code and HTTP status.
+/// Defines [`Kind`] from rows of `Variant = JSON type name, error code, HTTP status;`. The error
+/// code is the one of AWS's older query protocol.
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal, $code:literal, $status:literal;)*) => {
         /// The kind of an error. SDKs map most kinds to an exception.
@@ -15,14 +16,24 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// Returns the JSON type name, query protocol code and HTTP status.
-            fn describe(self) -> (&'static str, &'static str, u16) {
+            /// Returns the names and the HTTP status by which clients recognize this kind of error.
+            fn describe(self) -> Description {
                 match self {
-                    $(Self::$kind => ($name, $code, $status),)*
+                    $(Self::$kind => Description { type_name: $name, code: $code, status: $status },)*
                 }
             }
         }
     };
+}
+
+/// How a response identifies a [`Kind`] of error.
+struct Description {
+    /// The name in the field `__type` of a JSON response.
+    type_name: &'static str,
+    /// The error code in batch results and in the header `x-amzn-query-error`.
+    code: &'static str,
+    /// The HTTP status code.
+    status: u16,
 }
 
 kinds! {
@@ -36,7 +47,7 @@ kinds! {
     NotInFlight = "MessageNotInflight", "AWS.SimpleQueueService.MessageNotInflight", 400;
     /// A message has characters that are not allowed.
     BadContents = "InvalidMessageContents", "InvalidMessageContents", 400;
-    /// Two entries of a batch have the same id.
+    /// Two entries of a batch have the same ID.
     SameIds = "BatchEntryIdsNotDistinct", "AWS.SimpleQueueService.BatchEntryIdsNotDistinct", 400;
     /// The total size of a batch is too large.
     LongBatch = "BatchRequestTooLong", "AWS.SimpleQueueService.BatchRequestTooLong", 400;
@@ -46,11 +57,11 @@ kinds! {
     BadId = "InvalidBatchEntryId", "AWS.SimpleQueueService.InvalidBatchEntryId", 400;
     /// A batch has too many entries.
     ManyEntries = "TooManyEntriesInBatchRequest", "AWS.SimpleQueueService.TooManyEntriesInBatchRequest", 400;
-    /// There is no such attribute.
+    /// The named queue attribute does not exist, or cannot be set.
     BadAttributeName = "InvalidAttributeName", "InvalidAttributeName", 400;
-    /// An attribute value is invalid.
+    /// The value of a queue attribute is invalid.
     BadAttribute = "InvalidAttributeValue", "InvalidAttributeValue", 400;
-    /// There is no such task.
+    /// There is no such message move task, or its source queue does not exist.
     NoTask = "ResourceNotFoundException", "ResourceNotFoundException", 404;
     /// The operation is not supported.
     Unsupported = "UnsupportedOperation", "AWS.SimpleQueueService.UnsupportedOperation", 400;
@@ -72,7 +83,7 @@ kinds! {
     BadSignature = "SignatureDoesNotMatch", "SignatureDoesNotMatch", 403;
     /// The clock skew between client and broker is too large.
     Expired = "RequestExpired", "RequestExpired", 403;
-    /// The client may try again.
+    /// The request failed temporarily, and the client may retry it.
     Unavailable = "ServiceUnavailable", "ServiceUnavailable", 503;
     /// An internal broker error.
     Internal = "InternalFailure", "InternalFailure", 500;
@@ -94,6 +105,7 @@ impl Error {
         Self { kind, text: text.into() }
     }
 
+    /// Creates a [`Kind::BadParameter`] error with the message "invalid `name` `value`: `hint`".
     pub(crate) fn parameter(name: &str, value: impl Display, hint: &str) -> Self {
         Self::new(Kind::BadParameter, format!("invalid {name} {value}: {hint}"))
     }
@@ -101,12 +113,12 @@ impl Error {
     /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> u16 {
-        self.kind.describe().2
+        self.kind.describe().status
     }
 
     /// Returns the error code, as used in batch results.
     pub(crate) fn code(&self) -> &'static str {
-        self.kind.describe().1
+        self.kind.describe().code
     }
 
     /// Whether the client caused the error.
@@ -114,17 +126,18 @@ impl Error {
         self.status() < 500
     }
 
-    /// The value of the header `x-amzn-query-error`.
+    /// Returns the value of the response header `x-amzn-query-error`, from which SDKs take the
+    /// error code.
     #[must_use]
     pub fn query_error(&self) -> String {
         let side = if self.is_sender_fault() { "Sender" } else { "Receiver" };
         format!("{};{side}", self.code())
     }
 
-    /// Returns the response body.
+    /// Returns the JSON body of the error response.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
-        let name = format!("com.amazonaws.sqs#{}", self.kind.describe().0);
+        let name = format!("com.amazonaws.sqs#{}", self.kind.describe().type_name);
         json!({"__type": name, "message": self.text}).to_string().into_bytes()
     }
 }

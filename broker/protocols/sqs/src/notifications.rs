@@ -25,8 +25,12 @@ pub mod sns_header {
     pub const TOKEN: &str = "sqs-sns-token";
 }
 
-/// Replaces the value of each such record with its body. An envelope contains the attributes, so the record
-/// then has none. `is_fifo` describes the queue.
+/// Converts each record in `polled` that an SNS subscription has copied to the queue, and leaves
+/// the others unchanged.
+///
+/// The record's value becomes the body that the subscriber expects. If that is a JSON envelope, it
+/// contains the message attributes, which are then removed from the record. `is_fifo` is whether
+/// the receiving queue is a FIFO queue.
 pub(crate) async fn render(
     client: &Client,
     is_fifo: bool,
@@ -34,14 +38,17 @@ pub(crate) async fn render(
 ) -> Result<(), Error> {
     let Client { renderer, url, .. } = client;
     let url = format!("{}/sns", url.strip_suffix("/sqs").unwrap_or(url));
+
     for (_, queued) in &mut polled.records {
         if queued.record.control(Header::SUBSCRIBER).is_none() {
             continue;
         }
+        // The position determines the message ID of a record that was not published through SNS.
         let identity = format!(
             "{}/{}/{}/{}",
             polled.topic, polled.partition, queued.offset.0, queued.append_ts.0
         );
+
         let record = &mut queued.record;
         let Some(message) = renderer.render_copy(record, &url, &identity).await? else { continue };
         record.value = Some(message.body);

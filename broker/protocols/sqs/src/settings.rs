@@ -1,7 +1,8 @@
-//! SQS queue names, URLs and attributes.
+//! SQS queue names, URLs and attributes, and how they map to Logmill's settings.
 //!
-//! Attributes without a matching deployment setting are annotations of the deployment,
-//! prefixed with `sqs.`.
+//! An SQS queue is a queue deployment and the topic that it reads. Most attributes correspond to a
+//! setting of one of the two. The other attributes and the tags are stored as *annotations* of the
+//! deployment, which are named texts that the engine does not read.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,25 +21,32 @@ use crate::{Error, Kind};
 pub const ACCOUNT: &str = "000000000000";
 /// The name suffix of FIFO queues and topics.
 pub const FIFO: &str = ".fifo";
-/// How long a FIFO queue or topic remembers deduplication ids, in milliseconds.
+/// How long a FIFO queue or topic remembers deduplication IDs, in milliseconds.
 pub const DEDUPE_WINDOW_MS: u64 = 5 * 60 * 1000;
+/// The prefix of the annotations that store attributes and tags.
 const PREFIX: &str = "sqs.";
+/// The prefix that distinguishes a tag from an attribute, in [`Attributes`] and after [`PREFIX`] in
+/// annotations.
 const TAG: &str = "tag.";
+/// The maximum number of tags of a queue, as in SQS.
 const TAGS_MAX: usize = 50;
+
+// The names of queue attributes.
 const VISIBILITY: &str = "VisibilityTimeout";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELAY: &str = "DelaySeconds";
 const REDRIVE_ALLOW: &str = "RedriveAllowPolicy";
 const MESSAGE_SIZE: &str = "MaximumMessageSize";
 const DEDUPE_SCOPE: &str = "DeduplicationScope";
-const PER_GROUP: &str = "messageGroup";
 const POLICY: &str = "Policy";
 pub(crate) const RETENTION: &str = "MessageRetentionPeriod";
+/// The value of `DeduplicationScope` with which a deduplication ID is unique only within its message group.
+const PER_GROUP: &str = "messageGroup";
 
 /// The retention periods that SQS can express, in seconds.
 const RETENTION_RANGE: RangeInclusive<u64> = 60..=1_209_600;
 
-/// Numeric attributes, with their range and default.
+/// The numeric queue attributes, each as its name, its valid range and its default.
 const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     (DELAY, 0..=900, 0),
     (MESSAGE_SIZE, 1024..=1_048_576, 1_048_576),
@@ -47,20 +55,24 @@ const NUMBERS: [(&str, RangeInclusive<u64>, u64); 6] = [
     (VISIBILITY, 0..=43_200, 30),
     ("KmsDataKeyReusePeriodSeconds", 60..=86_400, 300),
 ];
-/// Enumerated attributes. The first value is the default.
+/// The enumerated attributes of FIFO queues, each as its name and its valid values. The first value
+/// is the default.
 const CHOICES: [(&str, &[&str]); 3] = [
     ("ContentBasedDeduplication", &["false", "true"]),
     (DEDUPE_SCOPE, &["queue", PER_GROUP]),
     ("FifoThroughputLimit", &["perQueue", "perMessageGroupId"]),
 ];
 
+/// The queue attributes whose values are `true` or `false`, in any letter case.
 const BOOLEANS: [&str; 3] = ["FifoQueue", "ContentBasedDeduplication", "SqsManagedSseEnabled"];
 
-/// The explicitly set attributes and tags of a queue.
+/// The attributes of a queue that are set explicitly, by their SQS names, and its tags, whose names
+/// have the prefix [`TAG`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Attributes(BTreeMap<String, String>);
 
-/// A queue.
+/// A queue as SQS clients see it: the settings of its deployment, and the attributes that derive
+/// from them.
 #[derive(Debug, Clone)]
 pub(crate) struct Queue {
     pub(crate) name: DeploymentName,
@@ -68,10 +80,12 @@ pub(crate) struct Queue {
     pub(crate) attributes: Attributes,
 }
 
-/// When a message is dead-lettered, and to which queue.
+/// The attribute `RedrivePolicy`: when a message is dead-lettered, and to which queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RedrivePolicy {
+    /// The ARN of the dead-letter queue.
     pub(crate) target: String,
+    /// The `maxReceiveCount`: how often a message is received before it is dead-lettered.
     pub(crate) receives_max: u32,
 }
 
@@ -91,24 +105,31 @@ impl Queue {
         self.settings.on.first().ok_or_else(missing)
     }
 
-    /// Makes the redrive policy name the queue that gets the dead letters, or removes it if there is none. The
-    /// result depends on the caller's rights, so it must not be stored.
+    /// Updates the attribute `RedrivePolicy` to name the queue that actually gets the dead letters,
+    /// since another interface may have redirected them. Removes the attribute if no such queue
+    /// exists.
+    ///
+    /// The result depends on the caller's rights, so it must not be stored.
     pub(crate) fn resolve_redrive_policy(&mut self, handle: &Handle, region: &str) {
         let (Some(dlq), Some(delivery)) = (self.settings.dlq(), self.settings.delivery()) else {
             self.attributes.0.remove(REDRIVE);
             return;
         };
+
         let policy = self.attributes.redrive_policy();
         let stored = policy.and_then(|policy| parse_queue_name(&policy.target).ok());
         if stored.is_none() && *dlq == self.name.dead_letter_topic() {
             return;
         }
+
         // As in SQS, a policy outlasts the deletion of its target.
         let actual = handle
             .dead_letter_queue(stored.as_ref())
             .or_else(|| stored.clone().filter(|name| name.as_str() == dlq.as_str()));
         match actual {
-            None => drop(self.attributes.0.remove(REDRIVE)),
+            None => {
+                self.attributes.0.remove(REDRIVE);
+            }
             Some(name) if Some(&name) == stored.as_ref() => {}
             Some(name) => {
                 let target = arn(region, name.as_str());
@@ -117,8 +138,8 @@ impl Queue {
         }
     }
 
-    /// Adds the delay of a standard queue's deployment, which follows that of `SendMessage`. The result must not
-    /// be stored.
+    /// Adds the deployment's own delay to the attribute `DelaySeconds` of a standard queue, since a
+    /// message waits for both in turn. The result must not be stored.
     pub(crate) fn resolve_delay(&mut self) {
         let seconds = self.settings.queue().map_or(0, |queue| queue.delay_ms.div_ceil(1000));
         if !self.is_fifo() && seconds > 0 {
@@ -155,11 +176,16 @@ pub(crate) fn parse_queue_name(address: &str) -> Result<DeploymentName, Error> {
 }
 
 impl Attributes {
+    /// Reads the attributes and tags of `queue` from its annotations, and from the settings that
+    /// implement attributes.
     fn from_settings(queue: &DeploymentName, settings: &DeploymentSpec) -> Self {
-        let own = settings.annotations.iter();
-        let own = own.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value)));
-        let mut attributes =
-            Self(own.map(|(name, value)| (name.to_owned(), value.clone())).collect());
+        let mut attributes = Self::default();
+        for (annotation, value) in &settings.annotations {
+            if let Some(name) = annotation.strip_prefix(PREFIX) {
+                attributes.0.insert(name.to_owned(), value.clone());
+            }
+        }
+
         let Some(spec) = settings.queue() else { return attributes };
         if spec.lease_ms != attributes.lease_ms() {
             attributes.0.insert(VISIBILITY.to_owned(), (spec.lease_ms / 1000).to_string());
@@ -171,9 +197,12 @@ impl Attributes {
             (MESSAGE_SIZE, spec.max_message_bytes.map(|bytes| bytes.to_string())),
             (DEDUPE_SCOPE, (spec.dedupe_scope == DedupeScope::Key).then(|| PER_GROUP.to_owned())),
         ] {
-            attributes.0.remove(name);
-            attributes.0.extend(value.map(|value| (name.to_owned(), value)));
+            match value {
+                Some(value) => attributes.0.insert(name.to_owned(), value),
+                None => attributes.0.remove(name),
+            };
         }
+
         // `logmill queue create` or `logmill apply` may have changed the attempts.
         if let Some(delivery) = settings.delivery()
             && let Some(policy) = attributes.redrive_policy()
@@ -190,14 +219,18 @@ impl Attributes {
         self.0.insert(REDRIVE.to_owned(), policy.to_string());
     }
 
-    /// Sets the retention period to the nearest one that SQS can express.
+    /// Sets the attribute `MessageRetentionPeriod` to the value nearest to `ms` milliseconds that
+    /// SQS can express.
     pub(crate) fn set_retention_ms(&mut self, ms: u64) {
         let seconds = (ms / 1000).clamp(*RETENTION_RANGE.start(), *RETENTION_RANGE.end());
         self.0.insert(RETENTION.to_owned(), seconds.to_string());
     }
 
-    /// The change that gives a queue the named attributes, and keeps all others. The dead-letter topic and the retention
-    /// are left to the caller.
+    /// Returns the patch that stores the attributes in `names` in the deployment of `queue`, and
+    /// leaves its other settings unchanged.
+    ///
+    /// The caller must also set the dead-letter topic for a `RedrivePolicy`, and the topic's
+    /// retention for a `MessageRetentionPeriod`.
     pub(crate) fn patch<'a>(
         &self,
         queue: &DeploymentName,
@@ -210,10 +243,9 @@ impl Attributes {
             match name.as_str() {
                 VISIBILITY => {
                     patch.lease_ms = Some(self.lease_ms());
-                    // No lease is that short.
-                    patch
-                        .annotations
-                        .insert(format!("{PREFIX}{name}"), value.filter(|_| number == 0));
+                    // A lease lasts at least a second, so only an annotation can record a timeout of 0.
+                    let annotation = if number == 0 { value } else { None };
+                    patch.annotations.insert(format!("{PREFIX}{name}"), annotation);
                 }
                 // The messages of a FIFO queue cannot choose their own delay.
                 DELAY => {
@@ -222,8 +254,9 @@ impl Attributes {
                 }
                 // The topic of a FIFO queue keeps messages for its whole dedupe window, so the queue must expire them.
                 RETENTION if is_fifo(queue) => {
-                    patch.ttl_ms =
-                        Some(Some(number * 1000).filter(|ms| *ms < DEDUPE_WINDOW_MS).into());
+                    let retention_ms = number * 1000;
+                    let ttl_ms = (retention_ms < DEDUPE_WINDOW_MS).then_some(retention_ms);
+                    patch.ttl_ms = Some(ttl_ms.into());
                     patch.annotations.insert(format!("{PREFIX}{name}"), value);
                 }
                 POLICY => patch.policy = Some(value.into()),
@@ -232,25 +265,30 @@ impl Attributes {
                     patch.dedupe_scope = Some(DedupeScope::Key)
                 }
                 DEDUPE_SCOPE => patch.dedupe_scope = Some(DedupeScope::Queue),
-                _ => drop(patch.annotations.insert(format!("{PREFIX}{name}"), value)),
+                _ => {
+                    patch.annotations.insert(format!("{PREFIX}{name}"), value);
+                }
             }
         }
         patch
     }
 
-    /// The names of those that are set.
+    /// Returns the names of the attributes and tags that are set.
     pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
         self.0.keys()
     }
 
-    /// Returns the lease duration. The engine's minimum is one second.
+    /// Returns the lease duration that implements the visibility timeout, in milliseconds. The
+    /// engine's minimum is one second.
     pub(crate) fn lease_ms(&self) -> u64 {
         self.number(VISIBILITY).max(1) * 1000
     }
 
-    /// An attribute that was set, or its default.
+    /// Returns the value of the numeric attribute `name`, or its default if it is not set. An
+    /// unknown attribute has the default 0.
     pub(crate) fn number(&self, name: &str) -> u64 {
-        let default = NUMBERS.iter().find(|(key, ..)| *key == name).map_or(0, |entry| entry.2);
+        let found = NUMBERS.iter().find(|(key, ..)| *key == name);
+        let default = found.map_or(0, |(_, _, default)| *default);
         self.0.get(name).and_then(|value| value.parse().ok()).unwrap_or(default)
     }
 
@@ -262,7 +300,7 @@ impl Attributes {
         self.text(name) == Some("true")
     }
 
-    /// Validates and sets an attribute.
+    /// Validates and sets the attribute `name` of `queue`. The empty value removes a policy.
     pub(crate) fn set(
         &mut self,
         queue: &DeploymentName,
@@ -275,6 +313,7 @@ impl Attributes {
         };
         let canonical = canonical(name, value);
         let value = canonical.as_str();
+
         if let Some((_, range, _)) = NUMBERS.iter().find(|(key, ..)| *key == name) {
             if !value.parse().is_ok_and(|number| range.contains(&number)) {
                 return bad(&format!("must be between {} and {}", range.start(), range.end()));
@@ -316,11 +355,13 @@ impl Attributes {
                 }
             }
         }
+
         self.0.insert(name.to_owned(), value.to_owned());
         Ok(())
     }
 
-    /// Whether setting an attribute would change nothing, however its value is spelled.
+    /// Whether the attribute `name` already has `value`, however that is spelled or formatted.
+    /// Fails if the value is invalid.
     pub(crate) fn has(
         &self,
         queue: &DeploymentName,
@@ -329,6 +370,7 @@ impl Attributes {
     ) -> Result<bool, Error> {
         let mut changed = self.clone();
         changed.set(queue, name, value)?;
+
         let choices = CHOICES.iter().find(|(key, _)| *key == name);
         let allow_policy = |attributes: &Self| {
             attributes.text(name).and_then(|text| AllowPolicy::parse(text).ok())
@@ -364,26 +406,27 @@ impl Attributes {
         tags.map(|(name, value)| (name, value.as_str())).collect()
     }
 
+    /// Adds tags, and replaces those with the same keys. Fails for an invalid tag, or more than
+    /// [`TAGS_MAX`] in total.
     pub(crate) fn set_tags(&mut self, tags: BTreeMap<String, String>) -> Result<(), Error> {
         if tags.iter().any(|(name, value)| !(1..=128).contains(&name.len()) || value.len() > 256) {
             let text = "a tag key must be 1 to 128 bytes, and its value at most 256";
             return Err(Error::new(Kind::BadParameter, text));
         }
         self.0.extend(tags.into_iter().map(|(name, value)| (format!("{TAG}{name}"), value)));
-        match self.tags().len() {
-            0..=TAGS_MAX => Ok(()),
-            _ => Err(Error::new(
-                Kind::BadParameter,
-                format!("a queue must have at most {TAGS_MAX} tags"),
-            )),
+        if self.tags().len() > TAGS_MAX {
+            let text = format!("a queue must have at most {TAGS_MAX} tags");
+            return Err(Error::new(Kind::BadParameter, text));
         }
+        Ok(())
     }
 
     pub(crate) fn redrive_policy(&self) -> Option<RedrivePolicy> {
         RedrivePolicy::decode(self.text(REDRIVE)?)
     }
 
-    /// Whether another queue may send its dead letters here.
+    /// Whether the `RedriveAllowPolicy` among these attributes lets `queue` use their queue for its
+    /// dead letters. True without such a policy.
     pub(crate) fn allows_dead_letters_from(&self, queue: &DeploymentName) -> bool {
         let policy = self.text(REDRIVE_ALLOW).and_then(|text| AllowPolicy::parse(text).ok());
         policy.is_none_or(|policy| match policy.permission.as_str() {
@@ -397,43 +440,51 @@ impl Attributes {
 
     /// Returns the retention and deduplication policy of the queue's topic.
     pub(crate) fn policy(&self, queue: &DeploymentName) -> TopicPolicy {
-        let kept = self.number(RETENTION) * 1000;
-        match is_fifo(queue) {
-            true => TopicPolicy {
-                retention_time_ms: Some(kept.max(DEDUPE_WINDOW_MS)),
+        let retention_ms = self.number(RETENTION) * 1000;
+        if is_fifo(queue) {
+            TopicPolicy {
+                retention_time_ms: Some(retention_ms.max(DEDUPE_WINDOW_MS)),
                 dedupe_window_ms: Some(DEDUPE_WINDOW_MS),
                 ..TopicPolicy::default()
-            },
-            false => TopicPolicy { retention_time_ms: Some(kept), ..TopicPolicy::default() },
+            }
+        } else {
+            TopicPolicy { retention_time_ms: Some(retention_ms), ..TopicPolicy::default() }
         }
     }
 
-    /// Returns the number of receives before a message is dead-lettered.
+    /// Returns the number of receives before a message is dead-lettered, which is unlimited without
+    /// a redrive policy.
     pub(crate) fn attempts_max(&self) -> u32 {
         self.redrive_policy().map_or(DeliverySpec::UNLIMITED, |policy| policy.receives_max)
     }
 }
 
-/// The change that sets tags, or removes them for None.
+/// Returns the patch that sets each of a queue's `tags` to its value, or removes the tag if the
+/// value is `None`.
 pub(crate) fn tag_patch(tags: impl Iterator<Item = (String, Option<String>)>) -> DeploymentPatch {
     let annotations = tags.map(|(name, value)| (format!("{PREFIX}{TAG}{name}"), value)).collect();
     DeploymentPatch { annotations, ..DeploymentPatch::default() }
 }
 
-/// The stored spelling of an attribute's value. AWS ignores the case of Booleans.
+/// Returns the spelling in which `value` is stored for the attribute `name`: Booleans in lowercase,
+/// and numbers without a sign or leading zeros.
 pub(crate) fn canonical(name: &str, value: &str) -> String {
+    if BOOLEANS.contains(&name) {
+        return value.to_ascii_lowercase();
+    }
     match value.parse::<u64>() {
-        _ if BOOLEANS.contains(&name) => value.to_ascii_lowercase(),
         Ok(number) => number.to_string(),
         Err(_) => value.to_owned(),
     }
 }
 
+/// Returns the order in which `queue` delivers: by message group, which is the record key, only if
+/// it is a FIFO queue.
 pub(crate) fn delivery_order(queue: &DeploymentName) -> Order {
     if is_fifo(queue) { Order::Key } else { Order::None }
 }
 
-/// A number that some clients send as text.
+/// A JSON number that some clients send as a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Number {
@@ -442,7 +493,7 @@ enum Number {
 }
 
 impl RedrivePolicy {
-    /// Parses the policy in a request.
+    /// Parses a `RedrivePolicy` from a request, whose `maxReceiveCount` must be 1 to 1,000.
     fn parse(text: &str) -> Result<Self, Error> {
         Self::decode(text).filter(|policy| (1..=1000).contains(&policy.receives_max)).ok_or_else(|| {
             let text = format!(
@@ -452,7 +503,8 @@ impl RedrivePolicy {
         })
     }
 
-    /// Accepts any count, since a queue may have more attempts than SQS can set.
+    /// Decodes the JSON of a `RedrivePolicy`, or returns `None` if it is malformed. Accepts any
+    /// count, since a queue may have more attempts than SQS can set.
     fn decode(text: &str) -> Option<Self> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
@@ -469,11 +521,14 @@ impl RedrivePolicy {
     }
 }
 
-/// Which queues may send their dead letters to a queue.
+/// The attribute `RedriveAllowPolicy` of a queue: which other queues may use it as their
+/// dead-letter queue.
 #[derive(PartialEq, Eq, Deserialize)]
 struct AllowPolicy {
+    /// `allowAll`, `denyAll` or `byQueue`.
     #[serde(rename = "redrivePermission")]
     permission: String,
+    /// The ARNs of the queues that `byQueue` allows.
     #[serde(rename = "sourceQueueArns", default)]
     sources: Vec<String>,
 }

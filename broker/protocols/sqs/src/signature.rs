@@ -1,5 +1,5 @@
-//! Verifies AWS Signature Version 4 in the `Authorization` header. Pure: the secret, the request
-//! and the time are arguments.
+//! Verifies AWS Signature Version 4 in the `Authorization` header. This module performs no IO and
+//! reads no clock.
 //!
 //! The client signs the method, path, query, some headers and the body hash with a key derived from
 //! its secret, so the secret is never sent. Headers that affect the request's meaning must be
@@ -15,15 +15,18 @@ use ring::{digest, hmac};
 
 use crate::{Error, Kind};
 
+/// The name of the signing algorithm, with which the `Authorization` header starts.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// The header with the time at which a request was signed.
 const TIME: &str = "x-amz-date";
-/// These must be signed if a request has them.
+/// The headers that the signature must cover if a request has them.
 const SIGNED: [&str; 3] = ["host", TIME, "x-amz-target"];
-/// The allowed clock skew.
+/// The maximum difference between a request's signing time and the broker's clock, in milliseconds.
 const TOLERANCE_MS: u64 = 15 * 60 * 1000;
 /// The characters to percent-encode in a query: all but the unreserved ones.
 const QUERY_ESCAPES: AsciiSet =
     NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// The characters to percent-encode in a path: all but the unreserved ones and `/`.
 const PATH_ESCAPES: AsciiSet = QUERY_ESCAPES.remove(b'/');
 
 /// A request signature. Its fields are untrusted until [`check`](Self::check) succeeds.
@@ -33,20 +36,24 @@ pub struct Signature {
     pub access_key: String,
     /// The region that the client is configured for.
     pub region: String,
-    /// Day, region, service and a constant.
+    /// The credential scope, `DAY/REGION/SERVICE/aws4_request`, from which the signing key is
+    /// derived.
     scope: String,
+    /// The names of the signed headers, in the order of `SignedHeaders`.
     headers: Vec<String>,
+    /// The HMAC that the client has computed.
     signature: Vec<u8>,
     /// The raw `X-Amz-Date` value.
     time: String,
 }
 
 impl Signature {
-    /// Parses the signature, or returns `None` if the request has no such signature. Rejects
-    /// requests outside the allowed clock skew.
+    /// Parses the signature in the headers of a request, or returns `None` if the request has no
+    /// Signature Version 4.
     ///
     /// # Errors
-    /// [`Kind::BadSignature`], [`Kind::Expired`].
+    /// [`Kind::BadSignature`] if it is malformed or omits a required header; [`Kind::Expired`] if
+    /// its time differs from `now` by more than 15 minutes.
     pub fn read(headers: &HeaderMap, now: Timestamp) -> Result<Option<Self>, Error> {
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Some(fields) = authorization.and_then(|value| value.strip_prefix(ALGORITHM)) else {
@@ -57,12 +64,14 @@ impl Signature {
             let found = fields.find(|(key, _)| *key == name).map(|(_, value)| value);
             found.ok_or_else(|| bad(&format!("missing {name}")))
         };
+
         let (access_key, scope) = field("Credential")?
             .split_once('/')
             .ok_or_else(|| bad("the credential has no scope"))?;
         let [day, region, _, "aws4_request"] = scope.split('/').collect::<Vec<_>>()[..] else {
             return Err(bad("the scope must be DAY/REGION/SERVICE/aws4_request"));
         };
+
         let signed: Vec<String> = field("SignedHeaders")?.split(';').map(str::to_owned).collect();
         let missing = SIGNED.iter().find(|name| {
             headers.contains_key(**name) && !signed.iter().any(|signed| signed == *name)
@@ -70,10 +79,12 @@ impl Signature {
         if let Some(missing) = missing {
             return Err(bad(&format!("the header {missing} must be signed")));
         }
+
         let time = headers.get(TIME).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let signed_at = parse_time(time).filter(|_| time.starts_with(day));
-        let signed_at = signed_at
-            .ok_or_else(|| bad("X-Amz-Date is missing or does not match the scope's date"))?;
+        let signed_at = match parse_time(time) {
+            Some(signed_at) if time.starts_with(day) => signed_at,
+            _ => return Err(bad("X-Amz-Date is missing or does not match the scope's date")),
+        };
         if signed_at.0.abs_diff(now.0) > TOLERANCE_MS {
             let text = format!(
                 "request expired: signed at {time}, but the broker's time is {}; synchronize the clocks",
@@ -81,6 +92,7 @@ impl Signature {
             );
             return Err(Error::new(Kind::Expired, text));
         }
+
         Ok(Some(Self {
             access_key: access_key.to_owned(),
             region: region.to_owned(),
@@ -101,31 +113,36 @@ impl Signature {
         credential.rsplit('/').nth(1)
     }
 
-    /// Checks that the owner of this secret has signed exactly this request.
+    /// Checks that the owner of `secret` has signed exactly the request with this `head` and
+    /// `body`.
     ///
     /// # Errors
-    /// [`Kind::BadSignature`].
+    /// [`Kind::BadSignature`] if the signature does not match.
     pub fn check(&self, secret: &Secret, head: &Parts, body: &[u8]) -> Result<(), Error> {
         let request = hex::encode(sha256(self.canonical(head, body).as_bytes()).as_ref());
         let text = format!("{ALGORITHM}\n{}\n{}\n{request}", self.time, self.scope);
+
         let mut key = [b"AWS4", secret.expose()].concat();
         for part in self.scope.split('/') {
             key = hmac::sign(&sha256_key(&key), part.as_bytes()).as_ref().to_vec();
         }
-        // In constant time.
+
+        // The comparison takes constant time.
         hmac::verify(&sha256_key(&key), text.as_bytes(), &self.signature).map_err(|_| {
             bad("it does not match; check the secret access key, and that no proxy changes the path or the host")
         })
     }
 
-    /// Builds the canonical request.
+    /// Builds the *canonical request* of Signature Version 4: the normalized text of a request,
+    /// whose hash the client signs.
     fn canonical(&self, head: &Parts, body: &[u8]) -> String {
         let path = match head.uri.path() {
             "" => "/",
             path => path,
         };
-        // The path is percent-encoded a second time.
+        // AWS percent-encodes the already encoded path a second time.
         let path = utf8_percent_encode(path, &PATH_ESCAPES);
+
         let encode = |text: &str| {
             // The query is a form, in which a plus sign is a space.
             let text = text.replace('+', " ");
@@ -141,10 +158,11 @@ impl Signature {
         query.sort_unstable();
         let query: Vec<String> =
             query.iter().map(|(name, value)| format!("{name}={value}")).collect();
+
         let headers: String = self
             .headers
             .iter()
-            .map(|name| format!("{name}:{}\n", values(&head.headers, name)))
+            .map(|name| format!("{name}:{}\n", canonical_header_value(&head.headers, name)))
             .collect();
         let body = hex::encode(sha256(body).as_ref());
         let method = &head.method;
@@ -154,8 +172,8 @@ impl Signature {
     }
 }
 
-/// The values of a header, without superfluous spaces.
-fn values(headers: &HeaderMap, name: &str) -> String {
+/// Joins all values of the header `name` with commas, after trimming each and collapsing its runs of whitespace.
+fn canonical_header_value(headers: &HeaderMap, name: &str) -> String {
     let trimmed = |value: &HeaderValue| {
         let text = String::from_utf8_lossy(value.as_bytes());
         text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
@@ -163,12 +181,13 @@ fn values(headers: &HeaderMap, name: &str) -> String {
     headers.get_all(name).iter().map(trimmed).collect::<Vec<_>>().join(",")
 }
 
-/// A time such as `20150830T123600Z`.
+/// Parses a time in the format of `X-Amz-Date`, such as `20150830T123600Z`.
 fn parse_time(text: &str) -> Option<Timestamp> {
     let (day, time) = text.split_once('T')?;
     if !text.is_ascii() || day.len() != 8 || time.len() != 7 {
         return None;
     }
+
     let year = &day[..4];
     let month = &day[4..6];
     let day = &day[6..];
@@ -186,6 +205,7 @@ fn sha256_key(key: &[u8]) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, key)
 }
 
+/// Creates the error for a signature that is invalid for `reason`.
 fn bad(reason: &str) -> Error {
     Error::new(Kind::BadSignature, format!("invalid signature: {reason}"))
 }

@@ -1,4 +1,5 @@
-//! Batches: up to ten entries with ids. Each has its own result.
+//! What all batch operations have in common. A batch has up to ten entries, each with an ID that
+//! the client chooses and with its own result.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Kind};
 
+/// The maximum number of entries in a batch, as in SQS.
 const ENTRIES_MAX: usize = 10;
+/// The maximum length of an entry's ID, in bytes.
 const ID_BYTES_MAX: usize = 80;
 
 /// A request with several entries for a queue.
@@ -29,11 +32,12 @@ pub(crate) struct Results<T> {
     pub(crate) failed: Vec<Failed>,
 }
 
-/// A failed entry.
+/// The result of a batch entry that failed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Failed {
     id: String,
+    /// Whether the client caused the error, as opposed to the broker.
     sender_fault: bool,
     code: &'static str,
     message: String,
@@ -44,6 +48,7 @@ impl<T> Results<T> {
         Self { successful: Vec::new(), failed: Vec::new() }
     }
 
+    /// Adds the result of the entry `id` to the successful or the failed entries.
     pub(crate) fn add(&mut self, id: String, result: Result<T, Error>) {
         match result {
             Ok(success) => self.successful.push(success),
@@ -67,22 +72,24 @@ pub fn check<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<(), Error> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
         (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
     };
-    let (kind, text) = if ids.is_empty() {
-        (Kind::EmptyBatch, "the batch is empty; send 1 to 10 entries".to_owned())
-    } else if ids.len() > ENTRIES_MAX {
+
+    if ids.is_empty() {
+        return Err(Error::new(Kind::EmptyBatch, "the batch is empty; send 1 to 10 entries"));
+    }
+    if ids.len() > ENTRIES_MAX {
         let text = format!("the batch has {} entries; send at most {ENTRIES_MAX}", ids.len());
-        (Kind::ManyEntries, text)
-    } else if let Some(bad) = ids.iter().find(|id| !is_id(id)) {
+        return Err(Error::new(Kind::ManyEntries, text));
+    }
+    if let Some(bad) = ids.iter().find(|id| !is_id(id)) {
         let text = format!(
             "invalid batch entry ID {bad:?}; use 1 to {ID_BYTES_MAX} characters from A-Z a-z 0-9 _ -"
         );
-        (Kind::BadId, text)
-    } else if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
-        (Kind::SameIds, "batch entry IDs must be distinct".to_owned())
-    } else {
-        return Ok(());
-    };
-    Err(Error::new(kind, text))
+        return Err(Error::new(Kind::BadId, text));
+    }
+    if ids.iter().collect::<BTreeSet<_>>().len() < ids.len() {
+        return Err(Error::new(Kind::SameIds, "batch entry IDs must be distinct"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -29,40 +29,53 @@ use crate::notifications::render;
 use crate::settings::{Queue, is_fifo, parse_queue_name};
 use crate::{Error, Kind};
 
-/// The number of finished tasks to retain.
+/// The maximum number of tasks that a broker remembers, running or ended. A new task evicts the
+/// oldest ended one.
 const TASKS_MAX: usize = 100;
+/// The maximum number of tasks in a response to `ListMessageMoveTasks`.
 const LISTED_MAX: usize = 10;
+/// The highest `MaxNumberOfMessagesPerSecond` that a client may request.
 const RATE_MAX: u64 = 500;
-/// The duration of a task's leases, whatever the queue's visibility timeout is.
+/// The duration of a task's leases in milliseconds, regardless of the queue's visibility timeout.
 const LEASE_MS: u64 = 30_000;
 /// How often a task extends the leases of the messages that it could not move.
 const EXTEND_INTERVAL: Duration = Duration::from_millis(LEASE_MS / 3);
 /// The number of distinct reasons that a failed task lists.
 const REASONS_MAX: usize = 3;
 
-/// The tasks, oldest first.
+/// The running and recently ended move tasks of this broker, oldest first.
 #[derive(Default)]
 pub(crate) struct Moves(Mutex<Vec<Arc<Task>>>);
 
+/// A move task, shared between its background work and the requests that list or cancel it.
 struct Task {
+    /// The `TaskHandle` by which clients identify the task.
     handle: String,
+    /// The queue that the task takes messages from.
     source: DeploymentName,
-    /// The topics of the source. Another tenant may later create a queue with the same name.
+    /// The topics of the source queue. They distinguish it from a queue of the same name that
+    /// another tenant creates later.
     topics: Vec<TopicName>,
     source_arn: String,
+    /// The ARN of the queue to move messages to. With `None`, each goes back to the deployment in
+    /// which it failed.
     target_arn: Option<String>,
+    /// The maximum number of messages to move per second; `None` is no limit.
     per_second: Option<u64>,
     started: Timestamp,
-    /// The number of messages at the start.
+    /// The number of visible messages in the source queue when the task started.
     total: u64,
     moved: AtomicU64,
-    /// The number of messages that needed no move, and are deducted from `total`.
+    /// The number of messages that were deleted without a move, such as those that were already
+    /// redriven. The status deducts them from `total`.
     discarded: AtomicU64,
     is_canceled: AtomicBool,
-    /// `None` while the task runs.
+    /// The task's result, or `None` while it runs.
     end: Mutex<Option<Result<(), Error>>>,
 }
 
+/// The parameters of `StartMessageMoveTask`, `ListMessageMoveTasks` and `CancelMessageMoveTask`.
+/// Each uses only some.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Request {
@@ -73,18 +86,21 @@ pub(crate) struct Request {
     task_handle: String,
 }
 
+/// The response to `StartMessageMoveTask`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Started {
     task_handle: String,
 }
 
+/// The response to `CancelMessageMoveTask`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Canceled {
     approximate_number_of_messages_moved: u64,
 }
 
+/// The response to `ListMessageMoveTasks`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Tasks {
@@ -92,11 +108,12 @@ pub(crate) struct Tasks {
     results: Vec<TaskStatus>,
 }
 
+/// One task in the response to `ListMessageMoveTasks`.
 #[skip_serializing_none]
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TaskStatus {
-    /// Set only while the task runs.
+    /// The handle that cancels the task; `None` once the task has ended.
     task_handle: Option<String>,
     status: &'static str,
     source_arn: String,
@@ -108,6 +125,7 @@ struct TaskStatus {
     started_timestamp: u64,
 }
 
+/// Handles `StartMessageMoveTask`: authorizes the move, and starts it in the background.
 pub(crate) async fn start(
     moves: &Arc<Moves>,
     client: &Client,
@@ -121,30 +139,23 @@ pub(crate) async fn start(
             Some(Target { client: client.clone(), writer, is_fifo: target.is_fifo() })
         }
         None => {
-            let topic = queue.topic()?;
-            let sources = client.caller.local_queues();
-            let mut sources =
-                sources.iter().filter(|(_, settings)| settings.dlq() == Some(topic)).peekable();
-            if sources.peek().is_none() {
-                let hint = "not the dead-letter queue of any queue; specify a DestinationArn";
-                return Err(Error::parameter("SourceArn", &request.source_arn, hint));
-            }
-            sources.try_for_each(|(source, _)| {
-                client.caller.authorize("dlq.redrive", &Permission::Queue(Right::Produce, source))
-            })?;
+            authorize_redrive(client, &queue, &request.source_arn)?;
             None
         }
     };
     let rate = request.max_number_of_messages_per_second;
-    if let Some(rate) = rate.filter(|rate| !(1..=RATE_MAX).contains(rate)) {
+    if let Some(rate) = rate
+        && !(1..=RATE_MAX).contains(&rate)
+    {
         let hint = format!("must be between 1 and {RATE_MAX}");
         return Err(Error::parameter("MaxNumberOfMessagesPerSecond", rate, &hint));
     }
+
     let started = client.now();
     let seed = format!("{}/{}", queue.name, started.0);
     let id = as_uuid(ring::digest::digest(&ring::digest::SHA256, seed.as_bytes()).as_ref());
     let task = Arc::new(Task {
-        // Ends with the queue, like an ARN, so that any broker of a cluster finds the task's owner.
+        // The handle ends with the queue's name, like an ARN, so that any broker of a cluster finds the task's owner.
         handle: format!("{id}:{}", queue.name),
         source: queue.name.clone(),
         topics: handle.settings.on.clone(),
@@ -159,12 +170,33 @@ pub(crate) async fn start(
         end: Mutex::default(),
     });
     moves.add(Arc::clone(&task))?;
+
     let task_handle = task.handle.clone();
     let running = Arc::clone(&task);
-    tokio::spawn(task.finish(tokio::spawn(async move { running.run(&handle, target).await })));
+    let work = tokio::spawn(async move { running.run(&handle, target).await });
+    tokio::spawn(task.finish(work));
     Ok(Started { task_handle })
 }
 
+/// Checks that `queue` is the dead-letter queue of at least one queue, and that the client may send to all of those.
+/// `arn` names `queue` in the error.
+fn authorize_redrive(client: &Client, queue: &Queue, arn: &str) -> Result<(), Error> {
+    let topic = queue.topic()?;
+    let mut has_source = false;
+    for (source, settings) in &client.caller.local_queues() {
+        if settings.dlq() == Some(topic) {
+            client.caller.authorize("dlq.redrive", &Permission::Queue(Right::Produce, source))?;
+            has_source = true;
+        }
+    }
+    if !has_source {
+        let hint = "not the dead-letter queue of any queue; specify a DestinationArn";
+        return Err(Error::parameter("SourceArn", arn, hint));
+    }
+    Ok(())
+}
+
+/// Handles `ListMessageMoveTasks`, which returns the most recent tasks of a source queue, newest first.
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (handle, _) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
@@ -174,6 +206,7 @@ pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<T
             || parse_queue_name(arn)
                 .is_ok_and(|name| queues.iter().any(|(queue, _)| *queue == name))
     };
+
     let tasks = moves.0.lock();
     let tasks = tasks
         .iter()
@@ -183,6 +216,8 @@ pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<T
     Ok(Tasks { results: tasks.map(|task| task.status(sees)).collect() })
 }
 
+/// Handles `CancelMessageMoveTask`. The task stops once it has moved the messages that it has
+/// already received.
 pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result<Canceled, Error> {
     let tasks = moves.0.lock();
     let running =
@@ -193,11 +228,14 @@ pub(crate) fn cancel(moves: &Moves, client: &Client, request: Request) -> Result
     };
     source(client, &task.source_arn)
         .map_err(|error| Error::new(error.kind, "can't access the source queue of this task"))?;
+
     task.is_canceled.store(true, Ordering::Relaxed);
     let approximate_number_of_messages_moved = task.moved.load(Ordering::Relaxed);
     Ok(Canceled { approximate_number_of_messages_moved })
 }
 
+/// Opens the source queue of a task for consuming. As in SQS, a missing queue is a
+/// `ResourceNotFoundException`.
 fn source(client: &Client, arn: &str) -> Result<(Handle, Queue), Error> {
     if arn.is_empty() {
         return Err(Error::new(Kind::NoParameter, "SourceArn is required"));
@@ -209,7 +247,8 @@ fn source(client: &Client, arn: &str) -> Result<(Handle, Queue), Error> {
 }
 
 impl Moves {
-    /// Adds a task, unless one runs for the same queue.
+    /// Adds a task. Fails if one is running for the same source queue, or if [`TASKS_MAX`] are
+    /// running.
     fn add(&self, task: Arc<Task>) -> Result<(), Error> {
         let mut tasks = self.0.lock();
         if tasks.iter().any(|other| other.source == task.source && other.end().is_none()) {
@@ -229,18 +268,21 @@ impl Moves {
 }
 
 impl Task {
+    /// Returns the task's result, or `None` while it runs.
     fn end(&self) -> Option<Result<(), Error>> {
         self.end.lock().clone()
     }
 
-    /// Records how the work ends, also if it panics.
+    /// Waits for the task's background `work`, and stores its result. A panic becomes an internal
+    /// error.
     async fn finish(self: Arc<Self>, work: JoinHandle<Result<(), Error>>) {
         let end = work.await;
         let end = end.unwrap_or_else(|_| Err(Error::new(Kind::Internal, "the task panicked")));
         *self.end.lock() = Some(end);
     }
 
-    /// Omits a destination that the client may not see, and the failure reason, which may name it.
+    /// Describes the task for a client. Unless `sees` returns true for the destination's ARN, this
+    /// omits the destination, and the failure reason, which may name it.
     fn status(&self, sees: impl Fn(&str) -> bool) -> TaskStatus {
         let is_shown = self.target_arn.as_deref().is_none_or(sees);
         let end = self.end();
@@ -253,33 +295,45 @@ impl Task {
             (Some(Ok(())), false) => "COMPLETED",
         };
         let discarded = self.discarded.load(Ordering::Relaxed);
+
+        let task_handle = end.is_none().then(|| self.handle.clone());
+        let mut destination_arn = None;
+        let mut failure_reason = None;
+        if is_shown {
+            destination_arn.clone_from(&self.target_arn);
+            failure_reason = end.and_then(Result::err).map(|error| error.text);
+        }
         TaskStatus {
-            task_handle: end.is_none().then(|| self.handle.clone()),
+            task_handle,
             status,
             source_arn: self.source_arn.clone(),
-            destination_arn: self.target_arn.clone().filter(|_| is_shown),
+            destination_arn,
             max_number_of_messages_per_second: self.per_second,
             approximate_number_of_messages_moved: self.moved.load(Ordering::Relaxed),
             approximate_number_of_messages_to_move: self.total.saturating_sub(discarded),
-            failure_reason: end.and_then(Result::err).filter(|_| is_shown).map(|error| error.text),
+            failure_reason,
             started_timestamp: self.started.0,
         }
     }
 
-    /// Moves what can be moved, and leaves the rest visible in the queue.
+    /// Moves the messages of `source` to `target`, or redrives them if that is `None`. Those that
+    /// cannot be moved become visible again at the end, and make the task fail unless it was
+    /// canceled.
     async fn run(&self, source: &Handle, target: Option<Target>) -> Result<(), Error> {
         let mut unmoved = Unmoved::default();
         let ended = self.move_all(source, target.as_ref(), &mut unmoved).await;
         let released = settle(source, &unmoved.leases(), Disposition::Release).await;
         ended.and(released)?;
+
         if unmoved.0.is_empty() || self.is_canceled.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let reasons = unmoved.0.values().map(|(_, reason)| reason.as_str());
+        let reasons = unmoved.0.values().map(|message| message.reason.as_str());
         Err(Error::new(Kind::Internal, failure_reason(reasons, is_fifo(&self.source))))
     }
 
-    /// Receives messages until the queue has no more.
+    /// Receives and moves messages until `source` has no more or the task is canceled. Adds those
+    /// that cannot be moved to `unmoved`.
     async fn move_all(
         &self,
         source: &Handle,
@@ -295,6 +349,7 @@ impl Task {
                 let extend = Disposition::Extend { lease_ms: LEASE_MS };
                 settle(source, &unmoved.leases(), extend).await?;
             }
+
             let mut polled = source.receive(max, 0, Some(LEASE_MS)).await?;
             if polled.records.is_empty() {
                 break;
@@ -310,14 +365,13 @@ impl Task {
                 }
                 None => redrive(source, &polled, self).await,
             };
+
             let done = unmoved.update(&polled, failures);
             settle(source, &done, Disposition::Ack).await?;
             if let Some(rate) = self.per_second {
-                tokio::time::sleep(
-                    Duration::from_secs(1) * u32::try_from(done.len()).unwrap_or(1)
-                        / u32::try_from(rate).unwrap_or(1),
-                )
-                .await;
+                let count = u32::try_from(done.len()).unwrap_or(1);
+                let rate = u32::try_from(rate).unwrap_or(1);
+                tokio::time::sleep(Duration::from_secs(1) * count / rate).await;
             }
         }
         Ok(())
@@ -327,19 +381,27 @@ impl Task {
 /// The reasons why messages of one receive were not moved, by offset.
 type Failures = BTreeMap<Offset, String>;
 
-/// The messages that a task could not move, with their reasons. They stay leased until it ends, so that it
+/// The messages that a task could not move, by their position. They stay leased until the task ends, so that it
 /// receives each only once. The queue's limit on leases bounds their number.
 #[derive(Default)]
-struct Unmoved(BTreeMap<(LaneId, Offset), (LeaseId, String)>);
+struct Unmoved(BTreeMap<(LaneId, Offset), UnmovedMessage>);
+
+/// A message that a task could not move.
+struct UnmovedMessage {
+    lease: LeaseId,
+    /// Why the message was not moved, for the task's `FailureReason`.
+    reason: String,
+}
 
 impl Unmoved {
-    /// Adds the failures of a receive, and returns the leases of its other messages.
+    /// Adds the messages in `polled` that have `failures`. Returns the leases of the other
+    /// messages, which are to be acknowledged.
     fn update(&mut self, polled: &Polled, mut failures: Failures) -> Vec<LeaseId> {
         let mut done = Vec::new();
         for (id, queued) in &polled.records {
             let position = (id.lane, id.offset);
             if let Some(reason) = failures.remove(&queued.offset) {
-                self.0.insert(position, (*id, reason));
+                self.0.insert(position, UnmovedMessage { lease: *id, reason });
             } else {
                 self.0.remove(&position);
                 done.push(*id);
@@ -349,11 +411,12 @@ impl Unmoved {
     }
 
     fn leases(&self) -> Vec<LeaseId> {
-        self.0.values().map(|(id, _)| *id).collect()
+        self.0.values().map(|message| message.lease).collect()
     }
 }
 
-/// Summarizes the reasons of the messages that were not moved, the most frequent first.
+/// Builds a task's `FailureReason` from the reason of each message that was not moved. It lists the
+/// most frequent reasons first. `is_fifo` is whether the source is a FIFO queue.
 fn failure_reason<'a>(reasons: impl Iterator<Item = &'a str>, is_fifo: bool) -> String {
     let mut counts = BTreeMap::<&str, usize>::new();
     for reason in reasons {
@@ -362,14 +425,18 @@ fn failure_reason<'a>(reasons: impl Iterator<Item = &'a str>, is_fifo: bool) -> 
     let total: usize = counts.values().sum();
     let mut counts: Vec<_> = counts.into_iter().collect();
     counts.sort_by_key(|(_, count)| Reverse(*count));
+
     let mut listed: Vec<_> = counts
         .iter()
         .take(REASONS_MAX)
         .map(|(reason, count)| format!("{count} ({reason})"))
         .collect();
     let others: usize = counts.iter().skip(REASONS_MAX).map(|(_, count)| count).sum();
-    listed.extend((others > 0).then(|| format!("{others} (other reasons)")));
+    if others > 0 {
+        listed.push(format!("{others} (other reasons)"));
+    }
     let listed = listed.join(", ");
+
     let noun = if total == 1 { "message" } else { "messages" };
     let blocked = if is_fifo { " Later messages of the same groups were not tried." } else { "" };
     format!(
@@ -377,11 +444,15 @@ fn failure_reason<'a>(reasons: impl Iterator<Item = &'a str>, is_fifo: bool) -> 
     )
 }
 
-/// Settles or extends leases. A lost lease is not an error, since its message is gone or is received again.
-async fn settle(source: &Handle, leases: &[LeaseId], answer: Disposition) -> Result<(), Error> {
+/// Applies `disposition` to all `leases`. A lost lease is not an error, since its message is gone or is received again.
+async fn settle(
+    source: &Handle,
+    leases: &[LeaseId],
+    disposition: Disposition,
+) -> Result<(), Error> {
     for chunk in leases.chunks(QueuePoll::ANSWERS_MAX) {
-        let answers = chunk.iter().map(|id| (*id, answer.clone())).collect();
-        for outcome in source.settle(answers).await? {
+        let settlements = chunk.iter().map(|id| (*id, disposition.clone())).collect();
+        for outcome in source.settle(settlements).await? {
             if let SettleOutcome::Failed(reason) = outcome {
                 return Err(Error::new(Kind::Internal, reason));
             }
@@ -390,8 +461,9 @@ async fn settle(source: &Handle, leases: &[LeaseId], answer: Disposition) -> Res
     Ok(())
 }
 
-/// Sends dead letters back to the deployments that they came from. Those that were already redriven or
-/// purged, or are superseded, count as discarded.
+/// Sends the dead letters in `polled` back to the deployments that they came from, updates the
+/// counters of `task`, and returns the failures. Dead letters that were already redriven or purged,
+/// or are superseded, count as discarded.
 async fn redrive(source: &Handle, polled: &Polled, task: &Task) -> Failures {
     let mut failures = Failures::new();
     let mut by_deployment = BTreeMap::<DeploymentName, Vec<Offset>>::new();
@@ -403,6 +475,7 @@ async fn redrive(source: &Handle, polled: &Polled, task: &Task) -> Failures {
             failures.insert(queued.offset, "not a dead letter".to_owned());
         }
     }
+
     for (name, offsets) in by_deployment {
         let groups: Vec<_> = match source.redrive(name, polled.partition, offsets.clone()).await {
             Ok(DeadLettersMarked { marked, not_open, superseded, skipped, no_room, busy }) => {
@@ -426,11 +499,13 @@ struct Target {
     is_fifo: bool,
 }
 
-/// Sends messages to another queue, as they were before they failed.
+/// Sends the messages in `polled` to `target` as they were before they failed, and adds their
+/// number to `moved`.
 async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result<(), Error> {
     let Target { client, writer, is_fifo } = target;
-    // The target gets SNS messages in their rendered form, because a client cannot produce their mark.
+    // The target gets SNS messages in their rendered form, because a client cannot produce their subscriber header.
     render(client, *is_fifo, polled).await?;
+
     let original = |record| {
         let mut record = DeadLetter::original(record);
         // The target may have seen the message before it failed, and must not drop it as a
@@ -444,6 +519,7 @@ async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result
     };
     let records: Vec<_> =
         polled.records.iter().map(|(_, queued)| original(&queued.record)).collect();
+
     let mut batches = Batches::new(&records, None, writer.partitions(None).await?)?;
     batches.set_moved();
     writer.store(batches).await?;

@@ -19,10 +19,11 @@ use crate::settings::{
 };
 use crate::{Error, Kind};
 
+/// The maximum number of queues in one page of a list, as in SQS.
 const LISTED_MAX: usize = 1000;
-/// An annotation of each queue that an AMQP client has declared.
+/// The name of an annotation that only the queues that an AMQP client has declared have.
 const AMQP_NAME: &str = "amqp.name";
-/// Read-only attributes.
+/// The queue attributes that the broker computes, and that clients cannot set.
 const READ_ONLY: [&str; 6] = [
     "ApproximateNumberOfMessages",
     "ApproximateNumberOfMessagesNotVisible",
@@ -32,6 +33,7 @@ const READ_ONLY: [&str; 6] = [
     "QueueArn",
 ];
 
+/// The parameters of `CreateQueue`. `GetQueueUrl` uses only the name.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Named {
@@ -41,18 +43,21 @@ pub(crate) struct Named {
     tags: BTreeMap<String, String>,
 }
 
+/// The response to `CreateQueue` and `GetQueueUrl`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Address {
     queue_url: String,
 }
 
-/// Creates a queue. Succeeds without changes if the queue exists with these attributes.
+/// Handles `CreateQueue`. Succeeds without changes if the queue exists with the requested
+/// attributes.
 pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Error> {
     let Named { queue_name, attributes: requested, tags } = request;
     let name = parse_name(&queue_name)?;
     let topic: TopicName = queue_name.parse()?;
     let address = Address { queue_url: client.queue_url(&name) };
+
     match client.find(name.clone(), None) {
         Ok((handle, mut queue)) => {
             resolve(&client, &handle, &mut queue, |name| requested.contains_key(name))?;
@@ -66,6 +71,7 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
         }
         Err(error) => return Err(error),
     }
+
     let fifo = requested.get("FifoQueue").map(|value| canonical("FifoQueue", value));
     if is_fifo(&name) && fifo.as_deref() != Some("true") {
         let text = format!(
@@ -73,6 +79,7 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
         );
         return Err(Error::new(Kind::BadParameter, text));
     }
+
     let mut attributes = Attributes::default();
     for (attribute, value) in &requested {
         attributes.set(&name, attribute, value)?;
@@ -83,12 +90,14 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
     patch.order = Some(delivery_order(&name));
     set_redrive(&client, &name, &attributes, &mut patch)?;
     let policy = attributes.policy(&name);
+
     client.caller.authorize("topic.create", &Permission::Topic(Right::Admin, &topic))?;
     let request = DeployRequest {
         queue_topic: Some(policy.into()),
         ..DeployRequest::queue(name.clone(), None, patch)
     };
     let mut commands = vec![ops::ModuleDeploy(request.into()).into()];
+
     if let Some(found) = unless_missing(client.caller.topic(&topic))? {
         if policy.dedupe_window_ms.is_some() && !found.policy.dedupes_topic_wide() {
             let text = format!(
@@ -108,7 +117,9 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
     Ok(address)
 }
 
-/// Replaces the wanted attributes with those in effect, since other interfaces may have changed the queue or its topics.
+/// Updates the attributes of `queue` to the values in effect, since other interfaces may have
+/// changed the queue or its topics. The two that need lookups are updated only if `is_wanted`
+/// returns true for their names.
 fn resolve(
     client: &Client,
     handle: &Handle,
@@ -133,11 +144,12 @@ fn resolve(
     Ok(())
 }
 
+/// Parses the `QueueName` of a request, which must not be a URL or an ARN.
 fn parse_name(name: &str) -> Result<DeploymentName, Error> {
-    match name.contains(['/', ':']) {
-        false => parse_queue_name(name),
-        true => Err(Error::parameter("queue name", format!("{name:?}"), "use A-Z a-z 0-9 . _ -")),
+    if name.contains(['/', ':']) {
+        return Err(Error::parameter("queue name", format!("{name:?}"), "use A-Z a-z 0-9 . _ -"));
     }
+    parse_queue_name(name)
 }
 
 /// Checks that an existing queue has the requested attributes.
@@ -154,7 +166,8 @@ fn check_same(queue: &Queue, requested: &BTreeMap<String, String>) -> Result<(),
     Ok(())
 }
 
-/// Adds the settings that implement the redrive policy of these attributes, or its absence.
+/// Adds to `patch` the settings that implement the redrive policy in the `attributes` of the queue
+/// `name`. Without a policy, attempts are unlimited.
 fn set_redrive(
     client: &Client,
     name: &DeploymentName,
@@ -171,7 +184,8 @@ fn set_redrive(
     Ok(())
 }
 
-/// Returns the topic of the dead-letter queue `target`.
+/// Checks that the queue with the ARN `target` may be the dead-letter queue of `source`, and
+/// returns its topic.
 fn dead_letter_topic(
     client: &Client,
     source: &DeploymentName,
@@ -196,7 +210,8 @@ fn dead_letter_topic(
     Ok(queue.topic()?.clone())
 }
 
-/// Rejects a redrive policy for a queue that handles its failed messages otherwise.
+/// Rejects the redrive policy of a queue that was declared through AMQP, or that already routes its
+/// failed messages elsewhere.
 fn check_redrive(Queue { name, settings, attributes }: &Queue) -> Result<(), Error> {
     let why = if attributes.redrive_policy().is_none() {
         return Ok(());
@@ -211,16 +226,18 @@ fn check_redrive(Queue { name, settings, attributes }: &Queue) -> Result<(), Err
     Err(Error::new(Kind::BadParameter, format!("queue {name} {why}")))
 }
 
-/// The command that changes single settings of an existing queue.
+/// Returns the command that applies `patch` to an existing queue, and keeps its other settings.
 pub(super) fn change(queue: &Queue, patch: DeploymentPatch) -> Command {
     without_prompt(DeployRequest::queue(queue.name.clone(), None, patch), Some(&queue.settings))
         .into()
 }
 
-/// The deploy of a queue or webhook with the `active` settings, for an API that cannot prompt for a confirmation.
+/// Converts `request` to a deploy that accepts its impacts, for an API that cannot prompt for a
+/// confirmation. `active` is the current settings of the queue or webhook, if it exists.
 ///
-/// As in AWS, a dead-letter queue can always be replaced, because its messages stay readable. The deployment's own
-/// dead-letter topic can be replaced only while it has no open dead letters, which could then not be listed.
+/// As in AWS, a dead-letter queue can always be replaced, because its messages stay readable. The
+/// exception is a deploy that replaces the deployment's own dead-letter topic. It accepts no
+/// impacts, and so fails while that topic has open dead letters, which could no longer be listed.
 #[must_use]
 pub fn without_prompt(
     request: DeployRequest,
@@ -233,28 +250,39 @@ pub fn without_prompt(
     ops::ModuleDeploy(DeployRequest { mode, ..request }.into())
 }
 
-/// Makes the change of a request, whose deploys are [`without_prompt`].
+/// Applies the `commands` of a request in one commit. If a deploy from [`without_prompt`] would
+/// strand dead letters, the error explains that in terms of the `RedrivePolicy`.
 ///
 /// # Errors
-/// Those of the first command that is rejected.
+/// The error of the first command that is rejected.
 pub async fn apply(client: &Client, commands: Vec<Command>, mode: Mode) -> Result<(), Fault> {
-    client.caller.topology()?.apply(commands, mode).await.map(drop).map_err(|mut fault| {
-if let Some(impact) = fault.impacts.iter().find(|impact| impact.key.kind == ImpactKind::DeletesRecords) {
-let (text, name) = (&impact.text, &impact.key.resource);
-fault.text = format!("this RedrivePolicy would {text}; run `logmill dlq redrive {name}` or `logmill dlq purge {name}` first");
-}
-fault
-})
+    let Err(mut fault) = client.caller.topology()?.apply(commands, mode).await else {
+        return Ok(());
+    };
+    let deletion =
+        fault.impacts.iter().find(|impact| impact.key.kind == ImpactKind::DeletesRecords);
+    if let Some(impact) = deletion {
+        let text = &impact.text;
+        let name = &impact.key.resource;
+        fault.text = format!(
+            "this RedrivePolicy would {text}; run `logmill dlq redrive {name}` or `logmill dlq purge {name}` first"
+        );
+    }
+    Err(fault)
 }
 
+/// Handles `SetQueueAttributes`.
 pub(crate) async fn set_attributes(client: Client, request: QueueRequest) -> Result<(), Error> {
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Admin)?;
+    // Clients may see a redrive policy that is not stored, if another interface has set the
+    // dead-letter topic.
     let mut reported = queue.clone();
     resolve(&client, &handle, &mut reported, |name| {
         name == REDRIVE && request.attributes.contains_key(name)
     })?;
     let had_redrive = queue.attributes.redrive_policy().is_some()
         || reported.attributes.redrive_policy().is_some();
+
     for (name, value) in &request.attributes {
         if name == "FifoQueue" {
             let text = "FifoQueue cannot be changed; create a new queue";
@@ -262,6 +290,9 @@ pub(crate) async fn set_attributes(client: Client, request: QueueRequest) -> Res
         }
         queue.attributes.set(&queue.name, name, value)?;
     }
+
+    // Removing a policy that the queue does not have must not reset the attempts that another
+    // interface has set.
     let sets_redrive =
         request.attributes.get(REDRIVE).is_some_and(|value| had_redrive || !value.is_empty());
     let mut patch = queue.attributes.patch(&queue.name, request.attributes.keys());
@@ -269,6 +300,7 @@ pub(crate) async fn set_attributes(client: Client, request: QueueRequest) -> Res
         check_redrive(&queue)?;
         set_redrive(&client, &queue.name, &queue.attributes, &mut patch)?;
     }
+
     let mut commands = vec![change(&queue, patch)];
     if request.attributes.contains_key(RETENTION) {
         let time_ms = queue.attributes.policy(&queue.name).retention_time_ms;
@@ -288,7 +320,8 @@ pub(crate) async fn delete(client: Client, request: QueueRequest) -> Result<(), 
     Ok(apply(&client, vec![delete.into()], Mode::Force).await?)
 }
 
-/// Skips all messages, including those in flight.
+/// Handles `PurgeQueue`, which skips all messages, including those in flight. A FIFO queue also
+/// forgets its deduplication IDs.
 pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
     client.caller.purge_queue(queue.name.clone()).await?;
@@ -298,22 +331,26 @@ pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), 
     Ok(())
 }
 
+/// Handles `GetQueueUrl`.
 pub(crate) fn url(client: &Client, request: Named) -> Result<Address, Error> {
     let (_, queue) = client.find(parse_name(&request.queue_name)?, None)?;
     Ok(Address { queue_url: client.queue_url(&queue.name) })
 }
 
+/// The parameters of `ListQueues` and `ListDeadLetterSourceQueues`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct List {
     queue_name_prefix: String,
     queue_url: String,
     max_results: Option<usize>,
+    /// The name of the last queue of the previous page.
     next_token: Option<String>,
 }
 
 impl List {
-    /// Returns a page of queue URLs, and the next token if there are more.
+    /// Sorts `queues`, and returns the URLs on the requested page and the `NextToken` for the
+    /// following page, if any.
     fn page(
         &self,
         client: &Client,
@@ -324,14 +361,21 @@ impl List {
         };
         let mut found: Vec<DeploymentName> = queues.filter(is_new).collect();
         found.sort();
+
         let max = self.max_results.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
         let has_more = found.len() > max;
         found.truncate(max);
-        let next = found.last().filter(|_| has_more && self.max_results.is_some());
-        (found.iter().map(|name| client.queue_url(name)).collect(), next.map(ToString::to_string))
+
+        // As in SQS, only a request with `MaxResults` gets a token.
+        let mut next_token = None;
+        if has_more && self.max_results.is_some() {
+            next_token = found.last().map(ToString::to_string);
+        }
+        (found.iter().map(|name| client.queue_url(name)).collect(), next_token)
     }
 }
 
+/// The response to `ListQueues`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Listed {
@@ -341,6 +385,7 @@ pub(crate) struct Listed {
     next_token: Option<String>,
 }
 
+/// Handles `ListQueues`.
 pub(crate) async fn list(client: &Client, request: List) -> Result<Listed, Error> {
     let prefix = &request.queue_name_prefix;
     let queues = client.caller.queues().await?.into_keys();
@@ -349,7 +394,8 @@ pub(crate) async fn list(client: &Client, request: List) -> Result<Listed, Error
     Ok(Listed { queue_urls, next_token })
 }
 
-/// Like `Listed`, with the field names that AWS uses for this operation.
+/// The response to `ListDeadLetterSourceQueues`, in which AWS spells `queueUrls` differently than
+/// in `ListQueues`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Sources {
     #[serde(rename = "queueUrls", skip_serializing_if = "Vec::is_empty")]
@@ -358,7 +404,8 @@ pub(crate) struct Sources {
     next_token: Option<String>,
 }
 
-/// Lists the queues that use this one as their dead-letter queue.
+/// Handles `ListDeadLetterSourceQueues`, which lists the queues that use the request's queue for
+/// their dead letters.
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
@@ -368,6 +415,7 @@ pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Er
     Ok(Sources { queue_urls, next_token })
 }
 
+/// The response to `GetQueueAttributes`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct QueueAttributes {
@@ -375,6 +423,8 @@ pub(crate) struct QueueAttributes {
     attributes: BTreeMap<String, String>,
 }
 
+/// Handles `GetQueueAttributes`. It fetches the queue's statistics only if a read-only attribute is
+/// requested.
 pub(crate) async fn attributes(
     client: &Client,
     request: QueueRequest,
@@ -382,11 +432,13 @@ pub(crate) async fn attributes(
     let (handle, mut queue) = client.queue(&request.queue_url, Right::Consume)?;
     let wanted: BTreeSet<&str> = request.attribute_names.iter().map(String::as_str).collect();
     resolve(client, &handle, &mut queue, |name| wanted.contains("All") || wanted.contains(name))?;
+
     let mut attributes = queue.attributes.shown(&queue.name);
     if wanted.contains("All") || READ_ONLY.iter().any(|name| wanted.contains(name)) {
         let stats = handle.stats().await?;
         let topic =
             client.caller.call(ops::TopicDescribe { topic: queue.topic()?.clone() }).await?;
+        // These are in the order of `READ_ONLY`.
         let values = [
             stats.available.to_string(),
             stats.leased.to_string(),
@@ -397,6 +449,7 @@ pub(crate) async fn attributes(
         ];
         attributes.extend(READ_ONLY.map(str::to_owned).into_iter().zip(values));
     }
+
     if !wanted.contains("All") {
         attributes.retain(|name, _| wanted.contains(name.as_str()));
     }

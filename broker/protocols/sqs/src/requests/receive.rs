@@ -1,4 +1,5 @@
-//! `ReceiveMessage`.
+//! Handles `ReceiveMessage`. Receiving a message leases its record for the visibility timeout, and
+//! the lease's ID is the receipt handle.
 
 use logmill_model::Right;
 use logmill_wire::{Disposition, SettleOutcome};
@@ -11,7 +12,9 @@ use crate::attempts::{Attempt, Attempts};
 use crate::client::Client;
 use crate::messages::{AttributeFilter, Message, Received};
 use crate::notifications::render;
+use crate::settings::Queue;
 
+/// The parameters of `ReceiveMessage`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Receive {
@@ -24,6 +27,7 @@ pub(crate) struct Receive {
     wanted: AttributeFilter,
 }
 
+/// The response to `ReceiveMessage`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Messages {
@@ -31,80 +35,112 @@ struct Messages {
     messages: Vec<Message>,
 }
 
-/// Returns the encoded response.
+/// The validated numeric parameters of a receive, with the queue's defaults for absent ones.
+struct Limits {
+    messages_max: u32,
+    /// How long to wait for a message if the queue has none, in milliseconds.
+    wait_ms: u64,
+    /// The visibility timeout in milliseconds. With 0, the messages become visible again at once.
+    visibility_ms: u64,
+}
+
+impl Receive {
+    /// Validates the numeric parameters, and takes absent ones from the attributes of `queue`.
+    fn limits(&self, queue: &Queue) -> Result<Limits, Error> {
+        let default = |name| queue.attributes.number(name).cast_signed();
+        let max = self.max_number_of_messages.unwrap_or(1);
+        let wait =
+            self.wait_time_seconds.unwrap_or_else(|| default("ReceiveMessageWaitTimeSeconds"));
+        let visibility = self.visibility_timeout.unwrap_or_else(|| default("VisibilityTimeout"));
+
+        let max = check_range("MaxNumberOfMessages", max, 1, 10)?;
+        Ok(Limits {
+            messages_max: u32::try_from(max).unwrap_or(1),
+            wait_ms: check_range("WaitTimeSeconds", wait, 0, 20)? * 1000,
+            visibility_ms: check_range("VisibilityTimeout", visibility, 0, 43_200)? * 1000,
+        })
+    }
+}
+
+/// Leases messages to the client, and returns the JSON body of the response.
 pub(crate) async fn receive(
     attempts: &Mutex<Attempts>,
     client: &Client,
     request: Receive,
 ) -> Result<Vec<u8>, Error> {
-    let Receive {
-        queue_url,
-        max_number_of_messages,
-        visibility_timeout,
-        wait_time_seconds,
-        receive_request_attempt_id,
-        wanted,
-    } = request;
-    let (mut handle, queue) = client.queue(&queue_url, Right::Consume)?;
-    let max = number("MaxNumberOfMessages", max_number_of_messages.unwrap_or(1), 1, 10)?;
-    let default = |name| queue.attributes.number(name).cast_signed();
-    let wait = wait_time_seconds.unwrap_or_else(|| default("ReceiveMessageWaitTimeSeconds"));
-    let wait = number("WaitTimeSeconds", wait, 0, 20)?;
-    let visibility = visibility_timeout.unwrap_or_else(|| default("VisibilityTimeout"));
-    let visibility = number("VisibilityTimeout", visibility, 0, 43_200)?;
-    // SQS applies it to FIFO queues only.
-    let attempt_id = receive_request_attempt_id.filter(|_| queue.is_fifo());
-    if let Some(id) = attempt_id.as_ref().filter(|id| !(1..=128).contains(&id.len())) {
-        return Err(Error::parameter("ReceiveRequestAttemptId", id, "must be 1 to 128 characters"));
+    let (mut handle, queue) = client.queue(&request.queue_url, Right::Consume)?;
+    let Limits { messages_max, wait_ms, visibility_ms } = request.limits(&queue)?;
+
+    // SQS ignores the attempt ID for standard queues. Without a visibility timeout, there are no leases to return again.
+    let mut attempt_key = None;
+    if let Some(id) = request.receive_request_attempt_id
+        && queue.is_fifo()
+    {
+        if !(1..=128).contains(&id.len()) {
+            return Err(Error::parameter(
+                "ReceiveRequestAttemptId",
+                id,
+                "must be 1 to 128 characters",
+            ));
+        }
+        if visibility_ms > 0 {
+            attempt_key = Some((queue.name.clone(), id));
+        }
     }
-    let key = attempt_id.filter(|_| visibility > 0).map(|id| (queue.name.clone(), id));
-    if let Some(earlier) = key.as_ref().and_then(|key| attempts.lock().get(key, client.now())) {
-        let extend = |lease| (lease, Disposition::Extend { lease_ms: visibility * 1000 });
-        let answers = earlier.leases.into_iter().map(extend).collect();
-        if handle.settle(answers).await?.iter().all(|outcome| *outcome == SettleOutcome::Done) {
+
+    // A retry gets the earlier response, provided that the client still holds all its leases.
+    let earlier = attempt_key.as_ref().and_then(|key| attempts.lock().get(key, client.now()));
+    if let Some(earlier) = earlier {
+        let extend = |lease| (lease, Disposition::Extend { lease_ms: visibility_ms });
+        let outcomes = handle.settle(earlier.leases.into_iter().map(extend).collect()).await?;
+        if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Done) {
             return Ok(earlier.response);
         }
     }
-    let lease_ms = (visibility > 0).then_some(visibility * 1000);
-    let max = u32::try_from(max).unwrap_or(1);
+
+    let lease_ms = (visibility_ms > 0).then_some(visibility_ms);
     handle.key_runs = queue.is_fifo();
-    let mut polled = handle.receive(max, wait * 1000, lease_ms).await?;
+    let mut polled = handle.receive(messages_max, wait_ms, lease_ms).await?;
     render(client, queue.is_fifo(), &mut polled).await?;
+
     let received = Received {
         queue: &queue,
         region: &client.region,
         partition: polled.partition,
         now: client.now(),
-        visibility_ms: visibility * 1000,
+        visibility_ms,
     };
     let messages = polled.records.iter().map(|(lease, record)| {
-        received.message(&polled.topic, lease.to_string(), record, &wanted, |topic| {
-            handle.topic_id(topic)
-        })
+        let topic_id_of = |topic: &str| handle.topic_id(topic);
+        received.message(&polled.topic, lease.to_string(), record, &request.wanted, topic_id_of)
     });
     let response = json(&Messages { messages: messages.collect() })?;
-    if let Some(key) = key.filter(|_| !polled.records.is_empty()) {
-        let leases = polled.records.iter().map(|(lease, _)| *lease).collect();
-        attempts
-            .lock()
-            .insert(key, Attempt { received_ts: client.now(), leases, response: response.clone() });
+    if polled.records.is_empty() {
+        return Ok(response);
     }
-    if visibility == 0 && !polled.records.is_empty() {
-        // Make the messages visible again immediately.
+
+    if let Some(key) = attempt_key {
+        let leases = polled.records.iter().map(|(lease, _)| *lease).collect();
+        let attempt = Attempt { received_ts: client.now(), leases, response: response.clone() };
+        attempts.lock().insert(key, attempt);
+    }
+    if visibility_ms == 0 {
+        // A lease cannot last for no time, so this ends each one with an immediate retry.
         handle.retries_last = true;
         let retry = Disposition::Retry {
             after_ms: Some(0),
             reason: "its visibility timeout was 0".to_owned(),
         };
-        let answers = polled.records.iter().map(|(lease, _)| (*lease, retry.clone())).collect();
-        handle.settle(answers).await?;
+        let retries = polled.records.iter().map(|(lease, _)| (*lease, retry.clone())).collect();
+        handle.settle(retries).await?;
     }
     Ok(response)
 }
 
-/// Validates that a parameter is in range.
-pub(super) fn number(name: &str, value: i64, min: i64, max: i64) -> Result<u64, Error> {
-    let is_allowed = (min..=max).contains(&value);
-    let bad = || Error::parameter(name, value, &format!("must be between {min} and {max}"));
-    u64::try_from(value).ok().filter(|_| is_allowed).ok_or_else(bad)
+/// Returns the `value` of the parameter `name` if it lies in `min..=max` and is not negative, and an error otherwise.
+pub(super) fn check_range(name: &str, value: i64, min: i64, max: i64) -> Result<u64, Error> {
+    match u64::try_from(value) {
+        Ok(number) if (min..=max).contains(&value) => Ok(number),
+        _ => Err(Error::parameter(name, value, &format!("must be between {min} and {max}"))),
+    }
 }

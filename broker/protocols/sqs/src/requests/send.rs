@@ -1,29 +1,35 @@
 //! `SendMessage` and `SendMessageBatch`. A batch is one commit in each shard of its messages.
 
-use logmill_model::{Record, Right};
+use logmill_model::Right;
 use logmill_service::{Batches, Queue as Handle};
 
 use super::batch::{self, Batch, Results};
+use super::delay::delay;
 use crate::client::Client;
-use crate::messages::{NewMessage, Sent, message_id, sequence_number};
+use crate::messages::{NewMessage, Prepared, Sent, message_id, sequence_number};
 use crate::settings::Queue;
 use crate::{Error, Kind};
 
-/// The total size limit of a batch, which equals that of a single message.
+/// The maximum size of all message bodies in a batch, in bytes. It equals the limit of a single
+/// message.
 const BATCH_BYTES_MAX: usize = 1_048_576;
 
+/// Handles `SendMessage`.
 pub(crate) async fn one(client: &Client, message: NewMessage) -> Result<Sent, Error> {
     let (handle, queue) = client.queue(&message.queue_url, Right::Produce)?;
-    let delay = delay_seconds(&queue, &message)?;
-    let new = message.into_record(&handle, &queue, client)?;
-    if delay > 0 {
-        return super::delay::delay(&handle, &queue, new.0, new.1, delay).await;
+    let seconds = delay_seconds(&queue, &message)?;
+    let prepared = message.prepare(&handle, &queue, client)?;
+    if seconds > 0 {
+        return delay(&handle, &queue, prepared, seconds).await;
     }
-    let mut sent = produce(client, &handle, &queue, vec![new]).await?;
+
+    let mut sent = produce(client, &handle, &queue, vec![prepared]).await?;
     sent.pop()
         .ok_or_else(|| Error::new(Kind::Internal, "no result for the message; retry the request"))?
 }
 
+/// Handles `SendMessageBatch`. It appends the messages without a delay together, and then schedules
+/// each delayed one.
 pub(crate) async fn batch(
     client: &Client,
     Batch { queue_url, entries }: Batch<NewMessage>,
@@ -36,40 +42,39 @@ pub(crate) async fn batch(
         );
         return Err(Error::new(Kind::LongBatch, text));
     }
+
     let mut results = Results::new();
-    let mut messages = Vec::new();
-    let mut later = Vec::new();
+    let mut immediate = Vec::new();
+    let mut delayed = Vec::new();
     for entry in entries {
         let id = entry.id.clone();
-        let delay = delay_seconds(&queue, &entry);
-        match delay.and_then(|seconds| Ok((seconds, entry.into_record(&handle, &queue, client)?))) {
-            Ok((0, new)) => messages.push(new),
-            Ok(new) => later.push(new),
+        let validated = delay_seconds(&queue, &entry)
+            .and_then(|seconds| Ok((seconds, entry.prepare(&handle, &queue, client)?)));
+        match validated {
+            Ok((0, prepared)) => immediate.push(prepared),
+            Ok((seconds, prepared)) => delayed.push((seconds, prepared)),
             Err(error) => results.add(id, Err(error)),
         }
     }
-    let ids: Vec<String> = messages.iter().map(|(_, sent)| sent.id.clone()).collect();
-    if !messages.is_empty() {
-        match produce(client, &handle, &queue, messages).await {
-            Ok(outcomes) => {
-                for (id, outcome) in ids.into_iter().zip(outcomes) {
-                    match outcome {
-                        Ok(sent) => results.successful.push(sent),
-                        Err(error) => results.add(id, Err(error)),
-                    }
-                }
-            }
-            Err(error) => ids.into_iter().for_each(|id| results.add(id, Err(error.clone()))),
+
+    if !immediate.is_empty() {
+        let ids: Vec<String> = immediate.iter().map(|message| message.sent.id.clone()).collect();
+        let outcomes = produce(client, &handle, &queue, immediate)
+            .await
+            .unwrap_or_else(|error| vec![error; ids.len()].into_iter().map(Err).collect());
+        for (id, outcome) in ids.into_iter().zip(outcomes) {
+            results.add(id, outcome);
         }
     }
-    for (delay, (record, sent)) in later {
-        let id = sent.id.clone();
-        results.add(id, super::delay::delay(&handle, &queue, record, sent, delay).await);
+    for (seconds, prepared) in delayed {
+        let id = prepared.sent.id.clone();
+        results.add(id, delay(&handle, &queue, prepared, seconds).await);
     }
     Ok(results)
 }
 
-/// The delay of a message in seconds.
+/// Returns for how many seconds to hold a message before it is appended: its own `DelaySeconds`, or
+/// else the queue's.
 fn delay_seconds(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     match message.delay_seconds {
         // A FIFO queue appends at once, to order and deduplicate, and delays the delivery instead.
@@ -88,19 +93,21 @@ fn delay_seconds(queue: &Queue, message: &NewMessage) -> Result<u64, Error> {
     }
 }
 
-/// Appends messages in one commit per shard, and returns the outcome of each.
+/// Appends `messages` to the queue's topic, in one commit per shard. Returns the outcome of each
+/// message, in their order.
 async fn produce(
     client: &Client,
     handle: &Handle,
     queue: &Queue,
-    messages: Vec<(Record, Sent)>,
+    messages: Vec<Prepared>,
 ) -> Result<Vec<Result<Sent, Error>>, Error> {
     let topic = queue.topic()?;
     let writer = client.caller.writer(topic)?.for_queue(handle.name.clone());
     let (records, mut responses): (Vec<_>, Vec<Result<Sent, Error>>) =
-        messages.into_iter().map(|(record, sent)| (record, Ok(sent))).unzip();
+        messages.into_iter().map(|message| (message.record, Ok(message.sent))).unzip();
     let batches = Batches::new(&records, None, writer.partitions(None).await?)?;
     let commits = writer.publish_by_shard(batches).await;
+
     let topic_id = handle.topic_id(topic.as_str());
     for (indexes, outcome) in commits {
         let outcome = outcome.map_err(Error::from);
