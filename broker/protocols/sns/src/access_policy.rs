@@ -1,7 +1,7 @@
-//! The `Policy` of a topic.
+//! The attribute `Policy` of an SNS topic, which is an access policy in the IAM policy language.
 //!
-//! All tokens belong to the broker's only account, of which every account ID is an alias, and their grants
-//! control access. So a statement that allows actions to an account already holds, and no other can be honored.
+//! All tokens belong to the broker's only account, of which every account ID is an alias, and their grants control
+//! access. So a statement that allows actions to an account needs no enforcement, and no other kind can be enforced.
 
 use logmill_sqs::{ACCOUNT, allows_only_accounts};
 use serde_json::{Value, json};
@@ -20,9 +20,10 @@ const ACTIONS: [&str; 8] = [
     "ListSubscriptionsByTopic",
     "Publish",
 ];
+/// The maximum length of the `Label` of `AddPermission`, which becomes the ID of a statement, in bytes.
 const LABEL_BYTES_MAX: usize = 100;
 
-/// The policy that AWS gives a new topic.
+/// Returns the JSON of the policy that AWS gives a new topic.
 pub(crate) fn default_policy(topic: &TopicArn) -> String {
     let statement = json!({
         "Sid": "__default_statement_ID",
@@ -45,7 +46,8 @@ pub(crate) fn check(policy: &str) -> Result<(), Error> {
     Err(Error::parameter("Policy", reason))
 }
 
-/// Adds the statement of an `AddPermission`.
+/// Returns `policy` with a new statement that allows `actions` on `topic` to `accounts`, as `AddPermission` does.
+/// `label` becomes the statement's ID, and must be new.
 pub(crate) fn with_permission(
     policy: &str,
     topic: &TopicArn,
@@ -59,6 +61,7 @@ pub(crate) fn with_permission(
     if actions.is_empty() || actions.iter().any(|action| !ACTIONS.contains(&action.as_str())) {
         return Err(Error::parameter("ActionName", format!("use {}", ACTIONS.join(", "))));
     }
+
     let statement = json!({
         "Sid": label,
         "Effect": "Allow",
@@ -75,7 +78,7 @@ pub(crate) fn with_permission(
     })
 }
 
-/// Removes the statement with this label, if there is one.
+/// Returns `policy` without the statement whose ID is `label`, if it has one.
 pub(crate) fn without_permission(policy: &str, label: &str) -> Result<String, Error> {
     change(policy, |statements| {
         statements.retain(|statement| statement["Sid"] != label);
@@ -83,6 +86,7 @@ pub(crate) fn without_permission(policy: &str, label: &str) -> Result<String, Er
     })
 }
 
+/// Applies `edit` to the list of statements in the JSON `policy`, and returns the resulting JSON.
 fn change(
     policy: &str,
     edit: impl FnOnce(&mut Vec<Value>) -> Result<(), Error>,
@@ -91,17 +95,20 @@ fn change(
         serde_json::from_str(policy).map_err(|error| Error::json("Policy", &error))?;
     let mut statements = match policy.remove("Statement") {
         Some(Value::Array(statements)) => statements,
-        one => Vec::from_iter(one),
+        Some(single) => vec![single],
+        None => Vec::new(),
     };
     edit(&mut statements)?;
     policy.insert("Statement".to_owned(), Value::Array(statements));
     Ok(Value::Object(policy).to_string())
 }
 
+/// Returns the ARN of an account's root user, by which a policy names the whole account.
 fn root(account: &str) -> String {
     format!("arn:aws:iam::{account}:root")
 }
 
+/// Converts `values` to a JSON string if there is exactly one, and to an array otherwise, as AWS writes policies.
 fn one_or_list(mut values: Vec<String>) -> Value {
     if values.len() == 1 { values.remove(0).into() } else { values.into() }
 }

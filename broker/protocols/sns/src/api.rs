@@ -1,4 +1,4 @@
-//! Dispatches operations by name.
+//! The entry point of the SNS API, which decodes a request and dispatches it by the name of its operation.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,12 +14,14 @@ use crate::requests::{Context, subscriptions, topics};
 use crate::xml::{NAMESPACE, Xml};
 use crate::{Error, Kind};
 
+/// The only version of the SNS API, which a request may name in its parameter `Version`.
 const VERSION: &str = "2010-03-31";
 
-/// The future of an operation. Its output is None if the response has no result element.
+/// The future of an operation. Its output is the content of the response's result element, or `None` if the response
+/// has no such element.
 type Work<'a> = Pin<Box<dyn Future<Output = Result<Option<Xml>, Error>> + Send + 'a>>;
 
-/// An operation that changes a topic or subscription.
+/// The handler of an operation that changes a topic or subscription. It may be called again after a conflict.
 type Change = for<'a> fn(&'a Context<'a>, Form) -> Work<'a>;
 
 /// Handles SNS requests on the owner of the controller shard. All durable state is in the engine.
@@ -28,25 +30,29 @@ pub struct Api {
     sequencer: Sequencer,
 }
 
-/// A decoded request.
+/// A decoded SNS request.
 #[derive(Debug)]
 pub struct Request {
+    /// The name of the operation, such as `Publish`.
     action: String,
+    /// The parameters other than `Action` and `Version`.
     form: Form,
 }
 
 /// The response to a successful request.
 #[derive(Debug)]
 pub struct Response {
+    /// The name of the operation, from which the names of the XML elements derive.
     action: String,
+    /// The content of the result element; `None` for an operation without a result.
     result: Option<Xml>,
 }
 
 impl Request {
-    /// Decodes the URL-encoded parameters in the query and in the body.
+    /// Decodes the URL-encoded parameters in the query and in the body of an HTTP request.
     ///
     /// # Errors
-    /// If they are malformed, repeated or more than 4,096, or name no action.
+    /// If the parameters are malformed, repeated or more than 4,096, or name no action or another API version.
     pub fn decode(query: &str, body: &[u8]) -> Result<Self, Error> {
         let mut form = Form::default();
         form.decode(query.as_bytes())?;
@@ -60,7 +66,7 @@ impl Request {
 }
 
 impl Response {
-    /// Returns the response body.
+    /// Returns the XML body of the response.
     #[must_use]
     pub fn to_xml(&self, request_id: &str) -> String {
         let action = &self.action;
@@ -74,7 +80,7 @@ impl Response {
 }
 
 impl Api {
-    /// Handles the request of an authenticated client, whose `url` is that of this API.
+    /// Handles the request of an authenticated client. The client's `url` must be that of the SNS API.
     ///
     /// # Errors
     /// The SNS error to return to the client.
@@ -104,8 +110,9 @@ impl Api {
         })
     }
 
-    /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a
-    /// message. `shard` is the controller shard, and `url` that of this API.
+    /// Handles a request without credentials, which must be the `SubscribeURL` or the `UnsubscribeURL` of a message.
+    /// The secret in such a link authenticates the request. `shard` is the controller shard, and `url` is the URL of
+    /// the SNS API.
     ///
     /// # Errors
     /// The SNS error to return to the client.
@@ -143,13 +150,17 @@ impl Api {
     }
 }
 
+/// Calls `run`, and calls it again whenever a concurrent change has invalidated the topics or subscriptions that it has
+/// read.
 fn retry_on_conflict(client: &Client, form: Form, run: Change) -> Work<'_> {
     Box::pin(client.caller.retry_on_conflict(move |caller| {
-        let (client, form) = (Client { caller, ..client.clone() }, form.clone());
+        let client = Client { caller, ..client.clone() };
+        let form = form.clone();
         async move { run(&Context::new(&client)?, form).await }
     }))
 }
 
+/// Returns the handler of the changing operation named `action`, or the error for an unknown operation.
 fn change(action: &str) -> Result<Change, Error> {
     Ok(match action {
         "CreateTopic" => |cx, form| with_result(topics::create(cx, form)),
@@ -175,10 +186,12 @@ fn change(action: &str) -> Result<Change, Error> {
     })
 }
 
+/// Boxes the future of an operation whose response has a result element.
 fn with_result<'a>(work: impl Future<Output = Result<Xml, Error>> + Send + 'a) -> Work<'a> {
     Box::pin(async move { work.await.map(Some) })
 }
 
+/// Boxes the future of an operation whose response has no result element.
 fn without_result<'a>(work: impl Future<Output = Result<(), Error>> + Send + 'a) -> Work<'a> {
     Box::pin(async move { work.await.map(|()| None) })
 }

@@ -1,7 +1,7 @@
-//! The ARNs of topics, subscriptions and queues.
+//! The Amazon Resource Names (ARNs) of topics, subscriptions and queues.
 //!
-//! A broker has one account and no regions. An ARN is written with the caller's region, and any account is
-//! read as the broker's.
+//! A broker has one account and no regions. So an ARN in a response names the client's region, and any account in a
+//! request is read as the broker's.
 
 use std::fmt;
 
@@ -11,17 +11,19 @@ use logmill_sqs::{ACCOUNT, FIFO};
 use crate::Error;
 use crate::form::excerpt;
 
+/// The maximum length of a topic name or a subscription ID, in bytes.
 const NAME_BYTES_MAX: usize = 256;
+/// The maximum length of a region name, in bytes.
 const REGION_BYTES_MAX: usize = 64;
 
-/// `arn:aws:sns:REGION:ACCOUNT:NAME`.
+/// The ARN of an SNS topic: `arn:aws:sns:REGION:ACCOUNT:NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TopicArn {
     pub(crate) region: String,
     pub(crate) name: String,
 }
 
-/// The ARN of its topic, a colon and an ID.
+/// The ARN of a subscription: the ARN of its topic, a colon and its ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubscriptionArn {
     pub(crate) topic: TopicArn,
@@ -29,6 +31,7 @@ pub(crate) struct SubscriptionArn {
 }
 
 impl TopicArn {
+    /// Validates a region and an SNS topic name, and combines them.
     pub(crate) fn new(region: &str, name: &str) -> Result<Self, Error> {
         if name.len() > NAME_BYTES_MAX || !is_word(name.strip_suffix(FIFO).unwrap_or(name)) {
             let reason = format!(
@@ -43,7 +46,7 @@ impl TopicArn {
         Ok(Self { region: region.to_owned(), name: name.to_owned() })
     }
 
-    /// Parses the parameter with this name.
+    /// Parses `text` as the ARN of a topic. `parameter` is the request parameter to name in an error.
     pub(crate) fn parse(parameter: &str, text: &str) -> Result<Self, Error> {
         let (region, name) = split(text, "sns").ok_or_else(|| {
             let reason =
@@ -53,7 +56,7 @@ impl TopicArn {
         Self::new(region, name)
     }
 
-    /// As AWS does, rejects the ARN of a region other than the client's.
+    /// Rejects the ARN unless it names `region`, which is the client's region. AWS does the same.
     pub(crate) fn require_region(&self, region: &str) -> Result<(), Error> {
         if self.region == region {
             return Ok(());
@@ -67,13 +70,14 @@ impl TopicArn {
         self.name.ends_with(FIFO)
     }
 
-    /// The topic that messages are produced to.
+    /// Returns the name of the Logmill topic that implements the SNS topic.
     pub(crate) fn topic(&self) -> TopicName {
         ForeignName::Topic(&self.name).topic("")
     }
 }
 
 impl SubscriptionArn {
+    /// Parses the value of the parameter `SubscriptionArn`.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let parts = text.rsplit_once(':').filter(|(topic, id)| {
             split(topic, "sns").is_some() && id.len() <= NAME_BYTES_MAX && is_word(id)
@@ -86,7 +90,7 @@ impl SubscriptionArn {
         Ok(Self { topic: TopicArn::parse("SubscriptionArn", topic)?, id: id.to_owned() })
     }
 
-    /// The binding that stores the subscription.
+    /// Returns the name of the binding that stores the subscription.
     pub(crate) fn binding(&self) -> DeploymentName {
         FanOutSubscriber::binding_name(&self.topic.name, &self.id)
     }
@@ -104,7 +108,8 @@ impl fmt::Display for SubscriptionArn {
     }
 }
 
-/// Parses the ARN of a queue in the parameter with this name.
+/// Parses `text` as the ARN of an SQS queue, and returns the queue's name. `parameter` is the request parameter to name
+/// in an error.
 pub(crate) fn parse_queue(parameter: &str, text: &str) -> Result<DeploymentName, Error> {
     split(text, "sqs").and_then(|(_, name)| name.parse().ok()).ok_or_else(|| {
         let reason = format!("must be arn:aws:sqs:REGION:ACCOUNT:QUEUE, got {:?}", excerpt(text));
@@ -112,7 +117,7 @@ pub(crate) fn parse_queue(parameter: &str, text: &str) -> Result<DeploymentName,
     })
 }
 
-/// The region and the resource of an ARN of this service.
+/// Returns the region and the resource name in `arn`, or `None` unless it is an ARN of `service`.
 fn split<'a>(arn: &'a str, service: &str) -> Option<(&'a str, &'a str)> {
     match arn.splitn(6, ':').collect::<Vec<_>>()[..] {
         ["arn", _, found, region, _, resource] if found == service => Some((region, resource)),
@@ -120,6 +125,7 @@ fn split<'a>(arn: &'a str, service: &str) -> Option<(&'a str, &'a str)> {
     }
 }
 
+/// Whether `text` is not empty, and has only ASCII letters, digits, `_` and `-`.
 fn is_word(text: &str) -> bool {
     !text.is_empty()
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))

@@ -1,4 +1,5 @@
-//! The URL of a subscription: its credentials for basic authentication (RFC 7617), and its host. Pure.
+//! Inspects the URL of an HTTP subscription: its host, and the credentials for basic authentication (RFC 7617) that it
+//! may have, as in `https://user:password@host/`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -9,37 +10,51 @@ use percent_encoding::percent_decode_str;
 /// The characters that end the authority of a URL.
 const DELIMITERS: [char; 4] = ['/', '\\', '?', '#'];
 
-/// The scheme, the credentials and the rest of a URL. None if it has no credentials.
-fn split(url: &str) -> Option<(&str, &str, &str)> {
+/// The parts of a URL with credentials, `SCHEME://CREDENTIALS@REST`.
+struct UrlParts<'a> {
+    scheme: &'a str,
+    /// `USER` or `USER:PASSWORD`, still percent-encoded.
+    credentials: &'a str,
+    /// Everything after the `@`, starting with the host.
+    rest: &'a str,
+}
+
+/// Splits a URL that has credentials. Returns `None` if it has none.
+fn split(url: &str) -> Option<UrlParts<'_>> {
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.split(DELIMITERS).next()?;
     let (credentials, _) = authority.rsplit_once('@')?;
-    Some((scheme, credentials, &rest[credentials.len() + 1..]))
+    Some(UrlParts { scheme, credentials, rest: &rest[credentials.len() + 1..] })
 }
 
-/// The URL to request.
+/// Returns `url` without any user name and password, which is the URL that requests are sent to.
 pub(crate) fn without_credentials(url: &str) -> String {
-    split(url).map_or_else(|| url.to_owned(), |(scheme, _, rest)| format!("{scheme}://{rest}"))
+    match split(url) {
+        Some(UrlParts { scheme, rest, .. }) => format!("{scheme}://{rest}"),
+        None => url.to_owned(),
+    }
 }
 
-/// The value of the header `Authorization`.
+/// Returns the value of the `Authorization` header for the credentials in `url`, or `None` if it has none.
 pub(crate) fn authorization(url: &str) -> Option<String> {
-    let (_, credentials, _) = split(url)?;
+    let credentials = split(url)?.credentials;
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
     let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
     Some(format!("Basic {}", BASE64_STANDARD.encode(decoded)))
 }
 
-/// An endpoint as responses show it. As in AWS, asterisks replace the password.
+/// Returns `endpoint` as responses show it. As in AWS, asterisks replace any password.
 pub(crate) fn masked(endpoint: &str) -> String {
-    let masked = split(endpoint).and_then(|(scheme, credentials, rest)| {
-        let (user, _) = credentials.split_once(':')?;
-        Some(format!("{scheme}://{user}:****@{rest}"))
-    });
-    masked.unwrap_or_else(|| endpoint.to_owned())
+    if let Some(UrlParts { scheme, credentials, rest }) = split(endpoint)
+        && let Some((user, _password)) = credentials.split_once(':')
+    {
+        return format!("{scheme}://{user}:****@{rest}");
+    }
+    endpoint.to_owned()
 }
 
-/// Whether a delimiter in the password ends the authority early, so that the start of the password is an invalid port.
+/// Whether `url` appears to have a password with an unescaped `/`, `\`, `?` or `#`. Such a character ends the authority
+/// early, so that the start of the password is read as an invalid port.
 pub(crate) fn has_unescaped_password(url: &str) -> bool {
     let Some((_, rest)) = url.split_once("://") else { return false };
     let Some((authority, path)) = rest.split_once(DELIMITERS) else { return false };

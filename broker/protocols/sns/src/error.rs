@@ -1,4 +1,4 @@
-//! Errors in the format that AWS SDKs expect.
+//! The errors of the SNS API, in the format that AWS SDKs expect.
 
 use std::fmt::Display;
 
@@ -44,7 +44,7 @@ pub enum Kind {
     BadSignature,
     /// The clock skew between client and broker is too large.
     Expired,
-    /// The client may try again.
+    /// The request failed temporarily, and the client may retry it.
     Unavailable,
     /// An internal broker error.
     Internal,
@@ -104,7 +104,7 @@ impl Error {
         Self::parameter("AttributeName", reason)
     }
 
-    /// The error for a parameter that is not the expected JSON.
+    /// The error for the parameter `name`, whose value is not the expected JSON.
     pub(crate) fn json(name: &str, error: &serde_json::Error) -> Self {
         Self::parameter(name, format_args!("failed to parse JSON. {error}"))
     }
@@ -112,15 +112,17 @@ impl Error {
     /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> u16 {
-        self.kind.describe().1
+        let (_code, status) = self.kind.describe();
+        status
     }
 
-    /// Returns the response body.
+    /// Returns the XML body of the error response.
     #[must_use]
     pub fn to_xml(&self, request_id: &str) -> String {
+        let (code, status) = self.kind.describe();
         let error = Xml::default()
-            .text("Type", if self.status() < 500 { "Sender" } else { "Receiver" })
-            .text("Code", self.kind.describe().0)
+            .text("Type", if status < 500 { "Sender" } else { "Receiver" })
+            .text("Code", code)
             .text("Message", &self.text);
         let body = Xml::default().child("Error", &error).text("RequestId", request_id);
         format!(r#"<ErrorResponse xmlns="{NAMESPACE}">{body}</ErrorResponse>"#)

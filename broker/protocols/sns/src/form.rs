@@ -1,6 +1,7 @@
-//! The parameters of a request in the AWS query protocol.
+//! The parameters of a request in the AWS query protocol, which is a URL-encoded form.
 //!
-//! A handler takes each parameter that it honors, and calls [`Form::finish`] before it has any effect.
+//! A handler *takes* each parameter that it supports, which removes it from the form. It then calls [`Form::finish`]
+//! before it has any effect, so that an unsupported parameter is rejected instead of ignored.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +9,15 @@ use percent_encoding::percent_decode;
 
 use crate::Error;
 
-/// A full batch with ten attributes per message has about 360.
+/// The maximum number of parameters in a request. A full batch with ten attributes per message has about 360.
 const PARAMETERS_MAX: usize = 4096;
 
-/// The parameters that have not been taken yet.
+/// The parameters of a request, or the fields of one list item, that a handler has not taken yet.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Form(BTreeMap<String, String>);
 
 impl Form {
-    /// Adds URL-encoded parameters.
+    /// Adds the URL-encoded parameters in `encoded`. Fails if one is repeated or not UTF-8, or if there are too many.
     pub(crate) fn decode(&mut self, encoded: &[u8]) -> Result<(), Error> {
         for pair in encoded.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
             if self.0.len() == PARAMETERS_MAX {
@@ -25,11 +26,13 @@ impl Form {
             }
             let mut parts = pair.splitn(2, |byte| *byte == b'=');
             let name = decode_text(parts.next().unwrap_or_default())?;
-            self.insert(name, decode_text(parts.next().unwrap_or_default())?)?;
+            let value = decode_text(parts.next().unwrap_or_default())?;
+            self.insert(name, value)?;
         }
         Ok(())
     }
 
+    /// Adds a parameter, and fails if the form already has it.
     fn insert(&mut self, name: String, value: String) -> Result<(), Error> {
         if self.0.contains_key(&name) {
             return Err(Error::parameter(excerpt(&name), "it is specified twice"));
@@ -46,21 +49,27 @@ impl Form {
         self.0.remove(name)
     }
 
+    /// Takes the parameter `name`, and fails if it is missing.
     pub(crate) fn require(&mut self, name: &str) -> Result<String, Error> {
         self.take(name).ok_or_else(|| Error::parameter(name, "it is required"))
     }
 
-    /// Takes a Boolean, which is false by default.
+    /// Takes the Boolean parameter `name`, which is false if it is absent.
     pub(crate) fn flag(&mut self, name: &str) -> Result<bool, Error> {
-        self.take(name).map_or(Ok(false), |text| parse_bool(name, &text))
+        match self.take(name) {
+            Some(text) => parse_bool(name, &text),
+            None => Ok(false),
+        }
     }
 
-    /// Takes the items `NAME.KIND.1.FIELD` and so on, in order. A plain item has one field with an empty name.
+    /// Takes the list or map `name`, whose parameters are `{name}.{kind}.{index}.{field}`, and returns a form with the
+    /// fields of each item, ordered by index. An item that is a plain value has one field with an empty name.
     pub(crate) fn items(&mut self, name: &str, kind: &str) -> Result<Vec<Self>, Error> {
-        // The form of an empty list.
+        // Clients encode an empty list as its name with an empty value.
         if self.get(name) == Some("") {
             self.0.remove(name);
         }
+
         let prefix = format!("{name}.{kind}.");
         let mut items = BTreeMap::<u32, Self>::new();
         for (key, value) in self.0.extract_if(.., |key, _| key.starts_with(&prefix)) {
@@ -73,25 +82,28 @@ impl Form {
         Ok(items.into_values().collect())
     }
 
-    /// Takes a list of strings.
+    /// Takes the list of strings `name`, whose parameters are `{name}.member.{index}`.
     pub(crate) fn strings(&mut self, name: &str) -> Result<Vec<String>, Error> {
-        let value = |mut item: Self| {
-            let text = item.take("").unwrap_or_default();
-            item.finish().map(|()| text)
-        };
-        self.items(name, "member")?.into_iter().map(value).collect()
+        let mut strings = Vec::new();
+        for mut item in self.items(name, "member")? {
+            strings.push(item.take("").unwrap_or_default());
+            item.finish()?;
+        }
+        Ok(strings)
     }
 
-    /// Takes the map `Attributes`.
+    /// Takes the parameter `Attributes`, and returns each attribute's value by its name.
     pub(crate) fn attributes(&mut self) -> Result<BTreeMap<String, String>, Error> {
         self.pairs("Attributes", "entry", ["key", "value"])
     }
 
-    /// Takes the list `Tags`.
+    /// Takes the parameter `Tags`, and returns each tag's value by its key.
     pub(crate) fn tags(&mut self) -> Result<BTreeMap<String, String>, Error> {
         self.pairs("Tags", "member", ["Key", "Value"])
     }
 
+    /// Takes the [items](Self::items) of `name` as a map. `key` and `value` are the names of the two fields of an item.
+    /// Fails if a key is missing or repeated.
     fn pairs(
         &mut self,
         name: &str,
@@ -106,7 +118,7 @@ impl Form {
         Ok(pairs.0)
     }
 
-    /// Rejects the parameters that remain.
+    /// Fails if any parameter has not been taken, since the operation does not support it.
     pub(crate) fn finish(self) -> Result<(), Error> {
         match self.0.keys().next() {
             Some(name) => Err(Error::parameter(excerpt(name), "it is unknown or not supported")),
@@ -115,18 +127,19 @@ impl Form {
     }
 }
 
-/// AWS ignores the case of Booleans.
+/// Parses `true` or `false` in any letter case, as AWS does. `name` is the parameter to name in an error.
 pub(crate) fn parse_bool(name: &str, text: &str) -> Result<bool, Error> {
     let invalid =
         |_| Error::parameter(name, format!("must be true or false, got {:?}", excerpt(text)));
     text.to_ascii_lowercase().parse().map_err(invalid)
 }
 
-/// Truncates a client's text to the length that an error message quotes.
+/// Truncates a client's text to the 300 bytes that an error message quotes.
 pub(crate) fn excerpt(text: &str) -> &str {
     &text[..text.floor_char_boundary(300)]
 }
 
+/// Decodes a URL-encoded name or value, in which `+` is a space.
 fn decode_text(encoded: &[u8]) -> Result<String, Error> {
     let spaced: Vec<u8> =
         encoded.iter().map(|byte| if *byte == b'+' { b' ' } else { *byte }).collect();
@@ -134,7 +147,7 @@ fn decode_text(encoded: &[u8]) -> Result<String, Error> {
         .map_err(|_| Error::parameter("the request", "its parameters must be UTF-8"))
 }
 
-/// Whether a policy is the JSON object without members.
+/// Whether `text` is the JSON object `{}`, with any whitespace.
 pub(crate) fn is_empty_object(text: &str) -> bool {
     serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text)
         .is_ok_and(|members| members.is_empty())

@@ -1,4 +1,4 @@
-//! Validates published messages, and converts them to records. Pure.
+//! Validates the messages that clients publish to SNS topics, and converts them to records.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,16 @@ use crate::form::{Form, excerpt};
 use crate::topic::Topic;
 use crate::{Error, Kind};
 
-/// The size limit of a message with its attributes, and of a batch.
+/// The maximum size of a message with its attributes, and of all messages of a batch, in bytes.
 pub(crate) const BYTES_MAX: usize = 256 * 1024;
+/// The maximum length of a message's `Subject`, in characters.
 const SUBJECT_CHARACTERS_MAX: usize = 100;
 
 /// A message to publish, alone or in a batch.
 #[derive(Debug)]
 pub(crate) struct Message {
     text: String,
+    /// The `MessageStructure`. With `json`, the text is a JSON object with a message for each protocol.
     structure: Option<String>,
     subject: Option<String>,
     attributes: BTreeMap<String, MessageAttribute>,
@@ -28,7 +30,7 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Takes the parameters of a message.
+    /// Takes the parameters of a message from a `Publish` request, or from one entry of `PublishBatch`.
     pub(crate) fn take(form: &mut Form) -> Result<Self, Error> {
         let mut attributes = BTreeMap::new();
         for entry in form.items("MessageAttributes", "entry")? {
@@ -50,13 +52,13 @@ impl Message {
         })
     }
 
-    /// The size that counts toward [`BYTES_MAX`].
+    /// Returns the size of the text and the attributes in bytes, which counts toward [`BYTES_MAX`].
     pub(crate) fn bytes(&self) -> usize {
         let attributes = self.attributes.iter().map(|(name, attribute)| attribute.bytes(name));
         self.text.len() + attributes.sum::<usize>()
     }
 
-    /// Validates it for a topic, and returns its record.
+    /// Validates the message for `topic`, and converts it to a record with the message ID `id`.
     pub(crate) fn into_record(
         self,
         topic: &Topic,
@@ -70,6 +72,7 @@ impl Message {
             );
             return Err(Error::parameter("Message", reason));
         }
+
         let mut headers: Vec<Header> = Vec::new();
         for (name, attribute) in &self.attributes {
             headers.extend(attribute.to_headers(name));
@@ -91,11 +94,13 @@ impl Message {
             headers.push(Header::new(sns_header::SUBJECT, subject));
         }
         headers.extend(identity_headers(topic, id));
+
         let value = Some(Bytes::from(default.unwrap_or(self.text)));
         Ok(Record { key: self.group.map(Bytes::from), value, headers, create_ts: now })
     }
 
-    /// The key by which a FIFO topic, and then each FIFO queue, detects a duplicate.
+    /// Validates the group ID and the deduplication ID, and returns the key by which a FIFO topic, and then each FIFO
+    /// queue, detects a duplicate. Returns `None` for a standard topic.
     fn idempotency_key(&self, topic: &Topic) -> Result<Option<String>, Error> {
         const GROUP: &str = "MessageGroupId";
         const ID: &str = "MessageDeduplicationId";
@@ -107,18 +112,20 @@ impl Message {
                 None => Ok(None),
             };
         }
-        let group = self.group.as_ref();
-        let group =
-            group.ok_or_else(|| Error::parameter(GROUP, "it is required for FIFO topics"))?;
-        let hash =
-            || topic.deduplicates_by_content().then(|| hex::encode(Sha256::digest(&self.text)));
-        let id = self.deduplication_id.clone().or_else(hash).ok_or_else(|| {
-            Error::parameter(
-                ID,
-                "it is required unless the topic has ContentBasedDeduplication enabled",
-            )
-        })?;
-        // The copy for a queue gets the scope of that queue instead. Neither part has a space.
+
+        let Some(group) = &self.group else {
+            return Err(Error::parameter(GROUP, "it is required for FIFO topics"));
+        };
+        let id = match &self.deduplication_id {
+            Some(id) => id.clone(),
+            None if topic.deduplicates_by_content() => hex::encode(Sha256::digest(&self.text)),
+            None => {
+                let reason =
+                    "it is required unless the topic has ContentBasedDeduplication enabled";
+                return Err(Error::parameter(ID, reason));
+            }
+        };
+        // A space is a safe separator, since neither ID has one. The copy for a queue gets that queue's scope instead.
         Ok(Some(if topic.deduplicates_per_group() { format!("{group} {id}") } else { id }))
     }
 }
@@ -132,8 +139,8 @@ pub(crate) fn identity_headers(topic: &Topic, id: &str) -> Vec<Header> {
     headers
 }
 
-/// Returns the default text of a structured message, and adds those for other protocols as headers. As AWS
-/// specifies, keys of other protocols and values that are not strings have no effect.
+/// Parses a message whose `MessageStructure` is `json`. Returns its `default` text, and adds the text for each
+/// supported protocol to `headers`. As AWS specifies, other keys and values that are not strings have no effect.
 fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Error> {
     const NAME: &str = "Message Structure";
     let texts: Map<String, Value> =
@@ -146,14 +153,15 @@ fn split_by_protocol(json: &str, headers: &mut Vec<Header>) -> Result<String, Er
         return Err(Error::parameter(NAME, "a message must not be empty"));
     }
     for protocol in SubscriberProtocol::ALL {
-        headers.extend(
-            text(protocol.as_str()).map(|text| Header::new(protocol.message_header(), text)),
-        );
+        if let Some(text) = text(protocol.as_str()) {
+            headers.push(Header::new(protocol.message_header(), text));
+        }
     }
     text("default").ok_or_else(|| Error::parameter(NAME, "the key default must have a string"))
 }
 
-/// Parses a message attribute. SNS validates it more strictly than SQS does.
+/// Parses one entry of `MessageAttributes`, and returns its name and value. SNS validates an attribute more strictly
+/// than SQS does.
 fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> {
     let name = entry.require("Name")?;
     let describe =
@@ -167,6 +175,7 @@ fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> 
         binary_value: entry.take("Value.BinaryValue"),
     };
     entry.finish()?;
+
     if json.string_value.is_some() && json.binary_value.is_some() {
         return Err(bad("it must have either StringValue or BinaryValue"));
     }
@@ -182,6 +191,7 @@ fn read_attribute(mut entry: Form) -> Result<(String, MessageAttribute), Error> 
             "StringValue must be a number, or a JSON array of numbers for Number.Array",
         ));
     }
+
     let attribute =
         parse_attribute(&name, json).map_err(|error| Error::new(Kind::BadAttribute, error.text))?;
     Ok((name, attribute))

@@ -1,7 +1,12 @@
-//! SNS subscriptions. Each is stored as a binding. Pure.
+//! SNS subscriptions and their attributes, and how they are stored. This module performs no IO.
 //!
-//! The binding of a queue subscription copies to the queue's topic. The binding of an HTTP subscription copies to
-//! a dedicated topic, which a webhook reads. It copies nothing until the subscription is confirmed.
+//! Each subscription is a *binding*: a deployment that copies the records of the SNS topic to another topic. The
+//! binding of a queue subscription copies to the queue's topic. The binding of an HTTP subscription copies to a
+//! dedicated topic, which a *webhook* deployment reads and sends to the URL. It copies nothing until the subscription
+//! is confirmed.
+//!
+//! A *native change* is one that an operator has made to the webhook without the SNS API, such as with `logmill
+//! webhook`.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +28,10 @@ use crate::delivery_policy::{Delivery, TopicDelivery};
 use crate::endpoint::{authorization, masked, without_credentials};
 use crate::form::{is_empty_object, parse_bool};
 
-/// The prefix of the annotations that hold attributes as clients see them.
+/// The prefix of the binding's annotations that store attributes as clients see them.
 const PREFIX: &str = "sns.";
+
+// The names of subscription attributes.
 const PRINCIPAL: &str = "SubscriptionPrincipal";
 const RAW: &str = "RawMessageDelivery";
 const FILTER_POLICY: &str = "FilterPolicy";
@@ -32,32 +39,39 @@ const FILTER_SCOPE: &str = "FilterPolicyScope";
 pub(crate) const REDRIVE: &str = "RedrivePolicy";
 const DELIVERY: &str = "DeliveryPolicy";
 
+/// A subscription of a queue or a URL to an SNS topic.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Subscription {
+    /// The subscription's ARN, in the region of the client that has looked it up.
     pub(crate) arn: SubscriptionArn,
-    /// The region of the client that created the subscription. Its messages name this region.
+    /// The region of the client that created the subscription. The ARNs in delivered messages name this region.
     pub(crate) region: String,
     pub(crate) protocol: SubscriberProtocol,
-    /// The topic that gets its copies.
+    /// The topic that the binding copies to: the queue's topic, or the one that the webhook reads.
     pub(crate) destination: TopicName,
-    /// The topic of the queue in its redrive policy.
+    /// The topic of the dead-letter queue in the `RedrivePolicy`, if the subscription has one.
     pub(crate) dead_letters: Option<TopicName>,
     pub(crate) attributes: Attributes,
     pub(crate) endpoint: SubscriberEndpoint,
-    /// The name of the token that created it.
+    /// The name of the token that created the subscription.
     pub(crate) principal: String,
 }
 
-/// The attributes that a client can set.
+/// The attributes of a subscription that a client can set.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Attributes {
+    /// `RawMessageDelivery`: whether the subscriber gets the text of a message without the JSON envelope.
     is_raw: bool,
+    /// The JSON of the `FilterPolicy`, as the client has written it.
     filter_policy: Option<String>,
     filter_scope: FilterPolicyScope,
+    /// The JSON of the `RedrivePolicy`, as the client has written it.
     redrive_policy: Option<String>,
+    /// The subscription's own `DeliveryPolicy`; `None` uses the defaults of its topic.
     delivery: Option<Delivery>,
 }
 
+/// The attribute `RedrivePolicy` of a subscription, which names the queue for undeliverable messages.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RedrivePolicy {
@@ -65,7 +79,8 @@ struct RedrivePolicy {
 }
 
 impl Attributes {
-    /// Sets attributes, and validates the result. The empty value removes a policy, as `{}` does a filter policy.
+    /// Sets the attributes in `changes`, and validates the result. The empty value removes any policy, and `{}` also
+    /// removes a filter policy.
     pub(crate) fn set(&mut self, changes: &BTreeMap<String, String>) -> Result<(), Error> {
         for (name, value) in changes {
             let policy = Some(value).filter(|value| !value.is_empty());
@@ -85,6 +100,7 @@ impl Attributes {
                 _ => return Err(Error::unknown_attribute(name)),
             }
         }
+
         if let Some(policy) = &self.filter_policy {
             check_filter_policy(policy, self.filter_scope)
                 .map_err(|reason| Error::parameter(FILTER_POLICY, reason))?;
@@ -92,7 +108,8 @@ impl Attributes {
         self.dead_letter_queue().map(drop)
     }
 
-    /// Whether setting these would change nothing, however their JSON is formatted.
+    /// Whether setting the `requested` attributes would change nothing, however their JSON is formatted. Fails if they
+    /// are invalid.
     pub(crate) fn is_unchanged_by(
         &self,
         requested: &BTreeMap<String, String>,
@@ -109,7 +126,8 @@ impl Attributes {
         Ok(normalize(changed) == normalize(self.clone()))
     }
 
-    /// The queue in its redrive policy.
+    /// Returns the queue that the `RedrivePolicy` names, or `None` without such a policy. Fails if the policy is
+    /// malformed.
     pub(crate) fn dead_letter_queue(&self) -> Result<Option<DeploymentName>, Error> {
         let Some(text) = &self.redrive_policy else { return Ok(None) };
         let policy: RedrivePolicy =
@@ -117,7 +135,7 @@ impl Attributes {
         parse_queue(REDRIVE, &policy.dead_letter_target_arn).map(Some)
     }
 
-    /// Rejects attributes that do not apply to the endpoint, which is `queue`, or a URL if that is None.
+    /// Rejects attributes that do not fit the subscription's endpoint, which is `queue`, or a URL if that is `None`.
     pub(crate) fn check_endpoint(&self, queue: Option<&DeploymentName>) -> Result<(), Error> {
         if queue.is_some() && self.delivery.is_some() {
             return Err(Error::parameter(
@@ -139,7 +157,8 @@ impl Attributes {
 }
 
 impl Subscription {
-    /// Reads a binding for a client in this region. None if it is not a subscription.
+    /// Reads the subscription that `binding` stores, for a client in `region`. Returns `None` if the binding is not a
+    /// subscription.
     pub(crate) fn from_binding(region: &str, binding: &Binding) -> Option<Self> {
         let FanOutSubscription { subscriber, dead_letters, endpoint, .. } =
             *binding.subscription.clone()?;
@@ -163,26 +182,30 @@ impl Subscription {
         })
     }
 
+    /// Returns the binding that stores and implements the subscription.
     pub(crate) fn to_binding(&self) -> Binding {
-        let annotations = [
-            (PRINCIPAL, Some(self.principal.clone())),
-            (REDRIVE, self.attributes.redrive_policy.clone()),
-            (
-                DELIVERY,
-                self.attributes
-                    .delivery
-                    .as_ref()
-                    .map(|policy| serde_json::json!(policy).to_string()),
-            ),
-        ];
-        let annotations = annotations
-            .into_iter()
-            .filter_map(|(name, value)| Some((format!("{PREFIX}{name}"), value?)));
-        let queues = [self.queue(), self.attributes.dead_letter_queue()].into_iter();
+        let mut annotations =
+            BTreeMap::from([(format!("{PREFIX}{PRINCIPAL}"), self.principal.clone())]);
+        if let Some(policy) = &self.attributes.redrive_policy {
+            annotations.insert(format!("{PREFIX}{REDRIVE}"), policy.clone());
+        }
+        if let Some(policy) = &self.attributes.delivery {
+            annotations.insert(format!("{PREFIX}{DELIVERY}"), policy.to_json().to_string());
+        }
+
+        // For a queue, the binding itself falls back to the dead-letter queue. For a URL, the webhook writes to it.
+        let mut queues = Vec::new();
+        if let Ok(Some(queue)) = self.queue() {
+            queues.push(queue);
+            queues.extend(self.attributes.dead_letter_queue().ok().flatten());
+        }
+        let fallback = if self.is_queue() { self.dead_letters.clone() } else { None };
+        let dead_letters = if self.is_queue() { None } else { self.dead_letters.clone() };
+
         let subscription = FanOutSubscription {
             subscriber: self.subscriber(),
-            queues: queues.map_while(|queue| queue.ok().flatten()).collect(),
-            dead_letters: self.dead_letters.clone().filter(|_| !self.is_queue()),
+            queues,
+            dead_letters,
             endpoint: self.endpoint.clone(),
         };
         let conditions = RecordConditions {
@@ -192,13 +215,14 @@ impl Subscription {
         };
         Binding {
             conditions,
-            fallback: self.dead_letters.clone().filter(|_| self.is_queue()),
-            annotations: annotations.collect(),
+            fallback,
+            annotations,
             ..Binding::for_subscription(subscription, self.destination.clone())
         }
     }
 
-    /// The request that creates or updates the webhook of a URL, which sends these encrypted `credentials`.
+    /// Returns the request that creates or updates the webhook of an HTTP subscription. `defaults` is the delivery
+    /// policy of its topic, and `credentials` is the encrypted `Authorization` header to send, if any.
     pub(crate) fn to_webhook(
         &self,
         defaults: &TopicDelivery,
@@ -208,6 +232,7 @@ impl Subscription {
         let (max_attempts, backoff) = delivery.retries()?;
         let subscriber = self.subscriber();
         let name = subscriber.webhook();
+
         let mut headers = vec![("content-type".to_owned(), delivery.content_type().to_owned())];
         if self.endpoint.credentials.is_none() {
             let plain = authorization(&self.endpoint.address);
@@ -223,6 +248,7 @@ impl Subscription {
             ),
             ..WebhookSettings::default()
         };
+
         let patch = DeploymentPatch {
             on: Some(vec![self.destination.clone()]),
             max_attempts: Some(max_attempts),
@@ -236,6 +262,7 @@ impl Subscription {
         Ok(DeployRequest { complete: true, ..DeployRequest::webhook(name, target, patch) })
     }
 
+    /// Returns the recipient that the subscription's messages are rendered for, in the region in which it was created.
     pub(crate) fn subscriber(&self) -> FanOutSubscriber {
         let topic = TopicArn { region: self.region.clone(), ..self.arn.topic.clone() };
         FanOutSubscriber {
@@ -250,21 +277,25 @@ impl Subscription {
         self.protocol == SubscriberProtocol::Queue
     }
 
-    /// Its queue; None for a URL.
+    /// Returns the subscribed queue, or `None` for an HTTP subscription.
     pub(crate) fn queue(&self) -> Result<Option<DeploymentName>, Error> {
-        self.is_queue().then(|| parse_queue("Endpoint", &self.endpoint.address)).transpose()
+        if !self.is_queue() {
+            return Ok(None);
+        }
+        parse_queue("Endpoint", &self.endpoint.address).map(Some)
     }
 
-    /// The token that confirms it, which also identifies it.
+    /// Returns the token that confirms the subscription: the 32 hexadecimal digits of its ID, followed by its secret.
     pub(crate) fn token(&self) -> String {
         format!("{}{}", self.arn.id.replace('-', ""), self.endpoint.secret)
     }
 
+    /// Whether `token` confirms this HTTP subscription. The comparison takes constant time.
     pub(crate) fn accepts(&self, token: &str) -> bool {
         !self.is_queue() && bool::from(self.token().as_bytes().ct_eq(token.as_bytes()))
     }
 
-    /// The value of `SubscriptionArn` in list responses, which is a placeholder unless it is confirmed.
+    /// Returns the `SubscriptionArn` for list responses, which is a placeholder unless the subscription is confirmed.
     pub(crate) fn listed_arn(&self) -> String {
         match self.endpoint.state {
             SubscriptionState::Confirmed => self.arn.to_string(),
@@ -273,7 +304,7 @@ impl Subscription {
         }
     }
 
-    /// Replaces its redrive policy with one that names this queue, or removes it.
+    /// Replaces the `RedrivePolicy` with one that names `queue`, or removes it for `None`.
     pub(crate) fn set_dead_letter_queue(&mut self, queue: Option<&DeploymentName>) {
         self.attributes.redrive_policy = queue.map(|queue| {
             let arn = format!("arn:aws:sqs:{}:{ACCOUNT}:{queue}", self.arn.topic.region);
@@ -281,19 +312,20 @@ impl Subscription {
         });
     }
 
-    /// The URL of its `webhook`, if a native change has replaced the stored one.
+    /// Returns the URL of the subscription's `webhook` if a native change has made it differ from the subscribed URL.
     pub(crate) fn changed_url<'a>(&self, webhook: Option<&'a DeploymentSpec>) -> Option<&'a str> {
         let url = &webhook?.webhook()?.url;
         (*url != without_credentials(&self.endpoint.address)).then_some(url.as_str())
     }
 
-    /// The endpoint in effect, as responses show it.
+    /// Returns the endpoint that messages actually go to, with any password masked. `webhook` is the settings of the
+    /// subscription's webhook, if known.
     pub(crate) fn shown_endpoint(&self, webhook: Option<&DeploymentSpec>) -> String {
         masked(self.changed_url(webhook).unwrap_or(&self.endpoint.address))
     }
 
-    /// Its attributes and its complete delivery policy. The settings of its `webhook` take precedence over the
-    /// stored policy.
+    /// Returns the subscription's attributes, and its delivery policy with the topic's `defaults` filled in. Where a
+    /// native change has made its `webhook` differ from that policy, the results describe the webhook.
     pub(crate) fn settings_in_effect(
         &self,
         defaults: &TopicDelivery,
@@ -309,7 +341,7 @@ impl Subscription {
         (attributes, effective)
     }
 
-    /// The response to `GetSubscriptionAttributes`.
+    /// Returns the attributes for the response to `GetSubscriptionAttributes`.
     pub(crate) fn effective_attributes(
         &self,
         defaults: &TopicDelivery,
@@ -346,7 +378,8 @@ impl Subscription {
     }
 }
 
-/// Returns the ARN of the subscription that a confirmation token names. The token is not verified.
+/// Returns the ARN of the subscription of `topic` that a confirmation token names. This does not verify the token's
+/// secret.
 pub(crate) fn arn_from_token(topic: TopicArn, token: &str) -> Result<SubscriptionArn, Error> {
     let digits = token.get(..32).and_then(|digits| hex::decode(digits).ok());
     let id = logmill_model::as_uuid(&digits.ok_or_else(invalid_token)?);

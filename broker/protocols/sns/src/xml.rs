@@ -5,20 +5,21 @@ use std::fmt;
 
 use quick_xml::escape::escape;
 
+/// The XML namespace of the root element of each response.
 pub(crate) const NAMESPACE: &str = "http://sns.amazonaws.com/doc/2010-03-31/";
 
-/// A sequence of elements.
+/// A sequence of XML elements, which its methods append to.
 #[derive(Debug, Default)]
 pub(crate) struct Xml(String);
 
 impl Xml {
-    /// Adds an element with text. Characters that XML cannot express are replaced.
+    /// Appends the element `name` with the escaped `text`. Characters that XML cannot express become U+FFFD.
     pub(crate) fn text(self, name: &str, text: &str) -> Self {
         let text = text.replace(|character| !logmill_sqs::is_xml_character(character), "\u{fffd}");
         self.element(name, &escape(text.as_str()))
     }
 
-    /// Adds an element if there is text for it.
+    /// Appends the element `name` with `text`, unless that is `None`.
     pub(crate) fn optional(self, name: &str, text: Option<&str>) -> Self {
         match text {
             Some(text) => self.text(name, text),
@@ -26,16 +27,21 @@ impl Xml {
         }
     }
 
-    /// Adds an element that contains others.
+    /// Appends the element `name`, which contains the elements of `content`.
     pub(crate) fn child(self, name: &str, content: &Self) -> Self {
         self.element(name, &content.0)
     }
 
+    /// Appends the element `name`, with a `member` element for each of `members`.
     pub(crate) fn list(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
-        let add = |list: Self, member: Self| list.child("member", &member);
-        self.child(name, &members.into_iter().fold(Self::default(), add))
+        let mut list = Self::default();
+        for member in members {
+            list = list.child("member", &member);
+        }
+        self.child(name, &list)
     }
 
+    /// Appends the element `name`, with an `entry` element that has a `key` and a `value` for each of `entries`.
     pub(crate) fn map(self, name: &str, entries: &BTreeMap<String, String>) -> Self {
         let mut map = Self::default();
         for (key, value) in entries {
@@ -44,6 +50,7 @@ impl Xml {
         self.child(name, &map)
     }
 
+    /// Appends the element `name`, whose `content` must already be valid XML.
     fn element(mut self, name: &str, content: &str) -> Self {
         self.0.extend(["<", name, ">", content, "</", name, ">"]);
         self

@@ -1,4 +1,8 @@
-//! The confirmation of HTTP subscriptions, and the `SubscribeURL` and `UnsubscribeURL` in their messages.
+//! The confirmation of HTTP subscriptions, and the links in their messages.
+//!
+//! An HTTP endpoint gets messages only once it has confirmed its subscription, usually by visiting the `SubscribeURL`
+//! in a confirmation request. Each later message has an `UnsubscribeURL`. Requests for these links have no credentials,
+//! so a secret in the link authenticates them.
 
 use std::sync::Arc;
 
@@ -29,6 +33,8 @@ pub(super) async fn request(
     send(cx, topic, subscription, SubscriberMessageType::SubscriptionConfirmation, text).await
 }
 
+/// Sends a confirmation message of type `kind` to a subscription's endpoint, by producing it directly to the topic that
+/// the subscription's webhook reads.
 async fn send(
     cx: &Context<'_>,
     topic: &Topic,
@@ -46,18 +52,20 @@ async fn send(
         headers,
         create_ts: caller.home().now(),
     };
+
     let writer = caller.writer(&subscription.destination)?;
     // The subscription may have been deleted since its change.
     unless_missing(writer.publish(Batches::new(&[record], Some(0), 1)?).await)?;
     Ok(())
 }
 
-/// `ConfirmSubscription`. Succeeds again for a confirmed subscription.
+/// Handles `ConfirmSubscription`. Also succeeds if the subscription is already confirmed.
 pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let topic = cx.topic_arn(&mut form, "TopicArn")?;
     let token = form.require("Token")?;
     let authenticates = form.flag("AuthenticateOnUnsubscribe")?;
     form.finish()?;
+
     let found = cx.find_subscription(&arn_from_token(topic, &token)?).await?;
     let (_, mut subscription) =
         found.filter(|(_, found)| found.accepts(&token)).ok_or_else(invalid_token)?;
@@ -67,29 +75,32 @@ pub(crate) async fn confirm(cx: &Context<'_>, mut form: Form) -> Result<Xml, Err
     Ok(Xml::default().text("SubscriptionArn", &subscription.arn.to_string()))
 }
 
-/// `Unsubscribe` through the link in a message. Any reader of the message may have sent the request, so the
-/// endpoint gets a link that restores the subscription.
+/// Handles `Unsubscribe` through the link in a message. Any reader of the message may have sent the request, so the
+/// subscription is only deactivated, and the endpoint gets a link that restores it.
 pub(crate) async fn deactivate(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
-    // It may have been confirmed since the link was authenticated.
+    // A request with `AuthenticateOnUnsubscribe` may have confirmed the subscription since the link was checked.
     if subscription.endpoint.is_authenticated {
         return Err(unsigned());
     }
     if subscription.endpoint.state != SubscriptionState::Confirmed {
         return Ok(());
     }
+
     subscription.endpoint.state = SubscriptionState::Deleted;
     subscription.endpoint.confirmation_requested_ts = Some(cx.now());
     subscription.endpoint.secret = random_token()?;
     cx.apply(vec![rebind(&subscription)]).await?;
+
     let text = format!(
         "You have chosen to deactivate subscription {arn}.\nTo cancel this operation and restore the subscription, visit the SubscribeURL included in this message."
     );
     send(cx, &topic, &subscription, SubscriberMessageType::UnsubscribeConfirmation, text).await
 }
 
+/// Returns the error for an `UnsubscribeURL` that is not accepted. It does not reveal whether the subscription exists.
 fn unsigned() -> Error {
     let text = "the subscription does not exist, or only a signed request can unsubscribe it";
     Error::new(Kind::Denied, text)
@@ -98,8 +109,9 @@ fn unsigned() -> Error {
 /// A request without credentials for a `SubscribeURL` or an `UnsubscribeURL`.
 pub(crate) struct LinkRequest<'a> {
     pub(crate) peer: &'a Peer,
+    /// The controller shard, which has the subscriptions.
     pub(crate) shard: &'a Arc<Shard>,
-    /// The URL of the API.
+    /// The URL of the SNS API, as the client sees it.
     pub(crate) url: &'a str,
     pub(crate) renderer: &'a NotificationRenderer,
 }
@@ -130,6 +142,8 @@ impl LinkRequest<'_> {
         self.authenticate(&arn, is_open)?.ok_or_else(unsigned)
     }
 
+    /// Returns a client that may act only on the subscription `arn`, if that exists and `accepts` returns true for it.
+    /// Otherwise returns `None`.
     fn authenticate(
         &self,
         arn: &SubscriptionArn,

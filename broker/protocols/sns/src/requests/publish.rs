@@ -1,4 +1,4 @@
-//! `Publish` and `PublishBatch`. A request returns once the copies for all subscriptions are durable.
+//! Handles `Publish` and `PublishBatch`. A request returns once the copies for all subscriptions are durable.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,22 +15,26 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// The smallest sequence number. All have 20 digits, as in AWS.
+/// The smallest sequence number of a FIFO topic's message. It makes all of them have 20 digits, as in AWS.
 const SEQUENCE_START: u64 = 10_000_000_000_000_000_000;
+/// How many sequence numbers each millisecond of the clock is worth.
 const SEQUENCES_PER_MS: u64 = 1_000_000;
 
-/// Issues the sequence numbers of FIFO topics.
+/// Issues the sequence numbers of the messages of FIFO topics.
 ///
-/// Each copy must have the number, so it cannot be an offset. It is derived from the shard's clock, which also
-/// advances across restarts and failovers.
+/// Each subscriber's copy of a message must contain the number, so it cannot be an offset, which is assigned later. It
+/// is derived from the shard's clock, which keeps advancing across restarts and failovers.
 #[derive(Default)]
 pub(crate) struct Sequencer {
+    /// The last sequence number that was issued, for any topic.
     last: Mutex<u64>,
-    /// A lock for each topic with a request in progress, held until the order of its messages is fixed.
+    /// A lock for each FIFO topic with a request in progress. A request holds it from numbering its messages until
+    /// their order in the log is fixed, so that the two orders agree.
     topics: Mutex<HashMap<TopicName, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl Sequencer {
+    /// Returns a sequence number that is greater than all earlier ones, and at least the one for the time `now`.
     fn next(&self, now: Timestamp) -> u64 {
         let mut last = self.last.lock();
         let by_time = SEQUENCE_START.saturating_add(now.0.saturating_mul(SEQUENCES_PER_MS));
@@ -38,14 +42,17 @@ impl Sequencer {
         *last
     }
 
+    /// Returns the lock that orders the requests to `topic`, and creates it if no request is using one.
     fn lock_for(&self, topic: &TopicName) -> Arc<tokio::sync::Mutex<()>> {
         let mut topics = self.topics.lock();
-        topics.get(topic).and_then(Weak::upgrade).unwrap_or_else(|| {
-            topics.retain(|_, lock| lock.strong_count() > 0);
-            let lock = Arc::new(tokio::sync::Mutex::new(()));
-            topics.insert(topic.clone(), Arc::downgrade(&lock));
-            lock
-        })
+        if let Some(lock) = topics.get(topic).and_then(Weak::upgrade) {
+            return lock;
+        }
+
+        topics.retain(|_, lock| lock.strong_count() > 0);
+        let lock = Arc::new(tokio::sync::Mutex::new(()));
+        topics.insert(topic.clone(), Arc::downgrade(&lock));
+        lock
     }
 }
 
@@ -58,6 +65,7 @@ pub(crate) struct Publisher<'a> {
 }
 
 impl Publisher<'_> {
+    /// Handles `Publish`.
     pub(crate) async fn one(&self, mut form: Form) -> Result<Xml, Error> {
         if form.get("PhoneNumber").is_some() {
             return Err(Error::parameter(
@@ -73,12 +81,13 @@ impl Publisher<'_> {
         Ok(self.publish(&topic, vec![message]).await?.pop().unwrap_or_default())
     }
 
-    /// As in AWS, an invalid entry fails the request.
+    /// Handles `PublishBatch`. As in AWS, one invalid entry fails the whole request.
     pub(crate) async fn batch(&self, mut form: Form) -> Result<Xml, Error> {
         let arn = self.cx.topic_arn(&mut form, "TopicArn")?;
         let entries = form.items("PublishBatchRequestEntries", "member")?;
         form.finish()?;
         check_batch(entries.iter().map(|entry| entry.get("Id").unwrap_or_default()))?;
+
         let mut ids = Vec::new();
         let mut messages = Vec::new();
         for mut entry in entries {
@@ -92,14 +101,15 @@ impl Publisher<'_> {
             );
             return Err(Error::new(Kind::LongBatch, text));
         }
+
         let topic = self.cx.topic_for(&arn, Right::Produce).await?;
         let results = self.publish(&topic, messages).await?;
         let successful = results.into_iter().zip(&ids).map(|(result, id)| result.text("Id", id));
         Ok(Xml::default().list("Successful", successful).list("Failed", Vec::new()))
     }
 
-    /// Returns the ID and the sequence number of each message, once all are durable. A duplicate has those of
-    /// its original.
+    /// Publishes `messages` to `topic`, and waits until all are durable. Returns the XML with the ID and the sequence
+    /// number of each. For a duplicate, those are the values of its original.
     async fn publish(&self, topic: &Topic, messages: Vec<Message>) -> Result<Vec<Xml>, Error> {
         let caller = &self.cx.client.caller;
         let name = topic.arn.topic();
@@ -109,6 +119,7 @@ impl Publisher<'_> {
             Some(lock) => Some(lock.lock().await),
             None => None,
         };
+
         let now = caller.home().now();
         let mut records: Vec<Record> = Vec::new();
         for message in messages {
@@ -121,10 +132,11 @@ impl Publisher<'_> {
         }
         let durable = writer.submit(Batches::new(&records, Some(0), 1)?).await?;
         drop(ordering);
+
         if let Stored::At(positions) = durable.await? {
             for (record, position) in records.iter_mut().zip(positions) {
                 let original = writer.original(position).await?;
-                // Another protocol may have produced it.
+                // An original that another protocol has produced has no message ID.
                 if let Some(original) =
                     original.filter(|found| found.control(sns_header::MESSAGE_ID).is_some())
                 {
@@ -136,7 +148,7 @@ impl Publisher<'_> {
     }
 }
 
-/// The ID and the sequence number of a message.
+/// Returns the XML elements with the `MessageId` of the message in `record`, and its `SequenceNumber` if it has one.
 fn to_result(record: &Record) -> Xml {
     let text = |name: &str| record.control(name).and_then(|value| std::str::from_utf8(value).ok());
     Xml::default()

@@ -1,4 +1,4 @@
-//! Resolves the queues that a subscription names to their topics.
+//! Finds the Logmill topics of the SQS queues that a subscription names, as its endpoint or in its redrive policy.
 
 use logmill_model::{DeploymentName, DeploymentSpec, Right, TopicLifetime, TopicName, TopicPolicy};
 use logmill_service::{DeclaredTopics, unless_missing};
@@ -8,7 +8,7 @@ use super::Context;
 use crate::Error;
 use crate::subscription::Subscription;
 
-/// The topic of the queue in a subscription's redrive policy.
+/// Returns the topic of the queue in a subscription's redrive policy, or `None` without such a policy.
 pub(super) async fn dead_letter_topic(
     cx: &Context<'_>,
     subscription: &Subscription,
@@ -17,7 +17,7 @@ pub(super) async fn dead_letter_topic(
     Box::pin(queue_topic(cx, &queue)).await.map(Some)
 }
 
-/// The settings of a queue in any shard, if it exists.
+/// Returns the settings of `queue` in any shard, or `None` if it does not exist.
 fn queue_settings(
     cx: &Context<'_>,
     queue: &DeploymentName,
@@ -27,8 +27,10 @@ fn queue_settings(
         .map(|handle| handle.settings))
 }
 
-/// The topic of a queue in any shard. As in AWS, the queue need not exist yet: it will then adopt the topic
-/// of its name, which is among the [`declared_topics`].
+/// Returns the topic of `queue` in any shard.
+///
+/// As in AWS, the queue need not exist yet. The result is then the topic of its name, which the subscription creates
+/// (see [`declared_topics`]) and which the queue adopts when it is created.
 pub(super) async fn queue_topic(
     cx: &Context<'_>,
     queue: &DeploymentName,
@@ -40,20 +42,22 @@ pub(super) async fn queue_topic(
     }
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
+    // The topic may be missing, but this fails if the client has no right on its name.
     unless_missing(caller.topic(&topic))?;
     Ok(topic)
 }
 
-/// The topics that the engine creates with the binding or the webhook of a subscription, if it writes to them.
+/// Returns the policies of the topics that a subscription may write to: the one that its webhook reads, and those named
+/// after its queues. The engine creates each missing one that the binding or the webhook actually uses.
 pub(super) fn declared_topics(subscription: &Subscription) -> Result<DeclaredTopics, Error> {
     let mut topics = DeclaredTopics::new();
     if !subscription.is_queue() {
         let policy = TopicPolicy { remove_processed: true, ..TopicPolicy::default() };
         topics.insert(subscription.destination.clone(), (policy, TopicLifetime::default()));
     }
-    for queue in
-        subscription.queue()?.into_iter().chain(subscription.attributes.dead_letter_queue()?)
-    {
+
+    let queues = [subscription.queue()?, subscription.attributes.dead_letter_queue()?];
+    for queue in queues.into_iter().flatten() {
         if let Ok(topic) = queue.as_str().parse::<TopicName>() {
             topics.insert(topic, (default_queue_storage(&queue), TopicLifetime::Vacant));
         }

@@ -1,5 +1,11 @@
-//! Creates, lists, changes and deletes subscriptions.
-//! Each request is one commit, which covers the binding, the webhook of an HTTP subscription, and their topics.
+//! Creates, lists, changes and deletes SNS subscriptions.
+//!
+//! A subscription is a *binding*, which copies the topic's records. An HTTP subscription also has a *webhook*, which
+//! sends the copies. Each request is one commit, which covers both and their topics.
+//!
+//! The password in a subscribed URL is stored encrypted. It is *lost* if the broker cannot decrypt it, such as after a
+//! restore without the secrets key. A *native change* is one that an operator has made to the webhook without the SNS
+//! API.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +28,12 @@ use crate::topic::Topic;
 use crate::xml::Xml;
 use crate::{Error, Kind};
 
-/// The attribute of `Subscribe` that corresponds to `--allow-private` of a webhook. AWS has none.
+/// The attribute of `Subscribe` that lets the URL have a private address, like `--allow-private` of a webhook. AWS has
+/// no such attribute.
 pub(super) const ALLOW_PRIVATE: &str = "AllowPrivateEndpoint";
 
-/// Creates a subscription, or returns the existing one if the endpoint has one with these attributes.
-///
-/// For an existing HTTP subscription, this updates its links to the address at which the client has reached the
-/// API, replaces a password that cannot be decrypted, and sends the confirmation request again if it is not confirmed.
+/// Handles `Subscribe`. Creates a subscription, or [refreshes](refresh) and returns the endpoint's existing one if that
+/// has the requested attributes. Sends a confirmation request unless the subscription is confirmed.
 pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let protocol = form.require("Protocol")?;
@@ -40,6 +45,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
         .transpose()?;
     let returns_arn = form.flag("ReturnSubscriptionArn")?;
     form.finish()?;
+
     let needed =
         if protocol == SubscriberProtocol::Queue.as_str() { Right::Consume } else { Right::Deploy };
     let topic = cx.topic_for(&arn, needed).await?;
@@ -56,6 +62,7 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
             "it applies only to HTTP and HTTPS subscriptions",
         ));
     }
+
     let existing = Box::pin(find_existing(cx, &topic, queue.as_ref(), &endpoint)).await?;
     let subscription = match existing {
         Some(mut existing) => {
@@ -65,87 +72,118 @@ pub(crate) async fn subscribe(cx: &Context<'_>, mut form: Form) -> Result<Xml, E
                 let reason = "the subscription already exists with different attributes; change them with SetSubscriptionAttributes";
                 return Err(Error::parameter("Attributes", reason));
             }
-            let needs_repair = has_lost_password(cx, &existing, &endpoint)
-                && readable_credentials(cx, &existing).is_none();
-            if needs_repair {
-                existing.endpoint.address.clone_from(&endpoint);
-                seal_password(cx, &mut existing)?;
-            }
-            // Deploying the stored settings must not revert a native change that the request has named.
-            let may_deploy = !existing.is_queue()
-                && has_url(cx, &existing, &endpoint)
-                && existing.attributes.is_unchanged_by(&requested)?;
-            if needs_repair && !may_deploy {
-                return Err(lost_password(&existing));
-            }
-            let has_moved = may_deploy && existing.endpoint.api_url != cx.client.url;
-            if needs_repair || has_moved || existing.endpoint.state != SubscriptionState::Confirmed
-            {
-                let mut commands = Vec::new();
-                if may_deploy {
-                    existing.endpoint.api_url.clone_from(&cx.client.url);
-                    commands.extend(deploy_webhook(cx, &topic, &existing).await?);
-                }
-                existing.endpoint.confirmation_requested_ts = Some(cx.now());
-                commands.push(rebind(&existing));
-                cx.apply(commands).await?;
-            }
+            Box::pin(refresh(cx, &topic, &mut existing, &endpoint, &requested)).await?;
             existing
         }
         None => {
             Box::pin(create(cx, &topic, protocol, endpoint, queue, attributes, private)).await?
         }
     };
+
     let is_confirmed = subscription.endpoint.state == SubscriptionState::Confirmed;
     if !is_confirmed {
         confirmations::request(cx, &topic, &subscription).await?;
     }
-    let returned_arn = match is_confirmed || returns_arn {
-        true => subscription.arn.to_string(),
-        false => "pending confirmation".to_owned(),
+    let returned_arn = if is_confirmed || returns_arn {
+        subscription.arn.to_string()
+    } else {
+        "pending confirmation".to_owned()
     };
     Ok(Xml::default().text("SubscriptionArn", &returned_arn))
 }
 
-/// Finds the subscription that delivers to `queue`, or to the URL `endpoint` if that is None. A password that
-/// cannot be decrypted matches any other, since a second subscription would duplicate every message. If an operator has
-/// replaced it, another password is rejected instead, so that it does not overwrite a working header.
+/// Updates an `existing` subscription that a client has subscribed again, with this `endpoint` and these `requested`
+/// attributes.
+///
+/// This replaces a password that cannot be decrypted, points the links in messages to the address at which the client
+/// has reached the API, and restarts the time limit of a pending confirmation. A queue subscription needs none of that.
+async fn refresh(
+    cx: &Context<'_>,
+    topic: &Topic,
+    existing: &mut Subscription,
+    endpoint: &str,
+    requested: &BTreeMap<String, String>,
+) -> Result<(), Error> {
+    let needs_password =
+        has_lost_password(cx, existing, endpoint) && readable_credentials(cx, existing).is_none();
+    if needs_password {
+        endpoint.clone_into(&mut existing.endpoint.address);
+        seal_password(cx, existing)?;
+    }
+
+    // Deploying the stored settings must not revert a native change that the request has named.
+    let may_deploy = !existing.is_queue()
+        && has_url(cx, existing, endpoint)
+        && existing.attributes.is_unchanged_by(requested)?;
+    if needs_password && !may_deploy {
+        return Err(lost_password(existing));
+    }
+
+    let api_has_moved = may_deploy && existing.endpoint.api_url != cx.client.url;
+    let is_confirmed = existing.endpoint.state == SubscriptionState::Confirmed;
+    if !needs_password && !api_has_moved && is_confirmed {
+        return Ok(());
+    }
+
+    let mut commands = Vec::new();
+    if may_deploy {
+        existing.endpoint.api_url.clone_from(&cx.client.url);
+        commands.extend(deploy_webhook(cx, topic, existing).await?);
+    }
+    existing.endpoint.confirmation_requested_ts = Some(cx.now());
+    commands.push(rebind(existing));
+    cx.apply(commands).await
+}
+
+/// Finds the subscription of `topic` that delivers to `queue`, or to the URL `endpoint` if `queue` is `None`.
+///
+/// A lost password matches any password, since a second subscription would duplicate every message. But if an operator
+/// has replaced the lost password, a different one is rejected, so that it does not overwrite a working header.
 async fn find_existing(
     cx: &Context<'_>,
     topic: &Topic,
     queue: Option<&DeploymentName>,
     endpoint: &str,
 ) -> Result<Option<Subscription>, Error> {
-    let url = || Endpoints::Url(without_credentials(endpoint));
-    let endpoints = queue.cloned().map_or_else(url, Endpoints::Queue);
+    // This makes the request conflict with a concurrent one that subscribes the same endpoint.
+    let endpoints = match queue {
+        Some(queue) => Endpoints::Queue(queue.clone()),
+        None => Endpoints::Url(without_credentials(endpoint)),
+    };
     cx.topology.observe_subscriptions(&topic.arn.topic(), endpoints);
     let all = cx.subscriptions(Some(&topic.arn.topic())).await?;
     if queue.is_some() {
         let mut all = all.into_iter();
         return Ok(all.find(|other| other.queue().is_ok_and(|name| name.as_ref() == queue)));
     }
+
+    // The subscriptions of this URL with a lost password, and the webhook of one whose lost password was replaced.
     let mut lost = Vec::new();
     let mut replaced = None;
     for other in all {
         let webhook = Box::pin(webhook_settings(cx, &other)).await?;
-        let (is_same, is_lost) = match other.changed_url(webhook.as_ref()) {
-            Some(url) => (url == endpoint, false),
-            None => (has_url(cx, &other, endpoint), has_lost_password(cx, &other, endpoint)),
-        };
-        if is_same {
+        if let Some(url) = other.changed_url(webhook.as_ref()) {
+            if url == endpoint {
+                return Ok(Some(other));
+            }
+        } else if has_url(cx, &other, endpoint) {
             return Ok(Some(other));
-        }
-        if is_lost && readable_credentials(cx, &other).is_some() {
-            replaced = Some(other.subscriber().webhook());
-        } else if is_lost {
-            lost.push(other);
+        } else if has_lost_password(cx, &other, endpoint) {
+            if readable_credentials(cx, &other).is_some() {
+                replaced = Some(other.subscriber().webhook());
+            } else {
+                lost.push(other);
+            }
         }
     }
+
     if lost.len() > 1 {
         let reason = "several subscriptions have this URL and a password that cannot be decrypted; set the authorization header of each with `logmill webhook rotate`, or unsubscribe all but one";
         return Err(Error::parameter("Endpoint", reason));
     }
-    if let Some(webhook) = replaced.filter(|_| lost.is_empty()) {
+    if let Some(webhook) = replaced
+        && lost.is_empty()
+    {
         let reason = format!(
             "a subscription has this URL and another password, which an operator has set; use that password, change it with `logmill webhook rotate {webhook} --header`, or unsubscribe first"
         );
@@ -154,7 +192,8 @@ async fn find_existing(
     Ok(lost.pop())
 }
 
-/// Whether the attributes that are in effect for a subscription include the `requested` ones.
+/// Whether the attributes that are in effect for a subscription, including native changes, already have the `requested`
+/// values.
 async fn has_attributes(
     cx: &Context<'_>,
     topic: &Topic,
@@ -168,7 +207,8 @@ async fn has_attributes(
     attributes.is_unchanged_by(requested)
 }
 
-/// Whether a subscription was created with this URL. As in AWS, one with another password is another endpoint.
+/// Whether a subscription was created with `url`, including its password. As in AWS, the same URL with another password
+/// is another endpoint.
 fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     let SubscriberEndpoint { address: endpoint, credentials, .. } = &subscription.endpoint;
     if credentials.is_none() {
@@ -177,15 +217,16 @@ fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     if *endpoint != masked(url) {
         return false;
     }
-    readable_credentials(cx, subscription).zip(authorization(url)).is_some_and(|(sealed, value)| {
-        let webhook = subscription.subscriber().webhook();
-        let shard = cx.client.caller.home();
-        shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
-    })
+
+    let Some(sealed) = readable_credentials(cx, subscription) else { return false };
+    let Some(value) = authorization(url) else { return false };
+    let webhook = subscription.subscriber().webhook();
+    let shard = cx.client.caller.home();
+    shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
 }
 
-/// The credentials that the webhook of a subscription can use. None if its URL has no encrypted password, or if that
-/// cannot be decrypted and the webhook has no replacement.
+/// Returns the encrypted `Authorization` header that the webhook of a subscription can use. `None` if its URL has no
+/// password, or if that is lost and the webhook has no replacement.
 fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option<SecretHeader> {
     let stored = subscription.endpoint.credentials.as_ref()?;
     let webhook = subscription.subscriber().webhook();
@@ -193,12 +234,13 @@ fn readable_credentials(cx: &Context<'_>, subscription: &Subscription) -> Option
     cx.topology.readable_credentials(&webhook, &url, stored)
 }
 
-/// Whether a subscription has this URL apart from the password, and its own password cannot be decrypted.
+/// Whether a subscription has `url` apart from the password, and the password that it has stored is lost.
 fn has_lost_password(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     subscription.endpoint.address == masked(url)
         && readable_credentials(cx, subscription) != subscription.endpoint.credentials
 }
 
+/// Returns the error for a change that needs the lost password of `subscription`.
 fn lost_password(subscription: &Subscription) -> Error {
     let text = format!(
         "cannot decrypt the password of {}; repeat Subscribe with the password in the URL and without attributes",
@@ -207,11 +249,17 @@ fn lost_password(subscription: &Subscription) -> Error {
     Error::new(Kind::BadParameter, text)
 }
 
-/// Moves the password in the URL of a subscription to its encrypted credentials.
+/// If the URL of a subscription has a password, stores it as an encrypted `Authorization` header, and masks it in the
+/// URL.
 fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<(), Error> {
     let url = subscription.endpoint.address.clone();
     let shown = masked(&url);
-    let Some(value) = authorization(&url).filter(|_| shown != url) else { return Ok(()) };
+    let has_password = shown != url;
+    if !has_password {
+        return Ok(());
+    }
+
+    let Some(value) = authorization(&url) else { return Ok(()) };
     let webhook = subscription.subscriber().webhook();
     let shard = cx.client.caller.home();
     let sealed =
@@ -221,7 +269,8 @@ fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<()
     Ok(())
 }
 
-/// Returns the queue of an endpoint; None for a URL.
+/// Checks that `endpoint` fits `protocol` and may subscribe to `topic`. Returns the queue that it names, or `None` for
+/// a URL.
 fn check_endpoint(
     topic: &Topic,
     protocol: SubscriberProtocol,
@@ -249,6 +298,11 @@ fn check_endpoint(
     Ok(None)
 }
 
+/// Creates a subscription of `endpoint`, which names `queue` if that is set. A queue subscription is confirmed at once,
+/// and an HTTP subscription is pending.
+///
+/// If `allow_private` is `None`, a private address is allowed only when an administrator subscribes a loopback URL
+/// through the loopback interface.
 async fn create(
     cx: &Context<'_>,
     topic: &Topic,
@@ -262,8 +316,9 @@ async fn create(
     let source = topic.arn.topic();
     attributes.check_endpoint(queue.as_ref())?;
     caller.authorize("binding.declare", &permission(&source, queue.is_some()))?;
-    // Generates the signing key now, and not while a receiver holds leases.
+    // Generating the signing key takes a second, which should not pass while a receiver holds leases.
     cx.client.renderer.certificate().await?;
+
     let mut subscription = Subscription {
         arn: SubscriptionArn { topic: topic.arn.clone(), id: new_id()? },
         region: topic.arn.region.clone(),
@@ -292,6 +347,7 @@ async fn create(
         });
         seal_password(cx, &mut subscription)?;
     }
+
     let mut commands =
         vec![Command::Bind(subscription.to_binding().into(), ends(&subscription)?, None)];
     commands.extend(Box::pin(deploy_webhook(cx, topic, &subscription)).await?);
@@ -299,16 +355,19 @@ async fn create(
     Ok(subscription)
 }
 
+/// Returns the topics to create with the binding of `subscription`, if they are missing.
 fn ends(subscription: &Subscription) -> Result<Box<BindingEnds>, Error> {
     Ok(Box::new(BindingEnds { declared: declared_topics(subscription)?, ..BindingEnds::default() }))
 }
 
-/// The permission on its topic that is required to create or change a subscription.
+/// Returns the permission on `topic` that is required to create or change a subscription of a queue (`is_queue`) or of
+/// a URL.
 fn permission(topic: &TopicName, is_queue: bool) -> Permission<'_> {
     if is_queue { Permission::Bind(topic) } else { Permission::Topic(Right::Deploy, topic) }
 }
 
-/// The commands that update the webhooks of all subscriptions of a topic.
+/// Returns the commands that apply a topic's delivery policy to the webhooks of all its HTTP subscriptions. Fails
+/// unless the client may change all of them.
 pub(super) async fn deploy_webhooks(
     cx: &Context<'_>,
     topic: &Topic,
@@ -325,6 +384,7 @@ pub(super) async fn deploy_webhooks(
         );
         return Err(Error::new(Kind::Denied, text));
     }
+
     let mut commands = Vec::new();
     for subscription in cx.subscriptions(Some(&source)).await? {
         if !subscription.is_queue() {
@@ -336,7 +396,8 @@ pub(super) async fn deploy_webhooks(
     Ok(commands)
 }
 
-/// The command that creates or updates the webhook of an HTTP subscription. None for a queue subscription.
+/// Returns the command that creates or updates the webhook of an HTTP subscription, or `None` for a queue subscription.
+/// Fails if the password is lost.
 async fn deploy_webhook(
     cx: &Context<'_>,
     topic: &Topic,
@@ -355,7 +416,7 @@ async fn deploy_webhook(
     Ok(Some(Command::DeployWithTopics(deploy, declared_topics(subscription)?)))
 }
 
-/// Deletes a subscription, if it exists.
+/// Handles a signed `Unsubscribe`, which deletes the subscription. Succeeds if it does not exist.
 pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
@@ -367,21 +428,25 @@ pub(crate) async fn unsubscribe(cx: &Context<'_>, mut form: Form) -> Result<(), 
     Ok(())
 }
 
+/// Handles `ListSubscriptions`.
 pub(crate) async fn list_all(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
     list(cx, form, None).await
 }
 
+/// Handles `ListSubscriptionsByTopic`.
 pub(crate) async fn list_by_topic(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     cx.topic(&arn).await?;
     list(cx, form, Some(&arn.topic())).await
 }
 
+/// Returns the requested page of the subscriptions of `topic`, or of all topics for `None`.
 async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Result<Xml, Error> {
     let page = Page::take(&mut form)?;
     form.finish()?;
     let all = cx.subscriptions(topic).await?;
     let (found, next) = page.select(all, |found: &Subscription| found.arn.binding().to_string());
+
     let mut members = Vec::with_capacity(found.len());
     for subscription in &found {
         let webhook = Box::pin(webhook_settings(cx, subscription)).await?;
@@ -396,6 +461,7 @@ async fn list(cx: &Context<'_>, mut form: Form, topic: Option<&TopicName>) -> Re
     Ok(Xml::default().list("Subscriptions", members).optional("NextToken", next.as_deref()))
 }
 
+/// Handles `GetSubscriptionAttributes`.
 pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.subscription_arn(&mut form)?;
     form.finish()?;
@@ -406,7 +472,8 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     Ok(Xml::default().map("Attributes", &attributes))
 }
 
-/// The settings of a subscription's webhook, if it has one that the client may describe.
+/// Returns the settings of a subscription's webhook. `None` for a queue subscription, or if the client may not describe
+/// the webhook.
 async fn webhook_settings(
     cx: &Context<'_>,
     subscription: &Subscription,
@@ -418,7 +485,8 @@ async fn webhook_settings(
     Ok(cx.topology.deployment_settings(&name).await?)
 }
 
-/// Makes the redrive policy name the queue that gets the dead letters, if a native change has redirected them.
+/// Updates the `RedrivePolicy` of `subscription` to name the queue that actually gets the dead letters of its
+/// `webhook`, if a native change has redirected them.
 async fn resolve_redrive_policy(
     cx: &Context<'_>,
     subscription: &mut Subscription,
@@ -436,17 +504,20 @@ async fn resolve_redrive_policy(
     Ok(())
 }
 
+/// Handles `SetSubscriptionAttributes`.
 pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.subscription_arn(&mut form)?;
     let change = (form.require("AttributeName")?, form.take("AttributeValue").unwrap_or_default());
     form.finish()?;
     let (topic, mut subscription) = cx.subscription(&arn).await?;
+
     let changes = BTreeMap::from([change]);
     subscription.attributes.set(&changes)?;
     subscription.attributes.check_endpoint(subscription.queue()?.as_ref())?;
     cx.client
         .caller
         .authorize("binding.declare", &permission(&topic.arn.topic(), subscription.is_queue()))?;
+
     // Only a new redrive policy is resolved. The queue of the stored one may now read another topic than the one
     // that was authorized.
     if changes.contains_key(REDRIVE) {

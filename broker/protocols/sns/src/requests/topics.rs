@@ -1,4 +1,4 @@
-//! Creates, lists, changes and deletes topics.
+//! Creates, lists, changes and deletes SNS topics, including their tags and permissions.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,22 @@ use crate::topic::{DELIVERY_POLICY, NAME_PREFIX, POLICY, Topic};
 use crate::xml::Xml;
 use crate::{Error, Kind, access_policy};
 
-/// Creates a topic. Succeeds without changes if it exists with these attributes and tags.
+/// Handles `CreateTopic`. Succeeds without changes if the topic exists with the requested attributes and tags.
 pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = TopicArn::new(&cx.client.region, &form.require("Name")?)?;
     let mut attributes = form.attributes()?;
     let tags = form.tags()?;
     form.finish()?;
-    let fifo = attributes.remove("FifoTopic");
-    if fifo.map_or(Ok(false), |text| parse_bool("FifoTopic", &text))? != arn.is_fifo() {
+
+    let is_fifo = match attributes.remove("FifoTopic") {
+        Some(text) => parse_bool("FifoTopic", &text)?,
+        None => false,
+    };
+    if is_fifo != arn.is_fifo() {
         let reason = "it must end with .fifo if and only if the attribute FifoTopic is true";
         return Err(Error::parameter("Topic Name", reason));
     }
+
     let wanted = configure(Topic::new(arn.clone()), &attributes, &tags)?;
     let name = arn.topic();
     let request = ops::TopicCreate {
@@ -33,6 +38,7 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     let declared = cx.topology.declare_topic(request).await?;
     let response = Xml::default().text("TopicArn", &arn.to_string());
     let Some(declared) = declared else { return Ok(response) };
+
     let found = Topic::from_record(&arn.region, &name, &declared).ok_or_else(|| {
         Error::parameter(
             "Topic Name",
@@ -46,6 +52,7 @@ pub(crate) async fn create(cx: &Context<'_>, mut form: Form) -> Result<Xml, Erro
     Ok(response)
 }
 
+/// Validates `attributes` and `tags`, and returns `topic` with them set.
 fn configure(
     mut topic: Topic,
     attributes: &BTreeMap<String, String>,
@@ -54,10 +61,11 @@ fn configure(
     for (name, value) in attributes {
         topic.set(name, value)?;
     }
-    topic.add_tags(tags).map(|()| topic)
+    topic.add_tags(tags)?;
+    Ok(topic)
 }
 
-/// Deletes a topic with its subscriptions, if it exists.
+/// Handles `DeleteTopic`, which also deletes the topic's subscriptions. Succeeds if the topic does not exist.
 pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     form.finish()?;
@@ -68,6 +76,7 @@ pub(crate) async fn delete(cx: &Context<'_>, mut form: Form) -> Result<(), Error
     Ok(())
 }
 
+/// Handles `ListTopics`.
 pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let page = Page::take(&mut form)?;
     form.finish()?;
@@ -80,6 +89,7 @@ pub(crate) async fn list(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error>
     Ok(Xml::default().list("Topics", members).optional("NextToken", next.as_deref()))
 }
 
+/// Handles `GetTopicAttributes`.
 pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     form.finish()?;
@@ -96,6 +106,7 @@ pub(crate) async fn attributes(cx: &Context<'_>, mut form: Form) -> Result<Xml, 
     Ok(Xml::default().map("Attributes", &attributes))
 }
 
+/// Handles `SetTopicAttributes`. A new `DeliveryPolicy` also updates the webhooks of the topic's HTTP subscriptions.
 pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let name = form.require("AttributeName")?;
@@ -113,6 +124,7 @@ pub(crate) async fn set_attribute(cx: &Context<'_>, mut form: Form) -> Result<()
     cx.apply(commands).await
 }
 
+/// Handles `AddPermission`, which adds a statement to the topic's `Policy`.
 pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let label = form.require("Label")?;
@@ -125,6 +137,7 @@ pub(crate) async fn add_permission(cx: &Context<'_>, mut form: Form) -> Result<(
     change(cx, topic, |topic| topic.set(POLICY, &policy)).await
 }
 
+/// Handles `RemovePermission`, which removes a statement from the topic's `Policy`.
 pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Result<(), Error> {
     let arn = cx.topic_arn(&mut form, "TopicArn")?;
     let label = form.require("Label")?;
@@ -134,6 +147,7 @@ pub(crate) async fn remove_permission(cx: &Context<'_>, mut form: Form) -> Resul
     change(cx, topic, |topic| topic.set(POLICY, &policy)).await
 }
 
+/// Handles `ListTagsForResource`.
 pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error> {
     let topic = resource_topic(cx, form, Right::Consume).await?;
     let members =
@@ -141,24 +155,29 @@ pub(crate) async fn list_tags(cx: &Context<'_>, form: Form) -> Result<Xml, Error
     Ok(Xml::default().list("Tags", members))
 }
 
+/// Handles `TagResource`.
 pub(crate) async fn add_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let tags = form.tags()?;
-    change(cx, resource_topic(cx, form, Right::Admin).await?, |topic| topic.add_tags(&tags))
-        .await?;
+    let topic = resource_topic(cx, form, Right::Admin).await?;
+    change(cx, topic, |topic| topic.add_tags(&tags)).await?;
     Ok(Xml::default())
 }
 
+/// Handles `UntagResource`.
 pub(crate) async fn remove_tags(cx: &Context<'_>, mut form: Form) -> Result<Xml, Error> {
     let keys = form.strings("TagKeys")?;
     let remove = |topic: &mut Topic| {
-        keys.iter().for_each(|key| topic.remove_tag(key));
+        for key in &keys {
+            topic.remove_tag(key);
+        }
         Ok(())
     };
     change(cx, resource_topic(cx, form, Right::Admin).await?, remove).await?;
     Ok(Xml::default())
 }
 
-/// Returns the topic in `ResourceArn`, which must be the only remaining parameter.
+/// Returns the topic that a tag operation names in `ResourceArn`, which must be the only remaining parameter of `form`.
+/// A denial names the right `needed`.
 async fn resource_topic(cx: &Context<'_>, mut form: Form, needed: Right) -> Result<Topic, Error> {
     let arn = cx.topic_arn(&mut form, "ResourceArn")?;
     form.finish()?;
