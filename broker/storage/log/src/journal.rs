@@ -1,4 +1,7 @@
-//! [`LogWriter`] on journal files.
+//! The write path of a file-backed log: the [`LogWriter`] that appends entries to journal files.
+//!
+//! [`Journal`] only encodes each entry and queues it. A dedicated *writer thread* takes entries
+//! from the queue, writes and syncs them.
 
 mod active_file;
 mod pacing;
@@ -22,16 +25,22 @@ use crate::{Completion, Error, LogWriter, NewEntry, Stopped};
 use preallocate::{FilePool, OnDiskLevel};
 use queue::Pending;
 
-/// Handle to the writer thread.
+/// The handle through which entries reach the writer thread. Dropping it stops the thread without
+/// writing the queued entries.
 #[derive(Debug)]
 pub(crate) struct Journal {
     queue: Arc<Queue>,
+    /// The preallocated files, whose number determines the disk level.
     pool: Arc<FilePool>,
+    /// The commit sequence number of the last entry that was appended, durable or not.
     last_csn: Csn,
+    /// The writer thread; `None` once it has been joined.
     thread: Option<JoinHandle<Result<(), Error>>>,
 }
 
 impl Journal {
+    /// Spawns the writer thread. `last_csn` is the commit sequence number of the newest entry in
+    /// the log.
     pub(crate) fn start(writer: Writer, last_csn: Csn) -> Result<Self, Error> {
         let queue = writer.queue();
         let pool = writer.pool();
@@ -42,6 +51,8 @@ impl Journal {
         Ok(Self { queue, pool, last_csn, thread: Some(thread) })
     }
 
+    /// Waits for the writer thread to exit, and returns its result. If the thread panicked, the
+    /// panic is resumed.
     fn join(&mut self) -> Result<(), Error> {
         match self.thread.take().map(JoinHandle::join) {
             None => Ok(()),
@@ -52,15 +63,17 @@ impl Journal {
 }
 
 impl LogWriter for Journal {
-    /// An entry beyond the limits would make the journal unreadable.
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped> {
         let NewEntry { csn, time, appends } = entry;
+        // An entry that breaks these rules would make the journal unreadable.
         assert_eq!(csn, self.last_csn.next(), "entries are numbered without gaps");
         assert!(appends.len() <= limits::APPENDS_MAX, "an entry has too many appends");
         let pending = Pending::new(csn, time, appends, done);
         assert!(pending.body.entry_bytes() <= limits::COMMIT_BYTES_MAX, "an entry is too large");
+
         self.last_csn = csn;
         self.queue.push(pending).map_err(|pending| {
+            // Dropping the entry completes it with an unknown outcome.
             drop(pending);
             Stopped
         })

@@ -1,21 +1,39 @@
-//! The log of Logmill. Every commit becomes one entry: first durable, then visible, then
-//! acknowledged.
+//! Logmill's durable log. Every commit becomes one *entry*, which is first made durable, then
+//! visible to readers, and then acknowledged.
 //!
-//! The engine uses it through the traits in `traits.rs`, `store.rs` and `objects.rs`.
-//! [`JournalStore`] opens the log in a data directory, [`MemoryStore`] an in-memory log for tests.
-//! **This crate knows nothing about topic names, modules or the network.** It spawns three threads:
-//! the writer, the preallocator and the scrubber.
+//! The engine uses the log through the traits in `traits.rs`, `store.rs` and `objects.rs`.
+//! [`JournalStore`] opens the log in a data directory, and [`MemoryStore`] is an in-memory log for
+//! tests. **This crate knows nothing about topic names, modules or the network.** It spawns three
+//! threads: the writer, the preallocator and the scrubber.
+//!
+//! # Terms
+//!
+//! - An *entry* holds the batches that one commit appends, to any number of partitions. Entries are
+//!   numbered without gaps by their *commit sequence number* (CSN).
+//! - A *journal file* holds entries in commit order. New entries go to the *active* file. Every
+//!   other file is *sealed*, and never changes.
+//! - A *segment* is a sealed file that the *cleaner* wrote to reclaim space. It holds the batches
+//!   that are still needed from older files, sorted by partition.
+//! - A *control entry* has no batches. It proves that everything before it in its file is durable.
+//!   A *checkpoint* does only that, a *seal* also ends the file, and a *completion record* ends the
+//!   entries that a recovery copied.
+//! - An *epoch* is one run of the broker, from its start to its exit.
+//! - A *loss* is a range of offsets that corruption has made unreadable. Reads of it fail until an
+//!   operator *accepts* the loss, and then skip it.
+//!
+//! # Code map
 //!
 //! The directories follow the life cycle of a record:
+//!
 //! - `format/`: the on-disk format, without I/O
-//! - `journal/`: from the queue to a durable entry
-//! - `files/`: files and their indexes, for readers
-//! - `read/`: partitions, offsets and times, from memory and from files
-//! - `recover/`: from a directory to a log
-//! - `clean/`: reclaiming space
-//! - `damage/`: corruption, accepted losses, scrubber, and `logmill inspect`
+//! - `journal/`: the write path, from the queue to a durable entry
+//! - `files/`: open files and their indexes, for readers
+//! - `read/`: the read path, which finds batches by offset or time, in memory or in files
+//! - `recover/`: recovery, which opens a directory as a log
+//! - `clean/`: the cleaner, which reclaims space
+//! - `damage/`: corruption, accepted losses, the scrubber, and `logmill inspect`
 //! - `backup/`: online backups
-//! - `objects/`: modules and snapshots next to the log
+//! - `objects/`: modules and snapshots, which are stored next to the log
 //! - `store/`: opens a log, in a data directory or in memory
 //! - `storage/`: the disk abstraction, and fault injection
 

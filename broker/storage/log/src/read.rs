@@ -1,4 +1,8 @@
-//! [`Log`] on journal files and segments.
+//! The read path of a file-backed log: the implementation of [`Log`] on journal files and segments.
+//!
+//! Reads are served from a cache of the newest batches if possible, and otherwise from files. A
+//! *corruption* is a damaged region of a file, and a *loss* is a range of offsets that it has made
+//! unreadable. Reads of a loss fail until an operator *accepts* it, and then skip it.
 
 mod envelopes;
 mod partition;
@@ -39,7 +43,7 @@ impl JournalLog {
         Self { visible }
     }
 
-    /// The losses that were accepted.
+    /// The losses that an operator had accepted when the log was opened.
     pub(crate) fn accepted(&self) -> &AcceptedLosses {
         self.visible.corruptions.accepted().expect("a log is opened with what was accepted")
     }
@@ -54,7 +58,8 @@ impl JournalLog {
         self.visible.is_accepted(corruption)
     }
 
-    /// Reads batches with their original, uncorrected times.
+    /// Like [`Log::read`], but returns the batches with the times that they were written with,
+    /// without time corrections.
     fn read_written(
         &self,
         partition: PartitionId,
@@ -63,37 +68,49 @@ impl JournalLog {
     ) -> Result<Vec<StoredBatch>, Error> {
         let Some(state) = self.visible.partition(partition) else { return Ok(Vec::new()) };
         loop {
-            let (ranges, next_lost) = match state.available(from, bytes_max) {
+            let (ranges, next_loss) = match state.available(from, bytes_max) {
                 Available::InMemory(batches) => return Ok(batches),
-                Available::OnDisk(ranges, next_lost) => (ranges, next_lost),
+                Available::OnDisk(ranges, next_loss) => (ranges, next_loss),
                 Available::Lost(lost) => return Err(corrupt_range(partition, &lost)),
                 Available::OutOfRange { start, end } => {
                     return Err(Error::OutOfRange { partition, asked: from, start, end });
                 }
             };
-            let files = &self.visible.files;
+
             let Read { mut batches, lost } =
-                reader::read(files, partition, &ranges, from, bytes_max)?;
-            if let Some(next) = next_lost {
-                batches.retain(|batch| batch.envelope.base_offset < next);
+                reader::read(&self.visible.files, partition, &ranges, from, bytes_max)?;
+
+            // The read ends at the next known loss, so whatever it found from there on is ignored.
+            if let Some(next_loss) = next_loss {
+                batches.retain(|batch| batch.envelope.base_offset < next_loss);
             }
-            let found = lost.filter(|read| next_lost.is_none_or(|next| read.lost.from < next));
-            if let Some(found) = &found {
-                self.record_corruption(partition, found);
+            let new_loss = lost.filter(|read| next_loss.is_none_or(|next| read.lost.from < next));
+            if let Some(new_loss) = &new_loss {
+                self.record_corruption(partition, new_loss);
             }
-            let found = found.map(|read| read.lost);
-            match (ranges.last(), found, next_lost) {
-                _ if !batches.is_empty() => return Ok(batches),
-                (_, Some(lost), _) if state.is_accepted(lost.from, lost.to) => from = lost.to,
-                (_, Some(lost), _) => return Err(corrupt_range(partition, &lost)),
-                (Some(last), None, Some(next)) if last.end >= next => from = next,
+            if !batches.is_empty() {
+                return Ok(batches);
+            }
+
+            // There is no batch at `from`. Continue after the gap, if it may be skipped.
+            if let Some(CorruptRead { lost, .. }) = new_loss {
+                if !state.is_accepted(lost.from, lost.to) {
+                    return Err(corrupt_range(partition, &lost));
+                }
+                from = lost.to;
+                continue;
+            }
+            let Some(last_range) = ranges.last() else { return Ok(batches) };
+            from = match next_loss {
+                Some(next_loss) if last_range.end >= next_loss => next_loss,
                 // Compaction removed everything in these ranges.
-                (Some(last), None, _) if last.end > from => from = last.end,
+                _ if last_range.end > from => last_range.end,
                 _ => return Ok(batches),
-            }
+            };
         }
     }
 
+    /// Adds corruption that a read of `partition` ran into to the log's list of known corruption.
     fn record_corruption(&self, partition: PartitionId, found: &CorruptRead) {
         let CorruptRead { lost: CorruptRange { from, to, path, position }, bytes, what } = found;
         let lost = OffsetRange { partition, from: *from, to: *to };
@@ -102,19 +119,21 @@ impl JournalLog {
         self.visible.found(corruption);
     }
 
-    /// The commit that created a partition; 0 when it is no longer known.
+    /// The sequence number of the commit that created a partition, looked up in the catalog topic.
+    /// Returns 0 for a partition that always exists, or if its catalog record is gone.
     fn created(&self, partition: PartitionId) -> Csn {
-        let Some(at) = partition.created_at() else { return Csn::ZERO };
-        let read = self.read(PartitionId::CATALOG, at, 1);
-        let batch = read.ok().and_then(|batches| batches.into_iter().next());
-        let batch = batch.filter(|batch| batch.envelope.base_offset <= at);
-        batch.map_or(Csn::ZERO, |batch| batch.envelope.csn)
+        let Some(offset) = partition.created_at() else { return Csn::ZERO };
+        let batches = self.read(PartitionId::CATALOG, offset, 1).unwrap_or_default();
+        match batches.first() {
+            Some(batch) if batch.envelope.base_offset <= offset => batch.envelope.csn,
+            _ => Csn::ZERO,
+        }
     }
 }
 
 /// Blocking reads, for the log's own threads. [`Log`] provides the async equivalents.
 impl JournalLog {
-    /// See [`Log::read`].
+    /// Reads a partition's batches from the offset `from`, blocking the thread. See [`Log::read`].
     ///
     /// # Errors
     /// Same as the trait method.
@@ -127,7 +146,8 @@ impl JournalLog {
         Ok(self.visible.times.correct_all(self.read_written(partition, from, bytes_max)?))
     }
 
-    /// See [`Log::offset_at`].
+    /// Finds the first offset that was appended at `time` or later, blocking the thread. See
+    /// [`Log::offset_at`].
     ///
     /// # Errors
     /// Same as the trait method.
@@ -142,7 +162,8 @@ impl JournalLog {
         }
     }
 
-    /// See [`Log::retained_from`].
+    /// Finds the highest offset from which a partition still has `bytes` bytes, blocking the
+    /// thread. See [`Log::retained_from`].
     #[must_use]
     pub fn retained_from(&self, partition: PartitionId, bytes: u64) -> Offset {
         let Some(state) = self.visible.partition(partition) else { return Offset::ZERO };
@@ -158,7 +179,8 @@ impl JournalLog {
         offset.max(state.start())
     }
 
-    /// See [`Log::entry_of`].
+    /// Identifies the log entry that committed the batch with this offset, blocking the thread. See
+    /// [`Log::entry_of`].
     ///
     /// # Errors
     /// Same as the trait method.
@@ -172,13 +194,16 @@ impl JournalLog {
         reader::entry_of(&self.visible.files, partition, &range, offset)
     }
 
+    /// Reads a page of the batch envelopes that were committed after `csn`, blocking the thread.
     /// See [`Log::envelopes_after`].
     ///
     /// # Errors
     /// Same as the trait method.
     pub fn envelopes_after(&self, csn: Csn) -> Result<EnvelopePage, Error> {
         let mut page = envelopes::after(&self.visible, csn, envelopes::ENVELOPES_MAX)?;
-        page.envelopes.iter_mut().for_each(|(_, envelope)| self.visible.times.correct(envelope));
+        for (_, envelope) in &mut page.envelopes {
+            self.visible.times.correct(envelope);
+        }
         Ok(page)
     }
 }
@@ -269,6 +294,7 @@ impl Log for JournalLog {
     }
 
     fn ensure_partition(&self, partition: PartitionId) {
+        // Looking up the creation may read from disk, and only matters if whole entries were lost.
         let since = if self.visible.is_hiding() { self.created(partition) } else { Csn::ZERO };
         self.visible.ensure_partition(partition, since);
     }
@@ -293,6 +319,7 @@ impl Log for JournalLog {
     }
 }
 
+/// Builds the error for a read of the `lost` offsets.
 fn corrupt_range(partition: PartitionId, lost: &CorruptRange) -> Error {
     let CorruptRange { from, to, path, position } = lost;
     let path = path.to_string();

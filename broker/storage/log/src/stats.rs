@@ -1,17 +1,20 @@
 //! Log statistics.
 
-/// Counters since the log was opened. `journal_files` and `journal_bytes` are gauges.
+/// The statistics of a log. `journal_files` and `journal_bytes` are gauges; the other fields count
+/// since the log was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
-    /// Syncs of groups of entries.
+    /// The number of syncs that made entries durable. One sync covers a group of entries.
     pub syncs: u64,
-    /// Checkpoints of the idle journal.
+    /// The number of checkpoints: empty entries that an idle journal writes to prove its last
+    /// entries durable.
     pub checkpoints: u64,
-    /// Durable entries.
+    /// The number of entries (commits) that became durable.
     pub entries: u64,
-    /// The size of these entries.
+    /// The total size of the entries that became durable, in bytes.
     pub bytes: u64,
+    /// The number of files in the log.
     pub journal_files: u64,
-    /// The size of all journal files, without preallocated space.
+    /// The total size of the log's files in bytes, without preallocated space.
     pub journal_bytes: u64,
 }

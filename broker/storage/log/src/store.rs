@@ -1,4 +1,9 @@
 //! Log stores: opening a log, and the interfaces for its background maintenance.
+//!
+//! An *entry* is the log's record of one commit, and is numbered by its commit sequence number
+//! (CSN). *Objects* are files that are stored next to the log, such as modules and snapshots. The
+//! *cleaner* reclaims space by removing files or rewriting them into *segments*, and records each
+//! change in the internal topic `_segments`. The *host* is the engine that uses the log.
 
 mod journal;
 mod memory;
@@ -22,12 +27,14 @@ use crate::{ExpectedState, Log, LogFuture, LogWriter, Objects, OnFatal};
 pub use journal::JournalStore;
 pub use memory::MemoryStore;
 
-/// The future of a task; it can't fail.
+/// The boxed future of a background task. Unlike a [`LogFuture`], its output is not wrapped in a
+/// log error.
 pub type TaskFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Storage for a log and its objects, such as a data directory or memory.
 pub trait LogStore: fmt::Debug + Send + Sync {
-    /// The objects next to the log. They can be read before it is open.
+    /// Returns the objects that are stored next to the log. They can be read before the log is
+    /// open.
     fn objects(&self) -> Arc<dyn Objects>;
 
     /// Becomes the owner of the log and recovers it. `on_fatal` receives the failure that stops it.
@@ -37,15 +44,16 @@ pub trait LogStore: fmt::Debug + Send + Sync {
     /// cannot be served or is not the expected one. Nothing is changed in these cases.
     fn open(&self, expected: ExpectedState, on_fatal: OnFatal) -> LogFuture<'_, OpenLog>;
 
-    /// Whether another machine may open the log next.
+    /// Whether the log is in an object store, where another machine may open it next.
     fn is_shared(&self) -> bool {
         false
     }
 
-    /// Copies a [checkpoint](Log::checkpoint) to an empty directory, whichever broker owns the log.
+    /// Copies the contents that [`Log::checkpoint`] preserved to an empty backup directory. This
+    /// works whichever broker owns the log.
     ///
     /// # Errors
-    /// Those of [`Log::back_up`].
+    /// The same as for [`Log::back_up`].
     fn export(
         &self,
         _checkpoint: Checkpoint,
@@ -65,8 +73,8 @@ pub trait LogStore: fmt::Debug + Send + Sync {
     /// The free space in bytes; `None` if it is unknown.
     fn free_bytes(&self) -> Option<u64>;
 
-    /// The disk usage, of which `log_bytes` are log entries. Scans the whole store, which may be
-    /// slow.
+    /// Measures the store's disk usage. `log_bytes` is the size of the log's entries, which tells
+    /// how much of its files is only preallocated. Scans the whole store, which may be slow.
     fn disk_usage(&self, log_bytes: u64) -> LogFuture<'_, DiskUsage>;
 }
 
@@ -84,11 +92,11 @@ pub struct OpenLog {
 pub struct Recovered {
     pub cluster: ClusterId,
     pub shard: ShardId,
-    /// The epoch of this run, one above the previous one.
+    /// The epoch of this run: a counter that increases by one each time that the log is opened.
     pub epoch: Epoch,
-    /// The newest entry; 0 in an empty log.
+    /// The CSN of the newest entry; 0 in an empty log.
     pub last_csn: Csn,
-    /// Its time.
+    /// The time of the newest entry.
     pub last_time: Timestamp,
     /// Whether the previous broker exited without closing the log.
     pub unclean: bool,
@@ -98,57 +106,63 @@ pub struct Recovered {
 
 /// Background maintenance of a log: reclaims space and scrubs for corruption.
 pub trait LogMaintenance: fmt::Debug + Send {
-    /// Subscribes to the progress and the backlog.
+    /// Subscribes to the cleaner's counters and backlog.
     fn watch(&self) -> watch::Receiver<CleanerStats>;
 
     /// Connects the log to its host, and returns the task for the host to run.
     fn attach(self: Box<Self>, host: Arc<dyn LogHost>) -> MaintenanceTask;
 }
 
-/// Runs a log's maintenance until the token is canceled. It passes on the panics of its threads, and can be
-/// called again after one.
+/// A function that runs a log's maintenance until the token is canceled. It propagates the panics
+/// of its threads, and can be called again after a panic.
 pub type MaintenanceTask = Box<dyn Fn(CancellationToken) -> TaskFuture<'static, ()> + Send + Sync>;
 
 /// The engine services that log maintenance needs.
 pub trait LogHost: Send + Sync {
-    /// Commits records to `_segments`, like any other change.
+    /// Commits records to the internal topic `_segments`, through the same path as any other
+    /// commit.
     fn commit(&self, records: Vec<SegmentsRecord>) -> TaskFuture<'_, Result<(), NotCommitted>>;
 
-    /// Commits a checkpoint of the producer state, so that recovery needs no earlier entries for
-    /// it.
+    /// Commits a checkpoint of the producers' state, so that recovery no longer needs the envelopes
+    /// of earlier entries to rebuild it.
     fn checkpoint(&self) -> TaskFuture<'_, Result<(), NotCommitted>>;
 
-    /// All views durably include the entries up to this one. Later ones must stay as they are.
+    /// The CSN up to which all of the host's views of the log are durably checkpointed. The cleaner
+    /// must not change later entries, since recovery reads them.
     fn checkpointed_csn(&self) -> Csn;
 
     /// The time of the newest entry, or a little earlier.
     fn confirmed_now(&self) -> Timestamp;
 
-    /// Whether a partition needs only the last value of each key, by the current policies.
+    /// Returns a predicate for whether a partition is compacted by key, under the topic policies
+    /// that apply now.
     fn compacted(&self) -> Box<dyn Fn(PartitionId) -> bool>;
 
-    /// When the records of compacted partitions may be removed, and when they must be.
+    /// Returns the current rules for when compaction may remove records, and when it must.
     fn compaction_rules(&self) -> CompactionRules;
 
-    /// Notified when a topic's policy has changed.
+    /// Returns a receiver that is notified whenever a topic's policy has changed.
     fn policies(&self) -> watch::Receiver<()>;
 }
 
-/// When the records of compacted partitions may be removed, and when they must be.
+/// The rules for when compaction may remove superseded records, and when it must.
 #[derive(Debug, Clone)]
 pub struct CompactionRules {
-    /// Newer records of `_state` are all retained, so that replays can reconstruct past state.
+    /// The time from which all records of the internal topic `_state` are retained, so that replays
+    /// can reconstruct the past state of modules.
     pub state_since: StateHistory,
-    /// The topics that have their own times.
+    /// The compaction settings of the topics that override the defaults.
     pub topics: BTreeMap<TopicId, CompactionTimes>,
     /// The open and the aborted transactions.
     pub transactions: TransactionIndex,
-    /// The newest entry that `transactions` includes. Later batches may be in open transactions.
+    /// The CSN of the newest entry that `transactions` reflects. Batches of later entries may be in
+    /// open transactions that it does not list.
     pub transactions_csn: Csn,
 }
 
 impl From<Timestamp> for CompactionRules {
-    /// The rules of a log without transactions or topic settings, with `_state` since this time.
+    /// Creates the rules for a log without transactions or topic settings, which retains all
+    /// records of `_state` from `state_since` on.
     fn from(state_since: Timestamp) -> Self {
         Self {
             state_since: state_since.into(),
@@ -162,24 +176,27 @@ impl From<Timestamp> for CompactionRules {
 /// The compaction settings of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompactionTimes {
-    /// A younger record is retained, and supersedes no other.
+    /// The minimum age of a record for compaction, in milliseconds. A younger record is retained,
+    /// and supersedes no other.
     pub min_lag_ms: u64,
-    /// Superseded records and expired tombstones are removed within about this time, however
-    /// little space that reclaims.
+    /// The time in milliseconds within which superseded records and expired tombstones are removed,
+    /// approximately, however little space that reclaims. `None` for no deadline.
     pub max_lag_ms: Option<u64>,
-    /// How long tombstones are retained; `None` for the log's default.
+    /// How long tombstones are retained, in milliseconds; `None` for the log's default.
     pub tombstones_kept_ms: Option<u64>,
 }
 
-/// For each partition of `_state`, the time after which all of its records are retained.
+/// For each partition of the internal topic `_state`, the time after which compaction retains all
+/// of its records.
 #[derive(Debug, Clone)]
 pub struct StateHistory {
-    /// The time for partitions that are not listed.
+    /// The time for partitions that are not in `by_partition`.
     pub default: Timestamp,
     pub by_partition: BTreeMap<PartitionId, Timestamp>,
 }
 
 impl StateHistory {
+    /// The time after which all records of `partition` are retained.
     pub(crate) fn since(&self, partition: PartitionId) -> Timestamp {
         self.by_partition.get(&partition).copied().unwrap_or(self.default)
     }
@@ -203,18 +220,21 @@ pub enum NotCommitted {
 /// The cleaner's counters since startup, and its backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CleanerStats {
-    /// Completed jobs, including scans of compacted topics.
+    /// The number of completed cleaner jobs, including scans of compacted topics.
     pub jobs: u64,
-    /// Failed jobs, including those whose records were rejected.
+    /// The number of failed cleaner jobs, including those whose records in `_segments` were
+    /// rejected.
     pub failed_jobs: u64,
-    /// Bytes read and written.
+    /// The bytes that the cleaner has read and written.
     pub bytes: u64,
-    /// Files that were deleted or rewritten.
+    /// The number of files that the cleaner has deleted or rewritten.
     pub files_removed: u64,
-    /// The bytes of these files, minus those of the segments that replace them.
+    /// The size in bytes of the deleted and rewritten files, minus the size of the segments that
+    /// replace them.
     pub reclaimed_bytes: u64,
-    /// Segments that were written.
+    /// The number of segments that the cleaner has written.
     pub segments: u64,
-    /// Bytes that can be reclaimed, as of the last plan.
+    /// The bytes that the cleaner could still reclaim, as of the last time that it planned its
+    /// jobs.
     pub backlog_bytes: u64,
 }

@@ -1,8 +1,15 @@
-//! The interface between the engine and a log: partitions, offsets, commit numbers and times.
+//! The interface between the engine and a log, in terms of partitions, offsets, commit sequence
+//! numbers (CSNs) and times.
 //!
-//! **It exposes no paths, file positions or syncs**, except in the text of errors and reports.
-//! [`open`](crate::open) returns a file-backed log, and [`MemoryLog`](crate::memory::MemoryLog) is
-//! an in-memory one; `tests/conformance.rs` checks both against the same reference model.
+//! An *entry* is the log's record of one commit. A *loss* is a range of offsets that corruption has
+//! made unreadable; once an operator *accepts* it, reads skip it. A *shared* log is in an object
+//! store, where another broker can take it over. A *time correction* lowers the times of earlier
+//! entries that were written with a clock that was ahead.
+//!
+//! **The interface exposes no paths, file positions or syncs**, except in the text of errors and
+//! reports. [`open`](crate::open) returns a file-backed log, and
+//! [`MemoryLog`](crate::memory::MemoryLog) is an in-memory one. `tests/conformance.rs` checks both
+//! against the same reference model.
 
 use std::fmt;
 use std::ops::Range;
@@ -20,7 +27,8 @@ use crate::{
 /// The future of an operation that may wait for a disk or a remote store.
 pub type LogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
-/// Rejects a step of a cluster's backup.
+/// Returns the error for a backup operation that only a shared log supports, such as
+/// [`Log::checkpoint`].
 pub(crate) fn not_shared<T: Send + 'static>() -> LogFuture<'static, T> {
     let error = Error::BackupRejected("the log is not in an object store".to_owned());
     Box::pin(std::future::ready(Err(error)))
@@ -34,7 +42,7 @@ pub(crate) fn blocking<T: Send + 'static>(
     Box::pin(async { tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Interrupted)) })
 }
 
-/// An immediately ready result.
+/// Wraps a result in a [`LogFuture`] that is ready immediately.
 pub(crate) fn ready<T: Send + 'static>(result: Result<T, Error>) -> LogFuture<'static, T> {
     Box::pin(std::future::ready(result))
 }
@@ -43,31 +51,33 @@ pub(crate) fn ready<T: Send + 'static>(result: Result<T, Error>) -> LogFuture<'s
 ///
 /// Methods that may wait return futures; all others are served from memory.
 pub trait Log: fmt::Debug + Send + Sync {
-    /// The newest durable commit.
+    /// The CSN of the newest durable commit; 0 if the log is empty.
     fn durable_csn(&self) -> Csn;
 
     /// All partitions that have or had batches, in order, each with the offsets it serves.
     fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)>;
 
-    /// The offsets that a partition serves: from its first batch, or where it was trimmed to, up to
-    /// its high watermark. `0..0` for an unknown partition.
+    /// The offsets that a partition serves. The range starts at its first batch or at the offset
+    /// that it was trimmed to, and ends after its last durable batch. Returns `0..0` for an unknown
+    /// partition.
     fn ends(&self, partition: PartitionId) -> Range<Offset>;
 
-    /// The size of a partition's batches from its start, by [`StoredBatch::bytes`]. After a trim it
-    /// may be an estimate.
+    /// The total size of a partition's batches from its start offset on, as counted by
+    /// [`StoredBatch::bytes`]. After a trim, the size may be an estimate.
     fn partition_bytes(&self, partition: PartitionId) -> u64;
 
-    /// The offsets of a partition that can't be read, by their start. Ranges may overlap.
+    /// The ranges of a partition's offsets that corruption has made unreadable, whether accepted or
+    /// not. The ranges may overlap.
     fn losses(&self, partition: PartitionId) -> Vec<Loss>;
 
     /// The corruption found so far whose loss has not been accepted.
     fn corruptions(&self) -> Vec<Corruption>;
 
-    /// Write statistics.
+    /// The log's write counters and file sizes.
     fn stats(&self) -> Stats;
 
-    /// Like [`read`](Self::read), but only from memory. `None` when the batches are no longer there:
-    /// use `read`.
+    /// Like [`read`](Self::read), but serves only batches that are cached in memory. Returns `None`
+    /// if the cache cannot serve `from`; the caller must then use `read`.
     fn read_tail(
         &self,
         partition: PartitionId,
@@ -75,13 +85,16 @@ pub trait Log: fmt::Debug + Send + Sync {
         bytes_max: usize,
     ) -> Option<Vec<StoredBatch>>;
 
-    /// The batch that contains `from`, or the next one, and those that follow it, up to `bytes_max`
-    /// by [`StoredBatch::bytes`]: at least one if one exists, none at the end. A read never passes a
-    /// loss that has not been accepted. Times are corrected.
+    /// Reads consecutive batches of a partition, starting with the batch that contains the offset
+    /// `from`, or else the next batch.
+    ///
+    /// The result has at most `bytes_max` bytes, as counted by [`StoredBatch::bytes`], but at least
+    /// one batch if any exists. It is empty at the end of the partition. A read never skips a loss
+    /// that has not been accepted. Time corrections are applied to the batches.
     ///
     /// # Errors
-    /// [`Error::OutOfRange`] when `from` is below the partition's start; [`Error::CorruptRange`]
-    /// when it is lost; [`Error::Corrupt`], [`Error::Io`].
+    /// [`Error::OutOfRange`] if `from` is below the partition's start, [`Error::CorruptRange`] if
+    /// `from` is in a loss that has not been accepted, [`Error::Corrupt`] or [`Error::Io`].
     fn read(
         &self,
         partition: PartitionId,
@@ -89,21 +102,24 @@ pub trait Log: fmt::Debug + Send + Sync {
         bytes_max: usize,
     ) -> LogFuture<'_, Vec<StoredBatch>>;
 
-    /// The offset of the first batch appended at `time` or later; the end if there is none.
+    /// Returns the offset of the first batch that was appended at `time` or later, or the
+    /// partition's end offset if there is no such batch.
     ///
     /// # Errors
     /// As [`read`](Self::read).
     fn offset_at(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset>;
 
-    /// The highest known offset from which the partition still has `bytes` bytes by
-    /// [`StoredBatch::bytes`]; its start if it has fewer. Everything before it can be trimmed.
+    /// Returns the start offset for size-based retention: the highest known offset from which the
+    /// partition still has `bytes` bytes, as counted by [`StoredBatch::bytes`]. Everything before
+    /// that offset can be trimmed. Returns the current start if the partition is smaller.
     ///
     /// # Errors
     /// [`Error::Interrupted`].
     fn retained_from(&self, partition: PartitionId, bytes: u64) -> LogFuture<'_, Offset>;
 
-    /// The highest offset, known without reading batches, before which everything was appended
-    /// earlier than `time`. Everything before it can be trimmed.
+    /// Returns the start offset for time-based retention: the highest offset, known without reading
+    /// batches, before which everything was appended earlier than `time`. Everything before that
+    /// offset can be trimmed.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -111,16 +127,17 @@ pub trait Log: fmt::Debug + Send + Sync {
         self.offset_at(partition, time)
     }
 
-    /// The entry that committed the batch with this offset, if all later batches of the partition
-    /// are as they were committed. `None` when there is no such batch, or when the cleaner may have
-    /// removed a later one.
+    /// Identifies the entry that committed the batch with this offset, provided that all later
+    /// batches of the partition are still as they were committed. Returns `None` if there is no
+    /// such batch, or if the cleaner may have removed a later one.
     ///
     /// # Errors
     /// As [`read`](Self::read).
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>>;
 
-    /// The envelopes of the entries after `csn`, in order, including those of trimmed and deleted
-    /// partitions. Includes at least all with a producer. For recovery, before any append.
+    /// Returns a page of the batch envelopes of the entries after `csn`, including those of trimmed
+    /// and deleted partitions. A log may omit envelopes that have no producer. Recovery calls this
+    /// to rebuild the state of producers, before anything is appended.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -130,44 +147,47 @@ pub trait Log: fmt::Debug + Send + Sync {
     /// not stale. Returns `None` if no confirmation is needed.
     ///
     /// # Errors
-    /// [`Error::Fenced`].
+    /// [`Error::Fenced`] if another broker has taken over the log.
     fn confirm(&self) -> Option<LogFuture<'_, ()>> {
         None
     }
 
-    /// Copies everything that is durable now, and verifies it.
+    /// Copies everything that is durable now to a backup directory, and verifies the copy.
     ///
     /// # Errors
-    /// [`Error::BackupRejected`], [`Error::ObjectDamaged`]; [`Error::NotAccepted`] for corruption
-    /// whose loss was not accepted. [`Error::Interrupted`], [`Error::Io`], [`Error::Sync`]: the
-    /// backup is then marked as incomplete, and the next one continues it.
+    /// [`Error::BackupRejected`], [`Error::ObjectDamaged`], or [`Error::NotAccepted`] for
+    /// corruption whose loss was not accepted. After [`Error::Interrupted`], [`Error::Io`] or
+    /// [`Error::Sync`], the directory is flagged as incomplete, and the next backup continues it.
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport>;
 
-    /// Preserves everything that is durable now, for [`LogStore::export`](crate::LogStore::export).
+    /// Preserves the durable contents of a shared log as they are now, so that
+    /// [`LogStore::export`](crate::LogStore::export) can copy them later.
     ///
     /// # Errors
-    /// [`Error::BackupRejected`] unless the log is shared; those of its store.
+    /// [`Error::BackupRejected`] unless the log is shared, or a failure of the object store.
     fn checkpoint(&self) -> LogFuture<'_, Checkpoint> {
         not_shared()
     }
 
-    /// Declares that a partition exists. If the log has no batch of it but lost entries that may
-    /// have had some, its end moves past every offset that those can have used.
+    /// Declares that a partition exists, so that its offsets are never reused. If the log has no
+    /// batch of the partition, but has lost entries that may have had some, the partition's end
+    /// moves past every offset that those entries can have used.
     fn ensure_partition(&self, partition: PartitionId);
 
-    /// Moves the start of a partition up to `start`, and its end if that is lower; never down.
+    /// Raises the start offset of a partition to `start`, which makes earlier records unreadable.
+    /// Also raises the end offset if it is below `start`. Neither is ever lowered.
     fn trim(&self, partition: PartitionId, start: Offset);
 
-    /// Stops serving the offsets before `end` from what is cached now. A cache may still have records that
-    /// compaction has removed; no read that begins after this call returns those.
+    /// Stops serving a partition's offsets before `end` from what is cached now. A cache may still
+    /// have records that compaction has removed; no read that begins after this call returns them.
     fn invalidate_cached(&self, partition: PartitionId, end: Offset);
 
-    /// Removes a partition whose topic was deleted: it reads as empty. Nothing may be appended to it
-    /// any more.
+    /// Removes a partition whose topic was deleted. The partition then reads as empty, and nothing
+    /// may be appended to it any more.
     fn forget(&self, partition: PartitionId);
 
-    /// Records that entry `csn` has corrected the time to `time`: earlier entries with a later time
-    /// count as written at that moment.
+    /// Records that the entry `csn` has set the log's time back to `time`. Earlier entries with a
+    /// later time then count as written at `time`.
     fn correct_time(&self, csn: Csn, time: Timestamp);
 
     /// The first offset that a partition serves.
@@ -180,54 +200,59 @@ pub trait Log: fmt::Debug + Send + Sync {
         self.ends(partition).end
     }
 
-    /// Where reading resumes from `offset`: after the accepted losses that contain it.
+    /// Returns the offset at which reading continues from `offset`: the end of the accepted losses
+    /// that contain it, or `offset` itself if there are none.
     fn after_accepted(&self, partition: PartitionId, mut offset: Offset) -> Offset {
         let losses = self.losses(partition);
-        let contains =
-            |offset| move |loss: &&Loss| loss.is_accepted && loss.offsets.contains(&offset);
-        while let Some(loss) = losses.iter().find(contains(offset)) {
+        while let Some(loss) =
+            losses.iter().find(|loss| loss.is_accepted && loss.offsets.contains(&offset))
+        {
             offset = loss.offsets.end;
         }
         offset
     }
 
-    /// The parts of a range that are in no known loss, accepted or not. Use this to count records: an
-    /// end that moved past a loss includes offsets that never had one.
+    /// The parts of an offset range that are in no known loss, accepted or not. Use this to count
+    /// records: a partition whose end was moved past a loss has offsets that never had a record.
     fn outside_losses(&self, partition: PartitionId, range: Range<Offset>) -> Vec<Range<Offset>> {
         outside(&self.losses(partition), range)
     }
 
-    /// How many offsets of a range are in no known loss.
+    /// Counts the offsets of a range that are in no known loss, accepted or not.
     fn count_outside_losses(&self, partition: PartitionId, range: Range<Offset>) -> u64 {
         let outside = self.outside_losses(partition, range).into_iter();
         outside.map(|range| range.start.distance_to(range.end)).sum()
     }
 }
 
-/// The write half of a log. One thread owns it, since it determines the order of entries.
+/// The write half of a log. It has a single owner, since the order of calls determines the order of
+/// entries.
 ///
-/// Dropping it stops the log immediately, like a crash; [`close`](Self::close) is graceful.
+/// Dropping the writer stops the log immediately, like a crash; [`close`](Self::close) is graceful.
 pub trait LogWriter: fmt::Debug + Send {
-    /// Queues an entry and returns immediately. `done` runs exactly once, whatever happens. The caller
-    /// limits the bytes in flight.
+    /// Queues an entry and returns immediately. The callback `done` runs exactly once, whatever
+    /// happens. The queue is unbounded, so the caller must limit the bytes in flight.
     ///
     /// # Errors
-    /// [`Stopped`]; `done` has then received [`Durability::Unknown`](crate::Durability::Unknown).
+    /// [`Stopped`] if the log has stopped. `done` has then received
+    /// [`Durability::Unknown`](crate::Durability::Unknown).
     ///
     /// # Panics
-    /// When the entry's number is not one above the last one's, or the entry exceeds the limits of
+    /// If the entry's CSN is not one above the previous one, or the entry exceeds the limits of
     /// `logmill_model::limits`.
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped>;
 
-    /// Reports that a proposer waits for the pending entries, and has had more work for this long. A
-    /// log that delays writes to combine them can then avoid limiting its throughput.
+    /// Reports that a caller is waiting for the pending entries to become durable, and has had more
+    /// to commit for the duration `_lasted`. A log that delays writes in order to combine them can
+    /// then write sooner, so that it does not limit the caller's throughput.
     fn report_backlog(&self, _lasted: Duration) {}
 
-    /// The disk level. An entry appended to a full disk waits for space, so reject it beforehand.
+    /// Reports how full the disk is. An entry that is appended to a full disk waits for space, so
+    /// the caller should reject the write beforehand.
     fn disk_level(&self) -> DiskLevel;
 
-    /// Calls `watcher` with the current level of the disk and with each new one. There is one
-    /// watcher.
+    /// Calls `watcher` with the current [disk level](Self::disk_level), and again whenever it
+    /// changes. Replaces any previous watcher.
     fn watch_disk_level(&self, watcher: OnDiskLevel);
 
     /// Waits until everything appended is durable, then closes the log, so that recovery knows that
@@ -239,33 +264,36 @@ pub trait LogWriter: fmt::Debug + Send {
     fn close(self: Box<Self>) -> Result<(), Error>;
 }
 
-/// A page of a log's envelopes.
+/// One page of the result of [`Log::envelopes_after`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnvelopePage {
+    /// The partition and envelope of each batch.
     pub envelopes: Vec<(PartitionId, Envelope)>,
-    /// The page covers all commits up to this one, and the next page begins after it. The last page
-    /// ends with the newest commit.
+    /// The CSN of the last commit that the page covers. The next page begins after it, and the last
+    /// page ends with the newest commit.
     pub up_to: Csn,
-    /// Whether none of them is lost.
+    /// Whether all entries of the page were readable. If not, envelopes may be missing.
     pub is_whole: bool,
 }
 
-/// Offsets of a partition that can't be read.
+/// A range of a partition's offsets that corruption has made unreadable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    /// The range.
+    /// The unreadable offsets.
     pub offsets: Range<Offset>,
     /// Whether an operator has accepted the loss: the range then reads as a gap.
     pub is_accepted: bool,
 }
 
-/// The parts of a range that are in none of these losses.
+/// Returns the parts of `range` that are in none of the `losses`, in ascending order.
 fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
     let mut lost: Vec<_> =
         losses.iter().map(|loss| (loss.offsets.start, loss.offsets.end)).collect();
     lost.sort_unstable();
+
     let mut next = range.start;
     let mut outside = Vec::new();
+    // The empty loss at the end yields the part after the last real loss.
     for (from, to) in lost.into_iter().chain([(range.end, range.end)]) {
         let end = from.min(range.end);
         if next < end {
@@ -282,23 +310,25 @@ fn outside(losses: &[Loss], range: Range<Offset>) -> Vec<Range<Offset>> {
 pub struct BackupRequest {
     /// A local directory that is empty or contains an earlier backup.
     pub to: PathBuf,
-    /// The directory of the objects to include.
+    /// The name of the object directory whose objects, such as modules, the backup includes.
     pub objects: &'static str,
-    /// Selects the objects to include by name.
+    /// Returns whether the backup includes the object with this name.
     pub has_object: fn(&str) -> bool,
-    /// Whether an object with this name is intact.
+    /// Returns whether an object is undamaged, given its name and content.
     pub is_intact: fn(&str, &[u8]) -> bool,
+    /// The time that the backup records as its creation time.
     pub created: Timestamp,
     /// Progress callback with the copied and total bytes; returns `false` to cancel.
     pub on_progress: Box<dyn Fn(u64, u64) -> bool + Send>,
 }
 
-/// A state of a shared log that any broker can read from the store.
+/// The preserved contents of a shared log at one moment, which any broker can read from the object
+/// store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Its name in the store.
+    /// The ID of the checkpoint in the object store.
     pub id: String,
-    /// The log's time corrections.
+    /// The log's time corrections: the CSN of each correcting entry, and the time that it set.
     pub corrections: Vec<(Csn, Timestamp)>,
 }
 

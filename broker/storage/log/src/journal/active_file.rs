@@ -1,7 +1,12 @@
-//! The journal file that is being written.
+//! The *active file*: the journal file to which new entries are appended.
 //!
-//! The file is append-only. It must not be written again after a method fails: recovery determines
-//! what it holds.
+//! Entries are written into space that was allocated beforehand, so that a write never finds the
+//! disk full. Besides commits, a file holds *control entries*, which have no batches and prove that
+//! everything before them is durable: checkpoints, the completion record of a recovery, and the
+//! *seal* that ends the file.
+//!
+//! The file is append-only. It must not be written again after a method fails, since only recovery
+//! can determine what it then holds.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -18,43 +23,55 @@ use crate::format::{
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::{Error, Settings};
 
-/// Space reserved after the entries, for a last checkpoint and the seal, which must not need more.
+/// The bytes that stay reserved after the last commit, so that a final checkpoint and the seal need
+/// no new space.
 const MARKS_BYTES: u64 = 2 * ENTRY_HEADER_BYTES as u64;
-/// Space is allocated in whole pages.
+/// The unit in which file space is allocated, in bytes.
 const PAGE_BYTES: u64 = 4096;
-/// How far the file is [prewritten](ActiveFile::prewrite) at once, in bytes.
+/// The number of bytes that one call of [`ActiveFile::prewrite`] fills with zeros.
 const PREWRITE_BYTES: u64 = 256 * 1024;
-/// The largest write that prewriting is for, in bytes. Larger ones are limited by the disk's bandwidth, which it would halve.
+/// The largest write, in bytes, that counts as small for [`ActiveFile::prewrite`]. Larger writes
+/// are limited by the disk's bandwidth, which prewriting would halve.
 const SMALL_WRITE_BYTES: u64 = 32 * 1024;
-/// How many consecutive small writes suggest that more will follow.
+/// The number of consecutive small writes after which [`ActiveFile::prewrite`] expects more of
+/// them, and begins to write zeros.
 const SMALL_WRITES_MIN: u64 = 32;
 
+/// The write handle of the active file.
 #[derive(Debug)]
 pub(crate) struct ActiveFile {
     path: String,
     file: Arc<dyn StorageFile>,
     header: FileHeader,
+    /// The file position at which the next entry begins.
     position: u64,
-    /// Where the allocated space ends.
+    /// The file position at which the allocated space ends.
     allocated: u64,
-    /// Where the prewritten space ends.
+    /// The file position up to which [`prewrite`](Self::prewrite) has written zeros.
     prewritten: u64,
-    /// The number of small writes since the last large one.
+    /// The number of consecutive writes of at most [`SMALL_WRITE_BYTES`].
     small_writes: u64,
+    /// Whether any commit was written to the file, as opposed to only control entries.
     has_commits: bool,
 }
 
+/// The place of a new journal file in the sequence of commits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Beginning {
+    /// The commit sequence number (CSN) of the file's first commit.
     pub(crate) first: Csn,
+    /// The CSN from which this file replaces the entries of all older files. Only the file that a
+    /// recovery creates has one.
     pub(crate) supersedes: Option<Csn>,
 }
 
 impl ActiveFile {
-    /// The smallest size of a file for `entries_bytes` of entries and one mark, in bytes.
+    /// The smallest size in bytes of a file that holds `entries_bytes` of commits and one control
+    /// entry, plus the header and the reserve for sealing it.
     pub(crate) fn least_bytes(entries_bytes: u64) -> u64 {
-        let mark = ENTRY_HEADER_BYTES as u64;
-        (FILE_HEADER_BYTES as u64 + entries_bytes + mark + MARKS_BYTES).next_multiple_of(PAGE_BYTES)
+        let control_entry_bytes = ENTRY_HEADER_BYTES as u64;
+        let bytes = FILE_HEADER_BYTES as u64 + entries_bytes + control_entry_bytes + MARKS_BYTES;
+        bytes.next_multiple_of(PAGE_BYTES)
     }
 
     /// Turns a preallocated file into the next journal file. Its header and name are durable when
@@ -71,6 +88,7 @@ impl ActiveFile {
         let salt = Salt::random(&path)?;
         let kind = FileKind::Journal;
         let header = FileHeader { kind, shard, cluster, salt, first, epoch, supersedes };
+
         let PreallocatedFile { path: old_path, file, bytes: allocated } = preallocated;
         let mut active = Self {
             path,
@@ -82,6 +100,7 @@ impl ActiveFile {
             small_writes: 0,
             has_commits: false,
         };
+
         active.write(&[IoSlice::new(&header.encode())], FILE_HEADER_BYTES as u64)?;
         active.sync(SyncSite::HEADER)?;
         storage.rename(&old_path, &active.path).context("rename", &old_path)?;
@@ -101,7 +120,7 @@ impl ActiveFile {
         self.header.salt
     }
 
-    /// Where the next entry begins.
+    /// The file position at which the next entry begins.
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
@@ -110,13 +129,15 @@ impl ActiveFile {
         self.has_commits
     }
 
-    /// Whether there is space for an entry at `position` and the marks after it.
+    /// Whether the allocated space suffices for an entry of `entry_bytes` at `position`, and for
+    /// sealing the file after it.
     pub(crate) fn has_room(&self, position: u64, entry_bytes: u64) -> bool {
         position + entry_bytes + MARKS_BYTES <= self.allocated
     }
 
-    /// Allocates space for more entries. Returns `false` if the disk is full or the file would
-    /// exceed the range of index positions.
+    /// Extends the allocated space so that another `entries_bytes` of entries fit. Returns `false`
+    /// if the disk is full, or if a file that already has commits would exceed the largest size
+    /// that an index can address.
     pub(crate) fn grow(&mut self, entries_bytes: u64) -> Result<bool, Error> {
         let end = self.position + entries_bytes + MARKS_BYTES;
         let end = end.next_multiple_of(PAGE_BYTES);
@@ -135,7 +156,7 @@ impl ActiveFile {
         }
     }
 
-    /// Writes entries at the end, which are not durable yet.
+    /// Appends encoded commits, without syncing them. `bytes` is the total length of `parts`.
     pub(crate) fn write_commits(&mut self, parts: &[IoSlice<'_>], bytes: u64) -> Result<(), Error> {
         self.write(parts, bytes)?;
         self.has_commits = true;
@@ -143,17 +164,21 @@ impl ActiveFile {
         Ok(())
     }
 
-    /// Writes zeros after the entries while writes are small, which changes no content.
+    /// Fills the space after the last entry with zeros, if recent writes were small. This changes
+    /// no content.
     ///
-    /// The first sync of a block that is only allocated also writes the file system's metadata, and so takes about twice as long.
-    /// This way, one sync does that for many.
+    /// The first sync of a block that is allocated but was never written also writes the file
+    /// system's metadata, and so takes about twice as long. After prewriting, one sync pays that
+    /// cost for many later ones.
     pub(crate) fn prewrite(&mut self) -> Result<(), Error> {
         if self.position <= self.prewritten || self.small_writes < SMALL_WRITES_MIN {
             return Ok(());
         }
+
         self.prewritten = self.position.next_multiple_of(PAGE_BYTES);
         let end = self.allocated.min(self.prewritten + PREWRITE_BYTES);
-        // One large write would get a large unit of the page cache, all of which each small write would mark as dirty.
+        // The zeros are written page by page. One large write would get a large unit of the page
+        // cache, all of which each later small write would make dirty.
         let page = [IoSlice::new(&[0; PAGE_BYTES as usize])];
         while self.prewritten + PAGE_BYTES <= end {
             self.file.write_at(&page, self.prewritten).context("write", &self.path)?;
@@ -162,7 +187,7 @@ impl ActiveFile {
         Ok(())
     }
 
-    /// Writes into allocated space.
+    /// Appends `parts`, whose total length is `bytes`. Panics if they exceed the allocated space.
     fn write(&mut self, parts: &[IoSlice<'_>], bytes: u64) -> Result<(), Error> {
         let end = self.position + bytes;
         assert!(end <= self.allocated, "a write fits into the allocated space");
@@ -171,11 +196,14 @@ impl ActiveFile {
         Ok(())
     }
 
+    /// Makes everything written so far durable. `site` identifies this sync in errors and for fault
+    /// injection.
     pub(crate) fn sync(&self, site: SyncSite) -> Result<(), Error> {
         self.file.sync_as(&self.path, site)
     }
 
-    /// Writes a mark durably. Everything before it must be durable.
+    /// Appends and syncs a control entry of the given `kind` after the commit `newest`. Everything
+    /// before it must already be durable. A seal also releases the file's unused space.
     pub(crate) fn write_mark(
         &mut self,
         kind: Kind,
@@ -186,8 +214,8 @@ impl ActiveFile {
         let bytes = mark(kind, newest, durable_csn, &self.header);
         self.write(&[IoSlice::new(&bytes)], bytes.len() as u64)?;
         if matches!(kind, Kind::Seal(_)) {
-            // Release the preallocated space. An empty file keeps what the next startup needs, so
-            // that other processes cannot take it.
+            // A file without commits keeps enough space to become a spare file at the next startup,
+            // so that other processes cannot take that space.
             let spare = if self.has_commits { 0 } else { self.allocated.min(SPARE_BYTES) };
             self.file.truncate(self.position.max(spare)).context("truncate", &self.path)?;
         }
@@ -195,8 +223,8 @@ impl ActiveFile {
     }
 }
 
-/// Seals an older file after `newest`, whose entry ends at `position`, and truncates the rest,
-/// which must be durable in a newer file.
+/// Seals a file of an earlier run after the commit `newest`, whose entry ends at `position`. The
+/// rest of the file is cut off, so any commits in it must be durable in a newer file.
 pub(crate) fn seal_superseded(
     storage: &dyn Storage,
     path: &str,

@@ -15,46 +15,55 @@ use std::time::{Duration, Instant};
 
 /// The longest time from the start of one sync to the start of the next that waiting may cause.
 const SYNC_INTERVAL: Duration = Duration::from_micros(400);
-/// A group of this size is worth a sync, however few entries it has.
+/// The size in bytes at which a group of entries is worth a sync, however few entries it has.
 const FULL_GROUP_BYTES: usize = 4096;
-/// The weight of the latest sync in the moving average of the concurrency.
+/// The weight of the latest sync in the exponential moving average of the number of entries in
+/// progress.
 const LATEST_WEIGHT: f64 = 1.0 / 32.0;
 
-/// The group that the writer waits for.
+/// The group of entries that the writer waits for before its next sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ExpectedGroup {
+    /// The number of queued entries at which the writer stops waiting.
     entries: usize,
     /// When the writer stops waiting, and writes what it has.
     pub(crate) deadline: Instant,
 }
 
 impl ExpectedGroup {
-    /// Whether the writer need not wait any longer once this much is queued.
+    /// Whether the writer can stop waiting, given the number and total size of the queued entries.
     pub(crate) fn is_complete(&self, entries: usize, bytes: usize) -> bool {
         entries >= self.entries || bytes >= FULL_GROUP_BYTES
     }
 }
 
-/// Learns from each sync how large the next group should be.
+/// Estimates from past syncs how many entries the writer should wait for before the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
     /// The moving average of the number of entries that were in progress at the end of a sync.
     concurrency: f64,
+    /// The group to wait for before the next sync; `None` if the writer should not wait.
     expected: Option<ExpectedGroup>,
 }
 
 impl Pacer {
-    /// Notes a sync. `in_progress` counts its entries, and those that arrived before any of them was acknowledged.
+    /// Updates the estimate after a sync that started at `began`. `in_progress` counts the entries
+    /// of that sync, plus those that were queued before any of them was acknowledged.
     pub(crate) fn note_sync(&mut self, began: Instant, in_progress: usize) {
         self.concurrency += (in_progress as f64 - self.concurrency) * LATEST_WEIGHT;
+
         // A burst in the past must not delay a caller that is alone now.
         let is_alone = in_progress <= 1;
         let entries = self.concurrency as usize;
-        self.expected = (entries > 1 && !is_alone)
-            .then(|| ExpectedGroup { entries, deadline: began + SYNC_INTERVAL });
+        self.expected = if entries > 1 && !is_alone {
+            Some(ExpectedGroup { entries, deadline: began + SYNC_INTERVAL })
+        } else {
+            None
+        };
     }
 
-    /// The group to wait for before the next sync, if any.
+    /// Takes the group to wait for before the next sync. Returns `None` if the writer should not
+    /// wait.
     pub(crate) fn take_expected(&mut self) -> Option<ExpectedGroup> {
         self.expected.take()
     }

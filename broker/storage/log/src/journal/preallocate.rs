@@ -1,8 +1,9 @@
 //! Preallocates journal files, so that a full disk is noticed before anything is lost.
 //!
-//! A thread keeps [`READY_FILES`] fully allocated, zeroed files ready. When the active file is
-//! full, the writer takes the oldest one, writes its header and renames it. The number of ready
-//! files also determines the disk level:
+//! The *preallocator thread* keeps [`READY_FILES`] fully allocated, zeroed files ready. When the
+//! active journal file is full, the writer takes the oldest ready file, writes its header and
+//! renames it. The number of ready files also determines the *disk level*, by which the broker
+//! rejects writes:
 //!
 //! | ready | level |
 //! |---|---|
@@ -10,10 +11,12 @@
 //! | 1, and there is no space for more | `Full`: the active file and this one are for cursors and housekeeping |
 //! | 0, and there is no space for more | `Critical`: the rest of the active file is for housekeeping |
 //!
-//! The thread leaves `reserve_bytes` of the disk free, which the cleaner needs to reclaim more. The
-//! writer also uses them for entries that were sequenced before the level changed.
+//! The thread leaves `reserve_bytes` of the disk free, which the cleaner needs in order to reclaim
+//! more. The writer also uses that reserve for entries that were sequenced before the level
+//! changed.
 //!
-//! After a crash, these files may not be zeroed, so startup removes them.
+//! After a crash, the ready files may not be zeroed, so startup removes them. It keeps the small
+//! *spare files*, which let a broker start on a full disk (`spare.rs`).
 
 pub(crate) mod spare;
 
@@ -32,14 +35,15 @@ use crate::format::FOLDER;
 use crate::storage::{Storage, StorageFile};
 use crate::{Error, Settings};
 
+/// The number of preallocated files that are kept ready for the writer.
 pub(crate) const READY_FILES: usize = 2;
-/// The names of these files begin with this; a number follows.
+/// The prefix of the names of ready files and spare files.
 pub(crate) const AHEAD_PREFIX: &str = "ahead-";
 /// How long to wait before checking a full disk again.
 const RETRY_WAIT: Duration = Duration::from_millis(500);
 
-/// Called with each new disk level, immediately and in order. It must not block or call into the
-/// journal.
+/// A callback that receives each new disk level, immediately and in order. It must not block or
+/// call into the log.
 pub type OnDiskLevel = Box<dyn Fn(DiskLevel) + Send + Sync>;
 
 /// A fully allocated, zeroed file.
@@ -47,11 +51,13 @@ pub type OnDiskLevel = Box<dyn Fn(DiskLevel) + Send + Sync>;
 pub(crate) struct PreallocatedFile {
     pub(crate) path: String,
     pub(crate) file: Arc<dyn StorageFile>,
+    /// The allocated size.
     pub(crate) bytes: u64,
 }
 
 impl PreallocatedFile {
-    /// Creates a file and allocates all its space. Leaves nothing behind when that fails.
+    /// Creates the ready file with this `number`, and allocates `bytes` for it. Removes the file
+    /// again if the allocation fails.
     pub(crate) fn create(storage: &dyn Storage, number: u64, bytes: u64) -> Result<Self, Error> {
         let path = format!("{FOLDER}/{AHEAD_PREFIX}{number}");
         let file = storage.create(&path).context("create", &path)?;
@@ -63,58 +69,72 @@ impl PreallocatedFile {
         Ok(Self { path, file, bytes })
     }
 
-    /// Creates the first file at startup: at full size, or from a spare file if the disk is too
-    /// full. Without a spare file, it calls `free_space` and falls back to the minimum size if
-    /// necessary.
+    /// Creates the first file at startup, which needs at least `bytes_min` bytes. On a full disk,
+    /// it tries these steps in order:
+    ///
+    /// 1. Create a file of the full size.
+    /// 2. Take a spare file.
+    /// 3. Call `free_space`, and try the full size again.
+    /// 4. Create a file of only `bytes_min`.
     pub(crate) fn create_first(
         storage: &dyn Storage,
         settings: &Settings,
-        least: u64,
+        bytes_min: u64,
         free_space: impl FnOnce() -> Result<(), Error>,
     ) -> Result<Self, Error> {
-        let create = || match Self::create(storage, 0, settings.file_bytes().max(least)) {
-            Err(error) if error.is_disk_full() => Ok(None),
-            created => created.map(Some),
-        };
-        if let Some(created) = create()? {
-            return Ok(created);
+        let full_bytes = settings.file_bytes().max(bytes_min);
+        match Self::create(storage, 0, full_bytes) {
+            Err(error) if error.is_disk_full() => {}
+            created => return created,
         }
-        if let Some(spare) = spare::take(storage, least)? {
+        if let Some(spare) = spare::take(storage, bytes_min)? {
             return Ok(spare);
         }
+
         free_space()?;
-        create()?.map_or_else(|| Self::create(storage, 0, least), Ok)
+        match Self::create(storage, 0, full_bytes) {
+            Err(error) if error.is_disk_full() => Self::create(storage, 0, bytes_min),
+            created => created,
+        }
     }
 }
 
 /// Removes the preallocated files of an earlier run, except for spare files.
 pub(crate) fn clear(storage: &dyn Storage) -> Result<(), Error> {
-    let names = storage.names(FOLDER)?;
-    let left = names.iter().filter(|name| name.starts_with(AHEAD_PREFIX));
-    for path in left.map(|name| format!("{FOLDER}/{name}")).filter(|path| !spare::is_spare(path)) {
-        storage.remove(&path).context("remove", &path)?;
+    for name in storage.names(FOLDER)? {
+        let path = format!("{FOLDER}/{name}");
+        if name.starts_with(AHEAD_PREFIX) && !spare::is_spare(&path) {
+            storage.remove(&path).context("remove", &path)?;
+        }
     }
     Ok(())
 }
 
-/// Why there are fewer files than there should be.
+/// The reason why fewer than [`READY_FILES`] files are ready.
 enum Shortage {
+    /// The disk has no space for another file.
     Full,
+    /// Creating a file failed for another reason than a full disk.
     Failed(Error),
 }
 
+/// The mutable state of a [`FilePool`].
 #[derive(Default)]
 struct State {
+    /// The preallocated files, oldest first.
     ready: VecDeque<PreallocatedFile>,
+    /// The reason for the last failure to provide a file; `None` once enough files are ready again.
     shortage: Option<Shortage>,
-    /// The thread waits before it tries again.
+    /// Whether the preallocator thread waits for [`RETRY_WAIT`] before it tries to create a file
+    /// again.
     pausing: bool,
-    /// The thread must exit.
+    /// Whether the preallocator thread was asked to exit.
     stopped: bool,
-    /// The thread has exited.
+    /// Whether the preallocator thread has exited, normally or by a panic.
     exited: bool,
-    /// The journal is closing, so the writer must not wait for space.
+    /// Whether the journal is closing, in which case the writer must not wait for space.
     closing: bool,
+    /// The callback that receives each new disk level.
     on_space: Option<OnDiskLevel>,
 }
 
@@ -135,11 +155,14 @@ pub(crate) struct FilePool {
     storage: Arc<dyn Storage>,
     settings: Settings,
     state: Mutex<State>,
+    /// Notified whenever `state` changes.
     changed: Condvar,
-    /// Changed only with the state locked; read without.
+    /// The current disk level, as an index into [`LEVELS`]. It is written only while `state` is
+    /// locked, and read without the lock.
     level: AtomicU8,
 }
 
+/// All disk levels, in the order of their discriminants.
 const LEVELS: [DiskLevel; 3] = [DiskLevel::Normal, DiskLevel::Full, DiskLevel::Critical];
 
 impl FilePool {
@@ -147,20 +170,23 @@ impl FilePool {
         LEVELS[usize::from(self.level.load(Ordering::Acquire))]
     }
 
-    /// Calls `on_space` with the current level and with each new one.
+    /// Calls `on_space` with the current disk level, and later with each new one. Replaces any
+    /// previous callback.
     pub(crate) fn watch(&self, on_space: OnDiskLevel) {
         let mut state = self.state.lock();
         on_space(state.level());
         state.on_space = Some(on_space);
     }
 
-    /// Wakes all waiters, and reports the level if it has changed.
+    /// Wakes all threads that wait for a change of `state`. If the disk level has changed, also
+    /// logs it and calls the watcher.
     fn notify(&self, state: &State) {
         self.changed.notify_all();
         let level = state.level();
         if level == self.level() {
             return;
         }
+
         self.level.store(level as u8, Ordering::Release);
         if level == DiskLevel::Normal {
             tracing::info!("disk space is available again");
@@ -179,15 +205,16 @@ impl FilePool {
         }
     }
 
-    /// The next file; `None` while the disk has no space for one.
+    /// Takes the oldest ready file. Returns `None` if there is none because the disk is full.
     ///
-    /// Waits until it is known whether there is space for another file, so that the last one is
-    /// never in use before the level reports it.
+    /// First waits until it is known whether there is space for another file, so that the last file
+    /// is never in use before the disk level reports the shortage.
     pub(crate) fn take(&self) -> Result<Option<PreallocatedFile>, Error> {
         let mut state = self.state.lock();
         while state.ready.len() < READY_FILES && state.shortage.is_none() && !state.exited {
             self.changed.wait(&mut state);
         }
+
         if let Some(file) = state.ready.pop_front() {
             self.notify(&state);
             return Ok(Some(file));
@@ -212,7 +239,8 @@ impl FilePool {
         self.notify(&state);
     }
 
-    /// Waits until there may be space; returns `false` when the journal is being closed.
+    /// Waits for a change of the pool or for [`RETRY_WAIT`], after which the disk may have space
+    /// again. Returns `false` if the journal is closing.
     pub(crate) fn wait_for_space(&self) -> bool {
         let mut state = self.state.lock();
         if state.closing {
@@ -222,11 +250,14 @@ impl FilePool {
         !state.closing
     }
 
+    /// Makes current and future calls of [`wait_for_space`](Self::wait_for_space) return `false`.
     pub(crate) fn close(&self) {
         self.state.lock().closing = true;
         self.changed.notify_all();
     }
 
+    /// The main loop of the preallocator thread: creates a file whenever one is needed, until the
+    /// thread must exit.
     fn create_files(&self) {
         let mut number = 1;
         while self.wait_for_demand() {
@@ -236,21 +267,21 @@ impl FilePool {
         }
     }
 
-    /// Waits until a file is needed; returns `false` when the thread must exit.
+    /// Waits until another file should be created. Returns `false` if the preallocator thread must
+    /// exit instead.
     fn wait_for_demand(&self) -> bool {
         let mut state = self.state.lock();
         loop {
             if state.stopped {
                 return false;
             }
-            let enough = state.ready.len() >= READY_FILES;
             if state.pausing {
                 let timeout = self.changed.wait_for(&mut state, RETRY_WAIT);
                 state.pausing = !timeout.timed_out();
-            } else if !enough {
+            } else if state.ready.len() < READY_FILES {
                 return true;
             } else if state.shortage.take().is_some() {
-                // A file was returned; the next attempt shows whether it can be renamed now.
+                // The writer has put a file back. Its next attempt shows whether it can rename it now.
                 self.notify(&state);
             } else {
                 self.changed.wait(&mut state);
@@ -258,6 +289,8 @@ impl FilePool {
         }
     }
 
+    /// Refills the spare files, and then creates a ready file if that leaves the cleaner's reserve
+    /// free.
     fn create(&self, number: u64) -> Result<PreallocatedFile, Shortage> {
         spare::refill(&*self.storage, &self.settings);
         let bytes = self.settings.file_bytes();
@@ -272,12 +305,13 @@ impl FilePool {
         })
     }
 
+    /// Adds a new file to the pool, or records why none could be created.
     fn put(&self, created: Result<PreallocatedFile, Shortage>) {
         let mut state = self.state.lock();
         match created {
             Ok(file) => {
                 state.ready.push_back(file);
-                // With one of two files, the level stays until there is certainly space.
+                // The level returns to normal only with all files ready, when there is certainly space.
                 if state.ready.len() >= READY_FILES {
                     state.shortage = None;
                 }
@@ -316,10 +350,10 @@ impl Preallocator {
             changed: Condvar::new(),
             level: AtomicU8::new(0),
         });
-        let shared = ExitGuard(Arc::clone(&pool));
+        let guard = ExitGuard(Arc::clone(&pool));
         let thread = std::thread::Builder::new()
             .name("logmill-ahead".to_owned())
-            .spawn(move || shared.0.create_files())
+            .spawn(move || guard.0.create_files())
             .context("spawn a thread for", FOLDER)?;
         Ok(Self { pool, thread: Some(thread) })
     }
@@ -328,18 +362,20 @@ impl Preallocator {
         &self.pool
     }
 
-    /// Stops the thread, and removes unused files.
+    /// Shuts down gracefully: stops the preallocator thread, removes the ready files, and refills
+    /// the spare files.
     pub(crate) fn finish(&mut self) {
         self.stop();
         self.pool.remove_ready();
         spare::refill(&*self.pool.storage, &self.pool.settings);
     }
 
+    /// Asks the preallocator thread to exit, and waits for it.
     fn stop(&mut self) {
         self.pool.state.lock().stopped = true;
         self.pool.changed.notify_all();
         if let Some(thread) = self.thread.take() {
-            // `take` reports a panic.
+            // If the thread panicked, `FilePool::take` reports that it has exited.
             let _ = thread.join();
         }
     }
@@ -351,7 +387,7 @@ impl Drop for Preallocator {
     }
 }
 
-/// Records that the thread has exited, even after a panic.
+/// Records in the pool that the preallocator thread has exited, even after a panic.
 struct ExitGuard(Arc<FilePool>);
 
 impl Drop for ExitGuard {

@@ -1,7 +1,9 @@
-//! The queue of entries for the writer.
+//! The queue through which entries and requests reach the journal's *writer* thread, which writes
+//! and syncs them.
 //!
-//! Callers acquire permits for their bytes before they append. This bounds the queue, which never
-//! blocks them.
+//! The queue has no limit of its own and never blocks an append. It stays bounded because callers
+//! acquire permits for their bytes before they append. To *roll* is to seal the active journal file
+//! and begin a new one.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
@@ -16,13 +18,17 @@ use crate::{Completion, Durability, StoredBatch};
 /// How long [`Queue::roll`] waits for a writer that may itself be waiting for space.
 const ROLL_WAIT: Duration = Duration::from_secs(10);
 
-/// An entry in flight. Its completion always runs once: an entry that is dropped before it is
-/// durable is [`Durability::Unknown`].
+/// An entry that was appended but is not yet acknowledged. Its completion callback runs exactly
+/// once: if the entry is dropped before it is durable, the callback receives
+/// [`Durability::Unknown`].
 pub(crate) struct Pending {
     pub(crate) csn: Csn,
     pub(crate) time: Timestamp,
+    /// The entry's batches, which the writer hands to readers once they are durable.
     pub(crate) appends: Vec<StoredBatch>,
+    /// The encoded part of the entry that follows its header.
     pub(crate) body: EntryBody,
+    /// The completion callback; `None` once it has run.
     done: Option<Completion>,
 }
 
@@ -37,7 +43,7 @@ impl Pending {
         Self { csn, time, body, appends, done: Some(done) }
     }
 
-    /// Reports that the entry is durable and visible.
+    /// Runs the completion callback, to report that the entry is durable and visible.
     pub(crate) fn complete(mut self) {
         if let Some(done) = self.done.take() {
             done(Durability::Durable);
@@ -55,45 +61,52 @@ impl Drop for Pending {
 
 /// The writer's next action.
 pub(crate) enum Work {
+    /// Write the entries that were just taken from the queue.
     Entries,
-    /// Nothing was appended for a while.
+    /// Nothing was appended for the requested time, so the writer can write a checkpoint.
     Idle,
-    /// Begin a new file, and then drop the sender.
+    /// Begin a new journal file, and then drop the sender, which wakes the thread that requested
+    /// it.
     Roll(SyncSender<()>),
-    /// Seal the journal.
+    /// Seal the journal and exit: the queue is closed and empty.
     Close,
-    /// Stop immediately: the handle was dropped.
+    /// Exit immediately, because the journal's handle was dropped.
     Abandon,
 }
 
+/// The life cycle of the queue. Only an open queue accepts entries.
 #[derive(PartialEq, Eq)]
 enum Phase {
     Open,
+    /// The journal is closing gracefully: the writer still writes the queued entries.
     Closing,
+    /// The journal's handle was dropped: the writer exits without writing the queued entries.
     Abandoned,
+    /// The writer takes nothing from the queue any more.
     Stopped,
 }
 
-/// What the writer is sleeping for.
+/// The event that the sleeping writer waits for, so that an append wakes it only when necessary.
 enum Awaited {
-    /// It is awake.
+    /// The writer is awake.
     Nothing,
     AnyEntry,
+    /// The writer waits until enough entries are queued to share a sync.
     Group(ExpectedGroup),
 }
 
 struct State {
     entries: Vec<Pending>,
-    /// The size of `entries` in the journal.
+    /// The total encoded size of the queued entries, in bytes.
     bytes: usize,
-    /// A request for a new file.
+    /// A pending request to roll. Dropping the sender wakes the thread that made it.
     roll: Option<SyncSender<()>>,
     phase: Phase,
     awaited: Awaited,
 }
 
 impl State {
-    /// Whether the writer sleeps although what it awaits is queued.
+    /// Whether the writer is asleep although the entries that it waits for are queued.
     fn must_wake(&self) -> bool {
         match self.awaited {
             Awaited::Nothing => false,
@@ -107,6 +120,7 @@ impl State {
 #[debug("Queue")]
 pub(crate) struct Queue {
     state: Mutex<State>,
+    /// Wakes the writer.
     wake: Condvar,
 }
 
@@ -122,7 +136,7 @@ impl Queue {
         Self { state: Mutex::new(state), wake: Condvar::new() }
     }
 
-    /// Queues an entry; returns it when the writer has stopped.
+    /// Queues an entry. Returns the entry as the error if the queue is no longer open.
     pub(crate) fn push(&self, entry: Pending) -> Result<(), Pending> {
         let mut state = self.state.lock();
         if state.phase != Phase::Open {
@@ -138,8 +152,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Asks the writer to seal the active file, and waits for it. Nothing happens if the file has
-    /// no commit or the disk is full.
+    /// Asks the writer to roll to a new file, and waits up to [`ROLL_WAIT`] for it. The writer does
+    /// not roll if the active file has no commit or the disk is full.
     pub(crate) fn roll(&self) {
         let (sender, dropped) = sync_channel(0);
         let mut state = self.state.lock();
@@ -155,7 +169,8 @@ impl Queue {
         self.state.lock().entries.len()
     }
 
-    /// Waits until the group is complete, its deadline has passed, or there is other work.
+    /// Blocks the writer until the expected `group` of entries is queued, its deadline has passed,
+    /// or there is other work.
     pub(crate) fn wait_for_group(&self, group: ExpectedGroup) {
         let mut state = self.state.lock();
         state.awaited = Awaited::Group(group);
@@ -165,7 +180,9 @@ impl Queue {
         state.awaited = Awaited::Nothing;
     }
 
-    /// Waits for work and adds all of it to `taken`. Reports being idle after `idle_after`.
+    /// Blocks the writer until there is work, and returns it. For [`Work::Entries`], all queued
+    /// entries are moved to `taken`. Returns [`Work::Idle`] if nothing happens for `idle_after`;
+    /// with `None`, waits indefinitely.
     pub(crate) fn take(
         &self,
         taken: &mut impl Extend<Pending>,
@@ -187,6 +204,7 @@ impl Queue {
             if state.phase != Phase::Open {
                 return Work::Close;
             }
+
             state.awaited = Awaited::AnyEntry;
             let timed_out = match idle_after {
                 None => {
@@ -202,16 +220,17 @@ impl Queue {
         }
     }
 
-    /// Closes the queue; queued entries must still be written.
+    /// Closes the queue gracefully: the writer still writes the queued entries.
     pub(crate) fn close(&self) {
         self.end(Phase::Closing);
     }
 
-    /// Closes the queue; queued entries need not be written.
+    /// Closes the queue, and lets the writer exit without writing the queued entries.
     pub(crate) fn abandon(&self) {
         self.end(Phase::Abandoned);
     }
 
+    /// Moves an open queue to the given `phase`, and wakes the writer.
     fn end(&self, phase: Phase) {
         let mut state = self.state.lock();
         if state.phase == Phase::Open {
@@ -221,8 +240,8 @@ impl Queue {
         self.wake.notify_one();
     }
 
-    /// Marks the writer as stopped; queued entries complete with an unknown outcome. Returns
-    /// whether the journal was being closed gracefully.
+    /// Records that the writer has stopped, and completes the queued entries with an unknown
+    /// outcome. Returns whether the journal was being closed gracefully.
     pub(crate) fn stop(&self) -> bool {
         let mut state = self.state.lock();
         let closing = state.phase == Phase::Closing;
@@ -230,6 +249,7 @@ impl Queue {
         state.roll = None;
         let entries = std::mem::take(&mut state.entries);
         drop(state);
+        // This runs the completion callbacks, so it happens outside the lock.
         drop(entries);
         closing
     }

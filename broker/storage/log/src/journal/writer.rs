@@ -1,8 +1,14 @@
 //! The writer: one thread that makes entries durable, then visible, then acknowledged.
 //!
-//! It uses group commit: after each sync it writes everything that is queued and syncs once. The
-//! longer a sync takes, the more entries share the next one. On a fast disk, concurrent callers also
-//! wait briefly for each other (`pacing.rs`). After a failure, nothing is acknowledged or synced again.
+//! It uses group commit: after each sync, it writes everything that is queued as one *group*, and
+//! syncs once. The longer a sync takes, the more entries share the next one. On a fast disk,
+//! concurrent callers also wait briefly for each other (`pacing.rs`). After a failure, nothing is
+//! acknowledged or synced again.
+//!
+//! A commit is *proven* once a later entry on disk states that it was durable. Recovery needs that
+//! proof to distinguish corruption from a torn write. The proof is either the header of a later
+//! commit or a *control entry*, which has no batches: a *checkpoint* when the journal is idle, or
+//! the *seal* that ends a file. CSN stands for commit sequence number.
 
 mod current;
 mod group;
@@ -34,31 +40,38 @@ pub(crate) struct Start {
     pub(crate) visible: Arc<VisibleLog>,
     pub(crate) identity: StartIdentity,
     pub(crate) current: Current,
+    /// The newest commit in the log.
     pub(crate) newest: Newest,
+    /// The CSN of the newest proven commit.
     pub(crate) proven: Csn,
     pub(crate) preallocator: Preallocator,
+    /// The exclusive lock on the data directory.
     pub(crate) lock: Box<dyn StorageLock>,
 }
 
+/// The state of the writer thread.
 pub(crate) struct Writer {
     queue: Arc<Queue>,
     storage: Arc<dyn Storage>,
     settings: Settings,
+    /// The readers' view of the log, to which durable entries are published.
     visible: Arc<VisibleLog>,
     identity: StartIdentity,
     current: Current,
-    /// The newest commit with a position, durable or not.
+    /// The newest commit that was given a position in a file, whether it is durable yet or not.
     newest: Newest,
-    /// The newest commit that a durable entry proves durable.
+    /// The CSN of the newest commit that a later durable entry proves durable.
     proven: Csn,
-    /// Taken from the queue, and not acknowledged yet.
+    /// The entries that were taken from the queue and are not yet acknowledged, oldest first.
     in_flight: VecDeque<Pending>,
+    /// The buffer for the next write, which is reused between groups.
     group: Group,
     pacer: Pacer,
     tail: TailRing,
-    /// Dropped before the lock, since it creates files in the directory.
+    /// The thread that preallocates journal files. It must be dropped before `_lock`, since it
+    /// creates files in the directory.
     preallocator: Preallocator,
-    /// Held until the writer exits.
+    /// The exclusive lock on the data directory, held until the writer exits.
     _lock: Box<dyn StorageLock>,
 }
 
@@ -90,7 +103,8 @@ impl Writer {
         Arc::clone(self.preallocator.pool())
     }
 
-    /// Runs until the journal is closed, dropped, or fails.
+    /// Runs the writer until the journal is closed, is dropped, or fails. Reports a failure or a
+    /// panic to the `on_fatal` callback.
     pub(crate) fn run(mut self) -> Result<(), Error> {
         let on_fatal = Arc::clone(&self.settings.on_fatal);
         let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "writer" }));
@@ -102,13 +116,15 @@ impl Writer {
         result
     }
 
+    /// The main loop: waits for the next piece of work from the queue, and performs it.
     fn work(&mut self) -> Result<(), Error> {
         loop {
             if let Some(group) = self.pacer.take_expected() {
                 self.queue.wait_for_group(group);
             }
-            let idle_after =
-                (self.proven < self.newest.csn).then_some(self.settings.checkpoint_after);
+            let needs_checkpoint = self.proven < self.newest.csn;
+            let idle_after = needs_checkpoint.then_some(self.settings.checkpoint_after);
+
             match self.queue.take(&mut self.in_flight, idle_after) {
                 Work::Entries => {
                     if self.write_entries()? == Room::Closed {
@@ -128,6 +144,9 @@ impl Writer {
         }
     }
 
+    /// Writes, publishes and acknowledges all entries in flight, in as many groups as their files
+    /// require. Returns [`Room::Closed`] if the journal was closed while an entry waited for disk
+    /// space.
     fn write_entries(&mut self) -> Result<Room, Error> {
         while let Some(next) = self.in_flight.front() {
             let bytes = next.body.entry_bytes() as u64;
@@ -135,6 +154,7 @@ impl Writer {
             if self.make_room(bytes, begins_file)? == Room::Closed {
                 return Ok(Room::Closed);
             }
+
             let positions = self.build_group();
             let began = Instant::now();
             self.write_group()?;
@@ -145,17 +165,20 @@ impl Writer {
         Ok(Room::Found)
     }
 
-    /// Finds space for the next entry: in the active file, in a new one, or, if the disk is too
-    /// full for that, by extending the active file for the in-flight entries. Waits while the disk
-    /// is full; the entry has not been written, so nothing is lost. An entry whose time goes
-    /// backward starts a new file.
+    /// Makes room for the next entry: in the active file, in a new one, or, if the disk is too full
+    /// for that, by extending the active file. Waits while the disk is full; the entry has not been
+    /// written, so nothing is lost.
+    ///
+    /// `begins_file` is set for an entry whose time goes backward, which must be the first commit
+    /// of a file.
     fn make_room(&mut self, entry_bytes: u64, begins_file: bool) -> Result<Room, Error> {
         loop {
             let file = &self.current.file;
             let must_roll = begins_file && file.has_commits();
             if !must_roll && file.has_room(file.position(), entry_bytes) {
-                break;
+                return Ok(Room::Found);
             }
+
             let rolled = file.has_commits() && self.roll()?;
             if rolled || (!must_roll && self.grow(entry_bytes)?) {
                 continue;
@@ -164,15 +187,17 @@ impl Writer {
                 return Ok(Room::Closed);
             }
         }
-        Ok(Room::Found)
     }
 
+    /// Extends the active file for all entries in flight, or failing that, for only the next one,
+    /// of `entry_bytes`. Returns `false` if neither is possible.
     fn grow(&mut self, entry_bytes: u64) -> Result<bool, Error> {
-        let all = self.in_flight.iter().map(|entry| entry.body.entry_bytes() as u64).sum();
-        Ok(self.current.file.grow(all)? || self.current.file.grow(entry_bytes)?)
+        let all_bytes = self.in_flight.iter().map(|entry| entry.body.entry_bytes() as u64).sum();
+        Ok(self.current.file.grow(all_bytes)? || self.current.file.grow(entry_bytes)?)
     }
 
-    /// Seals the journal after everything appended is durable.
+    /// Shuts down gracefully: seals the active file and removes the preallocated ones. Everything
+    /// that was written must be durable.
     fn end(&mut self) -> Result<(), Error> {
         self.seal(SealReason::Stopped)?;
         self.preallocator.finish();
@@ -186,7 +211,8 @@ impl Writer {
         if self.queue.stop() { self.end() } else { Ok(()) }
     }
 
-    /// Lays out the entries in flight, as many as fit into the file; returns their positions.
+    /// Encodes the oldest entries in flight into `self.group`, as many as belong in the active
+    /// file. Returns the file position of each.
     fn build_group(&mut self) -> Vec<u64> {
         self.group.clear();
         let durable_csn = self.visible.durable_csn();
@@ -198,6 +224,7 @@ impl Writer {
             if begins_file || !self.current.file.has_room(position, bytes as u64) {
                 break;
             }
+
             let header = EntryHeader {
                 kind: Kind::Commit,
                 shard: self.identity.shard,
@@ -213,15 +240,20 @@ impl Writer {
             let (head, entry_crc) = header.encode(self.current.file.salt());
             self.group.gather(&head);
             self.group.gather(&entry.body.table);
-            entry.body.batches.iter().for_each(|batch| self.group.push_batch(batch));
+            for batch in &entry.body.batches {
+                self.group.push_batch(batch);
+            }
             self.group.gather(entry.body.padding());
+
             self.newest = Newest { csn: entry.csn, entry_crc, time: entry.time };
             positions.push(position);
         }
         positions
     }
 
+    /// Writes the group to the active file, and syncs it.
     fn write_group(&mut self) -> Result<(), Error> {
+        // The headers in this group state that everything up to here is durable.
         let proven = self.visible.durable_csn();
         self.current.file.write_commits(&self.group.slices(), self.group.bytes())?;
         // On a copy-on-write file system, prewriting uses up the allocation.
@@ -233,7 +265,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes durable entries visible.
+    /// Makes the entries of the group that was just synced visible to readers. `positions` has the
+    /// file position of each.
     fn publish(&mut self, positions: &[u64]) {
         for (entry, position) in self.in_flight.iter_mut().zip(positions) {
             let bytes = u32::try_from(entry.body.entry_bytes());
@@ -245,6 +278,7 @@ impl Writer {
             }
         }
         self.visible.set_durable_csn(self.newest.csn);
+
         let entries = positions.len() as u64;
         let bytes = self.group.bytes();
         self.visible.count(|stats| {
@@ -255,7 +289,8 @@ impl Writer {
         });
     }
 
-    /// Acknowledges visible entries.
+    /// Runs the completion callbacks of the oldest `entries` entries in flight, which must be
+    /// visible.
     fn acknowledge(&mut self, entries: usize) {
         for _ in 0..entries {
             if let Some(entry) = self.in_flight.pop_front() {
@@ -264,44 +299,51 @@ impl Writer {
         }
     }
 
-    /// Proves the last commits durable while no later entry does.
+    /// Writes a checkpoint, which proves the last commits durable while no later commit does.
     fn checkpoint(&mut self) -> Result<(), Error> {
         self.write_mark(Kind::Checkpoint, SyncSite::CHECKPOINT)?;
         self.visible.count(|stats| stats.checkpoints += 1);
         Ok(())
     }
 
-    /// Rolls over to a new file, if possible. The new file is durable before the old one is sealed,
-    /// and the seal is durable before the new file gets an entry.
+    /// Seals the active file and switches to a new one. Returns `false` if the disk has no space
+    /// for a new file.
+    ///
+    /// The new file is durable before the old one is sealed, and the seal is durable before the new
+    /// file gets an entry.
     fn roll(&mut self) -> Result<bool, Error> {
         let Some(file) = self.pool().take()? else { return Ok(false) };
         let beginning = Beginning { first: self.newest.csn.next(), supersedes: None };
         let begun = ActiveFile::begin(&*self.storage, file.clone(), self.identity, beginning);
         let next = match begun {
-            // It has not been renamed and holds no journal data.
+            // The file has not been renamed and holds no journal data.
             Err(error @ Error::Io { .. }) if error.is_disk_full() => {
                 self.pool().put_back(file);
                 return Ok(false);
             }
             begun => begun?,
         };
+
         tracing::debug!(path = next.path(), "rolled to a new journal file");
         self.visible.count(|stats| {
             stats.journal_files += 1;
             stats.journal_bytes += next.position();
         });
+
         // A backup pins the sealed files and the active one, so the old file must always be among them.
         self.seal(SealReason::Rolled)?;
         self.current = Current::new(next, self.newest, &self.visible);
         Ok(true)
     }
 
+    /// Ends the active file with a durable seal, and writes its index.
     fn seal(&mut self, reason: SealReason) -> Result<(), Error> {
         self.write_mark(Kind::Seal(reason), SyncSite::SEAL)?;
         self.current.end(reason, self.newest, &*self.storage, &self.visible);
         Ok(())
     }
 
+    /// Appends and syncs a control entry, which proves all earlier commits durable.
     fn write_mark(&mut self, kind: Kind, site: SyncSite) -> Result<(), Error> {
         let durable = self.visible.durable_csn();
         self.current.file.write_mark(kind, self.newest, durable, site)?;
@@ -311,15 +353,16 @@ impl Writer {
     }
 }
 
+/// The outcome of waiting for disk space for an entry.
 #[derive(Debug, PartialEq, Eq)]
 enum Room {
     Found,
-    /// The journal was closed while it waited for space.
+    /// The journal was closed while the entry waited for space.
     Closed,
 }
 
 impl Drop for Writer {
-    /// Every entry gets an outcome, regardless of how the writer exits.
+    /// Completes all remaining entries with an unknown outcome, regardless of how the writer exits.
     fn drop(&mut self) {
         self.in_flight.clear();
         self.queue.stop();

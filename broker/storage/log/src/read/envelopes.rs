@@ -1,7 +1,9 @@
-//! The envelopes of the newest entries, from which recovery rebuilds state not in internal topics.
+//! Reads the *envelopes* (batch metadata) of the newest entries. Recovery rebuilds state from them
+//! that is in no internal topic, such as the sequence numbers of producers.
 //!
-//! Only headers and tables are read. They are interleaved with the batches, so a file of small
-//! batches is read in full, and one of large batches hardly at all.
+//! Only the header and the table of envelopes of each entry are read. They are interleaved with the
+//! batches, so a file of small batches is read in full, and one of large batches hardly at all. CSN
+//! stands for commit sequence number.
 
 use std::sync::Arc;
 
@@ -12,13 +14,15 @@ use crate::files::LogFile;
 use crate::format::{FILE_HEADER_BYTES, FileKind};
 use crate::{EnvelopePage, Error};
 
-/// The size of one read, in bytes: headers lie far apart where batches are large.
+/// The size of one disk read, in bytes. It is small because entry headers lie far apart where
+/// batches are large.
 const READ_BYTES: usize = 64 * 1024;
-/// Maximum envelopes per page, about 30 MB. A segment is always read in full.
+/// The number of envelopes at which a page ends, which take about 30 MB. A page can have more,
+/// because it includes a segment either in full or not at all.
 pub(super) const ENVELOPES_MAX: usize = 1 << 18;
 
-/// The envelopes of the entries after `csn`, in order. A page ends with an entry, after `max`
-/// envelopes.
+/// Returns a page of the envelopes of the entries after `csn`. The page ends with the first entry,
+/// or the first segment, that brings it to `max` envelopes.
 pub(super) fn after(visible: &VisibleLog, csn: Csn, max: usize) -> Result<EnvelopePage, Error> {
     let mut page = EnvelopePage { envelopes: Vec::new(), up_to: csn, is_whole: true };
     let files = visible.sealed.snapshot();
@@ -35,6 +39,8 @@ pub(super) fn after(visible: &VisibleLog, csn: Csn, max: usize) -> Result<Envelo
     Ok(page)
 }
 
+/// Adds the envelopes in one file that are newer than `page.up_to`, and advances that CSN. Stops
+/// early in a journal file once the page has `max` envelopes.
 fn add_file(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
@@ -45,6 +51,7 @@ fn add_file(
     let end = file.seal().map_or(u64::MAX, |seal| seal.end);
     let mut entries = buffer.entries(file.header.salt, FILE_HEADER_BYTES as u64..end);
     let before = page.up_to;
+
     while let Some(head) = entries.next_head()? {
         let Ok(head) = head else {
             // The active file ends after its last entry; a sealed one does not.
@@ -59,7 +66,7 @@ fn add_file(
             page.envelopes.push((row.partition, row.envelope));
             page.up_to = row.envelope.csn.max(page.up_to);
         }
-        // A segment is sorted by partition.
+        // A segment is sorted by partition and not by CSN, so a page cannot end within it.
         if page.envelopes.len() >= max && file.header.kind == FileKind::Journal {
             return Ok(());
         }

@@ -1,5 +1,12 @@
-//! Reads batches from files, and checks every byte: the entry's header, which the salt binds to the
-//! file, its table, and the batch.
+//! Reads the batches of a partition from files.
+//!
+//! A file consists of *entries*. Each has a header, a table with one *row* per batch, and the
+//! batches, which may belong to many partitions. An *index point* gives the bytes of a file that
+//! hold some adjacent batches of one partition, and a [`FileRange`] is a list of such points. A
+//! *loss* is a range of offsets that corruption has made unreadable.
+//!
+//! Every byte that is used is verified by a checksum: the entry's header, whose checksum also binds
+//! it to its file, the table, and the batch.
 
 use std::sync::Arc;
 
@@ -11,16 +18,19 @@ use crate::files::{Files, IndexEntry, LogFile, ReadBuffer};
 use crate::format::{EntryError, Head, Kind, Row};
 use crate::{EntryId, Error, StoredBatch};
 
-/// Reading this many unneeded bytes is cheaper than another read.
+/// The largest gap between two index points, in bytes, that is cheaper to read through than to skip
+/// with another disk read.
 const GAP_BYTES_MAX: u64 = 4096;
-/// The limits of one read, in bytes.
+/// The lower bound of the read-ahead size, in bytes.
 const READ_BYTES_MIN: usize = 32 * 1024;
+/// The upper bound of the read-ahead size, in bytes.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
+/// The result of reading batches from files.
 #[derive(Debug, Default)]
 pub(crate) struct Read {
     pub(crate) batches: Vec<StoredBatch>,
-    /// The loss that ended the read, after these batches.
+    /// The loss that ended the read, which follows the returned batches.
     pub(crate) lost: Option<CorruptRead>,
 }
 
@@ -30,11 +40,12 @@ pub(crate) struct CorruptRead {
     pub(crate) lost: CorruptRange,
     /// The number of unreadable bytes.
     pub(crate) bytes: u64,
+    /// A description of the corruption.
     pub(crate) what: String,
 }
 
-/// Reads the batches from `from`, up to `bytes_max`, at least one if these ranges have one, and up
-/// to the first loss.
+/// Reads a partition's batches in `ranges`, from the offset `from` on. Stops at `bytes_max` or at
+/// the first loss. The first batch is returned even if it exceeds `bytes_max`.
 pub(crate) fn read(
     files: &Files,
     partition: PartitionId,
@@ -60,6 +71,7 @@ pub(crate) fn read(
             if envelope.end_offset() <= from {
                 return Ok(Flow::Continue);
             }
+
             if !limit.admit(ENVELOPE_BYTES + envelope.bytes as usize) {
                 return Ok(Flow::Done);
             }
@@ -79,8 +91,9 @@ pub(crate) fn read(
     Ok(read)
 }
 
-/// The offset of the first batch of `time` or later in a range that has one; or of a loss that may
-/// have contained it.
+/// Finds the offset of the first batch in `range` that was appended at `time` or later. If a loss
+/// directly precedes that batch, and so may have contained an earlier match, returns the start of
+/// the loss. Returns the end of the range if nothing matches.
 pub(crate) fn offset_at(
     files: &Files,
     partition: PartitionId,
@@ -109,7 +122,9 @@ pub(crate) fn offset_at(
     Ok(lost_before.or(found).unwrap_or(range.end))
 }
 
-/// The commit in this range that a batch with this offset belongs to.
+/// Identifies the commit that appended the batch with this `offset`. Returns `None` if `range` has
+/// no such batch. In a segment, where compaction may have removed later batches, only the range's
+/// last offset has a result, and it lacks the checksum.
 pub(crate) fn entry_of(
     files: &Files,
     partition: PartitionId,
@@ -139,7 +154,8 @@ pub(crate) fn entry_of(
     Ok(found)
 }
 
-/// The highest point of a range with at most `spare_bytes` before it.
+/// Returns the first offset of the last index point in `range` that has at most `spare_bytes` of
+/// the partition's batches before it. Returns `None` if the whole range is within `spare_bytes`.
 pub(crate) fn point_after(
     files: &Files,
     partition: PartitionId,
@@ -148,14 +164,16 @@ pub(crate) fn point_after(
 ) -> Result<Option<Offset>, Error> {
     let points = points(files, partition, range)?;
     let mut bytes = 0;
-    let is_spare = |point: &&IndexEntry| {
+    for point in points.iter() {
         bytes += u64::from(point.batch_bytes);
-        bytes <= spare_bytes
-    };
-    let spare = points.iter().take_while(is_spare).count();
-    Ok(points.get(spare).map(|point| point.base))
+        if bytes > spare_bytes {
+            return Ok(Some(point.base));
+        }
+    }
+    Ok(None)
 }
 
+/// Returns the index points of a file range. For a sealed file, this may read its index from disk.
 fn points(
     files: &Files,
     partition: PartitionId,
@@ -167,24 +185,29 @@ fn points(
     }
 }
 
+/// A visitor's decision whether a [`Walk`] goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flow {
     Continue,
     Done,
 }
 
-/// Iterates over the entries of one file that have batches of one partition.
+/// Iterates over the batches and losses of one partition in one file.
 struct Walk<'a> {
     buffer: ReadBuffer,
     partition: PartitionId,
-    /// The offset after the last batch in the file.
+    /// The offset after the partition's last batch in the file.
     end: Offset,
-    /// The visitor is expected to take `wanted_bytes` more of the batches from this offset on.
+    /// The offset from which the visitor reads batches. Earlier batches do not count against
+    /// `wanted_bytes`.
     from: Offset,
+    /// The bytes of batches that the visitor is still expected to read, which determines the
+    /// read-ahead.
     wanted_bytes: usize,
     progress: Progress<'a>,
 }
 
+/// Tracks the offsets that a [`Walk`] has passed, to work out which ones an unreadable region held.
 struct Progress<'a> {
     file: &'a LogFile,
     /// The offset of the next batch if nothing is missing before it.
@@ -193,24 +216,30 @@ struct Progress<'a> {
     bad: Option<Bad>,
 }
 
+/// An unreadable region of a file.
 struct Bad {
+    /// The file position at which the region begins.
     at: u64,
     bytes: u64,
     what: EntryError,
 }
 
+/// An item that a [`Walk`] passes to its visitor.
 enum Seen<'a> {
     Batch(BatchRef<'a>),
     Lost(CorruptRead),
 }
 
-/// A batch and its position.
+/// A batch that has been located in a file, but not read yet.
 struct BatchRef<'a> {
+    /// The header and table of the entry that contains the batch.
     head: &'a Head,
     row: &'a Row,
     file: &'a LogFile,
     buffer: &'a mut ReadBuffer,
+    /// The file position of the entry.
     entry_at: u64,
+    /// The file position of the batch.
     batch_at: u64,
 }
 
@@ -229,18 +258,20 @@ impl<'a> Walk<'a> {
         Ok(Self { buffer, partition, end, from, wanted_bytes, progress })
     }
 
-    /// Visits the batches of these points until `visit` is done.
+    /// Calls `visit` with each batch and each loss in these index points, until it returns
+    /// [`Flow::Done`].
     fn visit(
         &mut self,
         points: &[IndexEntry],
         mut visit: impl FnMut(Seen<'_>) -> Result<Flow, Error>,
     ) -> Result<Flow, Error> {
+        // The file position up to which read-ahead has been set up.
         let mut run_end = 0;
-        for (n, point) in points.iter().enumerate() {
+        for (index, point) in points.iter().enumerate() {
             if point.end() > run_end {
                 let bytes = self.wanted_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-                run_end = end_of_run(&points[n..], bytes as u64);
-                // Of a larger entry, the visitor may need only the table.
+                run_end = end_of_run(&points[index..], bytes as u64);
+                // If an entry is larger than the read-ahead, the visitor may need only its table.
                 let fits = point.bytes as usize <= bytes;
                 self.buffer.set_chunk_bytes(if fits { bytes } else { READ_BYTES_MIN });
                 self.buffer.read_ahead_to(run_end);
@@ -251,11 +282,17 @@ impl<'a> Walk<'a> {
                 return Ok(Flow::Done);
             }
         }
-        // These points may end before the range does, if they were chosen by time.
-        let has_bad = self.progress.bad.is_some();
-        if has_bad { self.progress.reach(self.end, &mut visit) } else { Ok(Flow::Continue) }
+
+        // Only an unreadable region makes the rest of the range a loss. Otherwise, the points may
+        // simply end before the range does, if they were chosen by time.
+        if self.progress.bad.is_some() {
+            return self.progress.reach(self.end, &mut visit);
+        }
+        Ok(Flow::Continue)
     }
 
+    /// Calls `visit` with each batch and each loss of the partition in the entries that one index
+    /// point covers.
     fn visit_point(
         &mut self,
         point: IndexEntry,
@@ -272,6 +309,7 @@ impl<'a> Walk<'a> {
                     continue;
                 }
             };
+
             for (row, in_entry) in head.rows.iter().zip(head.batch_positions()) {
                 if row.partition != self.partition {
                     continue;
@@ -284,6 +322,7 @@ impl<'a> Walk<'a> {
                     let bytes = ENVELOPE_BYTES + row.envelope.bytes as usize;
                     self.wanted_bytes = self.wanted_bytes.saturating_sub(bytes);
                 }
+
                 let batch_at = entry_at + in_entry as u64;
                 let head = &head;
                 let buffer = &mut *entries.buffer;
@@ -298,8 +337,9 @@ impl<'a> Walk<'a> {
 }
 
 impl Progress<'_> {
-    /// Advances to a batch at `base`. Visits the loss before it if there was an unreadable region
-    /// since the last batch; otherwise, any gap is due to compaction.
+    /// Advances to the batch that begins at the offset `base`. If offsets are missing before it,
+    /// and there was an unreadable region since the previous batch, calls `visit` with that loss.
+    /// Any other gap is due to compaction.
     fn reach(
         &mut self,
         base: Offset,
@@ -317,7 +357,9 @@ impl Progress<'_> {
     }
 }
 
-/// Where the first of these points ends, with those next to it that fit in `bytes_max`.
+/// Returns the file position up to which one disk read should go: the end of the first of these
+/// points, extended over the following ones while they are close together and the total fits in
+/// `bytes_max`.
 fn end_of_run(points: &[IndexEntry], bytes_max: u64) -> u64 {
     let (begin, mut end) = points.first().map_or((0, 0), |point| (point.begin(), point.end()));
     for point in &points[1..] {
@@ -330,7 +372,8 @@ fn end_of_run(points: &[IndexEntry], bytes_max: u64) -> u64 {
 }
 
 impl BatchRef<'_> {
-    /// The batch, or its loss when it is corrupt.
+    /// Reads and verifies the batch. The outer error is an I/O failure; the inner one is the loss
+    /// of a corrupt batch.
     fn read(self) -> Result<Result<RecordBatch, CorruptRead>, Error> {
         let envelope = self.row.envelope;
         let length = self.row.stored_bytes();

@@ -1,5 +1,8 @@
-//! Batch locations of a partition: a span for each sealed file, and index points for the active
-//! file.
+//! The locations of a partition's batches in the log's files.
+//!
+//! A *span* describes all batches of one partition in one file. An *index point* ([`IndexEntry`])
+//! locates a few adjacent batches within a file. The points of the *active* file, which is being
+//! written, are in memory. Those of a *sealed* file are in its index on disk.
 
 use std::sync::Arc;
 
@@ -7,20 +10,26 @@ use logmill_model::{Offset, Timestamp};
 
 use crate::files::{IndexEntry, IndexRange, LogFile, PartitionIndex, PartitionSummary};
 
-/// The data of one partition in a sealed file.
+/// The batches of one partition in a sealed file.
 #[derive(Debug, Clone)]
 pub(crate) struct Span {
+    /// The first offset that the span covers.
     pub(crate) base: Offset,
+    /// The offset after the last one that the span covers.
     pub(crate) end: Offset,
+    /// The append time of the span's first batch.
     pub(crate) first_time: Timestamp,
+    /// The append time of the span's last batch.
     pub(crate) last_time: Timestamp,
-    /// By [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the span's batches, as counted by
+    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
     pub(crate) bytes: u64,
     pub(crate) file: Arc<LogFile>,
+    /// The location of the span's index points in the file's index.
     pub(crate) points: IndexRange,
 }
 
-// There is one for every partition in every file.
+// The size matters, since there is a span for every partition in every file.
 const _: () = assert!(size_of::<Span>() == 64);
 
 impl Span {
@@ -36,13 +45,13 @@ impl Span {
         }
     }
 
-    /// The estimated bytes from `start` on.
+    /// Estimates the size in bytes of the span's batches from the offset `start` on.
     pub(crate) fn bytes_from(&self, start: Offset) -> u64 {
         bytes_from(start, self.base, self.end, self.bytes)
     }
 }
 
-/// The data of one partition in the active file.
+/// The batches of one partition in the active file.
 #[derive(Debug)]
 pub(crate) struct ActiveSpan {
     pub(crate) file: Arc<LogFile>,
@@ -54,14 +63,16 @@ pub(crate) struct ActiveSpan {
 pub(crate) struct FileRange {
     pub(crate) file: Arc<LogFile>,
     pub(crate) points: IndexEntries,
-    /// The offset after its last batch.
+    /// The offset after the partition's last batch in the file, even if `points` end earlier.
     pub(crate) end: Offset,
 }
 
+/// The index points of a [`FileRange`], or their location.
 #[derive(Debug)]
 pub(crate) enum IndexEntries {
-    /// In the index of a sealed file.
+    /// The location of the points in the index of a sealed file.
     Sealed(IndexRange),
+    /// A copy of some points of the active file.
     Active(Arc<[IndexEntry]>),
 }
 
@@ -80,20 +91,22 @@ impl ActiveSpan {
     }
 }
 
-/// The points of batches from `from` on.
+/// Skips the index points whose batches all lie before the offset `from`, as far as the first
+/// offsets of the points show.
 pub(crate) fn points_from(points: &[IndexEntry], from: Offset) -> &[IndexEntry] {
     let after = points.partition_point(|point| point.base <= from);
     &points[after.saturating_sub(1)..]
 }
 
-/// The points that lead to the first batch of `time` or later: it is in the first of them, or
-/// begins the second.
+/// Returns the at most two index points that lead to the first batch appended at `time` or later.
+/// That batch is in the last point that begins before `time`, or begins the next one.
 pub(crate) fn points_around(points: &[IndexEntry], time: Timestamp) -> &[IndexEntry] {
     let after = points.partition_point(|point| point.time < time);
     &points[after.saturating_sub(1)..points.len().min(after + 1)]
 }
 
-/// How many bytes of the offsets `base..end` come after `start`, if all offsets have the same size.
+/// Estimates how many of the `bytes` of the offsets `base..end` lie at or after `start`, assuming
+/// that all offsets have the same size.
 pub(crate) fn bytes_from(start: Offset, base: Offset, end: Offset, bytes: u64) -> u64 {
     let all = base.distance_to(end).max(1);
     let kept = start.max(base).distance_to(end);

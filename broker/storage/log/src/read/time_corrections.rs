@@ -1,8 +1,9 @@
-//! Corrections of entry time after a wrong clock.
+//! Corrects the times of log entries that were written while the clock was wrongly ahead.
 //!
-//! Entry times never go backward, except at an entry that corrects the time. Earlier entries with a
-//! later time are then treated as written at that moment. Files keep the original times, but
-//! readers get the corrected ones.
+//! Entry times never go backward, except at an entry that *corrects* the time. Earlier entries with
+//! a later time are then treated as written at the corrected time. Files keep the original times,
+//! but readers get the corrected ones. Entries are identified by their commit sequence number
+//! (CSN).
 //!
 //! **An entry whose time goes backward starts a new file**, and no segment spans it. Times are
 //! therefore monotonic within a file, and can be corrected together.
@@ -13,11 +14,13 @@ use parking_lot::RwLock;
 use crate::StoredBatch;
 use crate::files::LogFile;
 
-/// Each correction with the entry that made it; there are few, since an operator requests them.
+/// The time corrections of a log: the CSN of each correcting entry, and the time that it set. There
+/// are few, since only an operator can request one.
 #[derive(Debug, Default)]
 pub struct TimeCorrections(RwLock<Vec<(Csn, Timestamp)>>);
 
-/// The effective write time of entry `csn`.
+/// Returns the corrected time of the entry `csn`, which was `written` with that time: the minimum
+/// of it and of all later corrections.
 fn corrected(corrections: &[(Csn, Timestamp)], csn: Csn, written: Timestamp) -> Timestamp {
     let later = corrections.iter().filter(|(at, _)| *at > csn).map(|(_, time)| *time);
     later.fold(written, Timestamp::min)
@@ -29,40 +32,44 @@ impl TimeCorrections {
         self.0.write().push((csn, time));
     }
 
-    /// All corrections, as they were added.
+    /// Returns all corrections, in the order in which they were added.
     #[must_use]
     pub fn to_vec(&self) -> Vec<(Csn, Timestamp)> {
         self.0.read().clone()
     }
 
-    /// The effective write time of entry `csn`.
+    /// Returns the corrected time of the entry `csn`, given the time that it was `written` with.
     #[must_use]
     pub fn time_of(&self, csn: Csn, written: Timestamp) -> Timestamp {
         corrected(&self.0.read(), csn, written)
     }
 
-    /// The corrected time of the last entries of a file, or of earlier ones in it.
+    /// Returns the corrected time of any entry in `file`, given the time that it was `written`
+    /// with.
     pub(crate) fn time_in(&self, file: &LogFile, written: Timestamp) -> Timestamp {
         // The active file needs no correction: only its first entry can correct the time.
         file.seal().map_or(written, |seal| self.time_of(seal.newest.csn, written))
     }
 
-    /// The CSN before which all entries are treated as written at or before `time`.
+    /// Returns the CSN before which corrections make all entries count as written at or before
+    /// `time`; 0 if no correction does.
     pub(crate) fn all_before(&self, time: Timestamp) -> Csn {
         let corrections = self.0.read();
         let older = corrections.iter().filter(|(_, at)| *at <= time).map(|(csn, _)| *csn);
         older.max().unwrap_or_default()
     }
 
+    /// Whether the entry `csn` made a time correction.
     pub(crate) fn is_made_by(&self, csn: Csn) -> bool {
         self.0.read().iter().any(|(at, _)| *at == csn)
     }
 
+    /// Replaces the append time in a batch's envelope with the corrected one.
     pub(crate) fn correct(&self, envelope: &mut Envelope) {
         envelope.append_ts = self.time_of(envelope.csn, envelope.append_ts);
     }
 
-    /// Gives batches their corrected times.
+    /// Replaces the append times of these batches with the corrected ones.
     #[must_use]
     pub fn correct_all(&self, mut batches: Vec<StoredBatch>) -> Vec<StoredBatch> {
         let corrections = self.0.read();

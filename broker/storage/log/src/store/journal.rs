@@ -1,4 +1,4 @@
-//! [`LogStore`] in a data directory.
+//! The [`LogStore`] of a standalone broker, which keeps its log in files in a data directory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,10 +15,12 @@ use crate::{
     open_expecting,
 };
 
-/// The extensions of files in the log's directories that are not the log's entries.
+/// The extensions of the files in the log's directories that hold no live entries: indexes, and the
+/// torn writes that recovery saved.
 const NOT_ENTRIES: [&str; 2] = ["index", "torn"];
 
-/// A log on the files of a data directory, with the modules and snapshots in it.
+/// A log in the files of a data directory, together with the modules and snapshots that are stored
+/// there.
 #[derive(Debug, Clone)]
 pub struct JournalStore {
     storage: Arc<dyn Storage>,
@@ -63,15 +65,20 @@ impl LogStore for JournalStore {
     }
 }
 
+/// Adds up the sizes of all files in `storage`. The space that log files take beyond `log_bytes`,
+/// the size of their entries, counts as preallocated.
 fn disk_usage(storage: &dyn Storage, log_bytes: u64) -> DiskUsage {
     let mut used_bytes = 0;
     let mut log_files_bytes = 0;
     storage.visit(&mut |path: &Path, bytes| {
         let is_log = path.starts_with(FOLDER) || path.starts_with(SEGMENT_FOLDER);
-        let is_other =
-            path.extension().is_some_and(|ext| NOT_ENTRIES.iter().any(|other| ext == *other));
+        let has_no_entries = path
+            .extension()
+            .is_some_and(|extension| NOT_ENTRIES.iter().any(|other| extension == *other));
         used_bytes += bytes;
-        log_files_bytes += if is_log && !is_other { bytes } else { 0 };
+        if is_log && !has_no_entries {
+            log_files_bytes += bytes;
+        }
     });
     let preallocated_bytes = log_files_bytes.saturating_sub(log_bytes);
     DiskUsage { used_bytes, preallocated_bytes, ..DiskUsage::default() }

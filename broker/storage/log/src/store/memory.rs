@@ -18,6 +18,7 @@ use crate::{
 pub struct MemoryStore {
     pub log: MemoryLog,
     objects: MemoryObjects,
+    /// The number of times that the log was opened, which is its latest epoch.
     starts: Arc<AtomicU64>,
 }
 
@@ -51,7 +52,7 @@ impl LogStore for MemoryStore {
     }
 }
 
-/// An in-memory log needs no maintenance.
+/// The maintenance of an in-memory log, which does nothing.
 #[derive(Debug)]
 struct NoMaintenance;
 

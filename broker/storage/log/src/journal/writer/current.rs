@@ -1,4 +1,4 @@
-//! The active file, with its index.
+//! The journal file that is being written, together with the index that the writer builds for it.
 
 use std::sync::Arc;
 
@@ -8,26 +8,29 @@ use crate::journal::active_file::ActiveFile;
 use crate::read::VisibleLog;
 use crate::storage::Storage;
 
+/// The active journal file, with its read handle and its index.
 #[derive(Debug)]
 pub(crate) struct Current {
     pub(crate) file: ActiveFile,
-    /// The read-side handle to the same file.
+    /// The handle through which readers access the same file.
     pub(crate) log_file: Arc<LogFile>,
-    /// The batches of its durable entries.
+    /// The index of the batches in the file's durable entries.
     pub(crate) index: IndexBuilder,
-    /// The commit before its first.
+    /// The last commit before this file.
     before: Newest,
 }
 
 impl Current {
-    /// A new file for the commits after `before`.
+    /// Registers a new `file` with readers as the active file. `before` is the last commit before
+    /// it.
     pub(crate) fn new(file: ActiveFile, before: Newest, visible: &VisibleLog) -> Self {
         let log_file = visible.files.add(file.path(), *file.header());
         visible.sealed.set_active(&log_file);
         Self { file, log_file, index: IndexBuilder::default(), before }
     }
 
-    /// Writes the index and switches readers to it. The seal must be durable.
+    /// Writes the index of the file, and switches readers to that index. The seal, which ends the
+    /// file after the commit `newest`, must already be durable.
     pub(crate) fn end(
         &mut self,
         reason: SealReason,
@@ -39,6 +42,7 @@ impl Current {
         let prev_crc = self.before.entry_crc;
         let end = self.file.position();
         let seal = Seal { reason, prev_crc, newest, end };
+
         let (summary, bytes) = std::mem::take(&mut self.index).finish(salt, first, seal);
         index_file::write(storage, &self.log_file.path, &bytes);
         self.log_file.set_seal(seal);

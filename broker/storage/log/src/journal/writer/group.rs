@@ -1,4 +1,4 @@
-//! The bytes of a group of entries, for one write.
+//! Collects the bytes of a *group* of entries, which the journal writes with one vectored write.
 //!
 //! Small pieces are copied into one buffer, since each `iovec` adds overhead; large batches are
 //! written without copying.
@@ -8,20 +8,26 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-/// Batches up to this size are copied.
+/// The size in bytes up to which a batch is copied into the group's buffer.
 const COPY_BYTES_MAX: usize = 4096;
-/// Maximum buffer capacity retained between groups.
+/// The largest capacity in bytes that the buffer retains between groups.
 const KEEP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// One slice of the vectored write.
 enum Piece {
+    /// A range of the group's own buffer.
     Gathered(Range<usize>),
+    /// A large batch, which is shared instead of copied.
     Batch(Bytes),
 }
 
+/// The bytes of one vectored write to the journal.
 #[derive(Default)]
 pub(crate) struct Group {
+    /// The buffer into which small pieces are copied.
     gathered: Vec<u8>,
     pieces: Vec<Piece>,
+    /// The total length of all pieces.
     bytes: u64,
 }
 
@@ -37,6 +43,7 @@ impl Group {
         self.bytes
     }
 
+    /// Appends bytes to the group by copying them into its buffer.
     pub(crate) fn gather(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -50,6 +57,7 @@ impl Group {
         }
     }
 
+    /// Appends a batch to the group. A small batch is copied, and a large one is shared.
     pub(crate) fn push_batch(&mut self, batch: &Bytes) {
         if batch.len() <= COPY_BYTES_MAX {
             self.gather(batch);

@@ -1,4 +1,7 @@
-//! The losses of a partition: offsets whose reads fail with `corrupt` until the loss is accepted.
+//! The *losses* of a partition: ranges of offsets that corruption has made unreadable.
+//!
+//! Reads of a loss fail with the error `corrupt` until an operator *accepts* it. It then reads as a
+//! gap, like offsets that compaction removed.
 
 use std::sync::Arc;
 
@@ -7,7 +10,7 @@ use logmill_model::{Csn, Offset};
 use super::{Partition, State};
 use crate::{Corruption, Loss, OffsetRange};
 
-/// Lost offsets, and where the corruption is.
+/// The lost offsets `from..to`, with the file and position of the corruption that caused the loss.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CorruptRange {
     pub(crate) from: Offset,
@@ -26,58 +29,66 @@ impl CorruptRange {
 #[derive(Debug)]
 pub(crate) struct LastFile {
     pub(crate) path: String,
+    /// The commit sequence number at which the file begins.
     pub(crate) first: Csn,
 }
 
+/// The lost and the accepted offsets of one partition.
 #[derive(Debug, Default)]
 pub(super) struct LostOffsets {
-    /// By offset.
+    /// The losses that were recorded when the log was opened, accepted or not, sorted by their
+    /// first offset.
     lost: Vec<CorruptRange>,
-    /// Accepted ranges, which read like compacted ones.
+    /// The half-open offset ranges whose loss was accepted. Adjacent ranges are merged.
     accepted: Vec<(Offset, Offset)>,
 }
 
 impl LostOffsets {
+    /// The lowest lost offset, if there is any.
     pub(super) fn first(&self) -> Option<Offset> {
         self.lost.first().map(|lost| lost.from)
     }
 
+    /// Whether the loss of all offsets in `from..to` was accepted.
     fn is_accepted(&self, from: Offset, to: Offset) -> bool {
-        self.accepted.iter().any(|range| range.0 <= from && to <= range.1)
+        self.accepted.iter().any(|&(start, end)| start <= from && to <= end)
     }
 
     fn unaccepted(&self) -> impl Iterator<Item = &CorruptRange> {
         self.lost.iter().filter(|lost| !self.is_accepted(lost.from, lost.to))
     }
 
-    /// The unaccepted loss at an offset, and the start of the next loss, accepted or not, so that
-    /// no read silently skips a loss.
-    pub(super) fn around(&self, offset: Offset) -> (Option<&CorruptRange>, Option<Offset>) {
-        let at = self.unaccepted().find(|lost| lost.from <= offset && offset < lost.to);
-        let next = self.lost.iter().find(|lost| lost.from > offset).map(|lost| lost.from);
-        (at, next)
+    /// The loss that contains `offset`, unless it was accepted.
+    pub(super) fn unaccepted_at(&self, offset: Offset) -> Option<&CorruptRange> {
+        self.unaccepted().find(|lost| lost.from <= offset && offset < lost.to)
     }
 
-    /// All losses, and those in `more`.
+    /// The start of the first loss after `offset`, accepted or not. A read ends there, so that it
+    /// never skips a loss silently.
+    pub(super) fn next_after(&self, offset: Offset) -> Option<Offset> {
+        self.lost.iter().map(|lost| lost.from).find(|from| *from > offset)
+    }
+
+    /// Lists the lost ranges, the accepted ranges and the ranges in `more`, each with whether it is
+    /// accepted. The results may overlap.
     fn all(&self, more: &[OffsetRange]) -> Vec<Loss> {
-        let loss = |from, to| Loss { offsets: from..to, is_accepted: self.is_accepted(from, to) };
-        let lost = self
-            .lost
-            .iter()
-            .map(|range| (range.from, range.to))
-            .chain(self.accepted.iter().copied());
-        lost.chain(more.iter().map(|range| (range.from, range.to)))
-            .map(|(from, to)| loss(from, to))
+        let lost = self.lost.iter().map(|range| (range.from, range.to));
+        let accepted = self.accepted.iter().copied();
+        let more = more.iter().map(|range| (range.from, range.to));
+        lost.chain(accepted)
+            .chain(more)
+            .map(|(from, to)| Loss { offsets: from..to, is_accepted: self.is_accepted(from, to) })
             .collect()
     }
 
+    /// Drops the losses that end at or before the partition's new `start` offset.
     pub(super) fn trim(&mut self, start: Offset) {
         self.lost.retain(|lost| lost.to > start);
     }
 }
 
 impl Partition {
-    /// Adds a loss, and advances the end past it if necessary.
+    /// Records a loss, and advances the partition's end offset past it if necessary.
     pub(crate) fn lose(&self, lost: CorruptRange) {
         let mut state = self.state.write();
         state.end = state.end.max(lost.to);
@@ -94,17 +105,19 @@ impl Partition {
         self.state.read().losses.lost.iter().any(is_in)
     }
 
-    /// Accepts the loss of a range, and advances the end past it if necessary.
+    /// Accepts the loss of the offsets `from..to`, and advances the partition's end offset past
+    /// them if necessary.
     pub(crate) fn accept(&self, mut from: Offset, mut to: Offset) {
         let mut state = self.state.write();
         state.end = state.end.max(to);
         // Adjacent ranges are merged, since a later recovery may find one loss instead of two.
-        state.losses.accepted.retain(|range| {
-            let meets = range.0 <= to && from <= range.1;
-            if meets {
-                (from, to) = (from.min(range.0), to.max(range.1));
+        state.losses.accepted.retain(|&(start, end)| {
+            let touches = start <= to && from <= end;
+            if touches {
+                from = from.min(start);
+                to = to.max(end);
             }
-            !meets
+            !touches
         });
         state.losses.accepted.push((from, to));
     }
@@ -113,11 +126,13 @@ impl Partition {
         self.state.read().losses.is_accepted(from, to)
     }
 
-    /// Its losses, accepted or not, and those in `more`.
+    /// Lists the partition's losses, accepted or not, followed by the additional lost ranges in
+    /// `more`.
     pub(crate) fn losses(&self, more: &[OffsetRange]) -> Vec<Loss> {
         self.state.read().losses.all(more)
     }
 
+    /// The file with the partition's last batch; `None` if the partition has no batch.
     pub(crate) fn last_file(&self) -> Option<LastFile> {
         self.state.read().last_file()
     }

@@ -1,4 +1,7 @@
-//! Looks up offsets in a partition by time or size.
+//! Looks up offsets in a partition by time or by size, for seeks and for retention.
+//!
+//! These lookups use only memory. If the answer lies within a file, they return a [`FileRange`] for
+//! the caller to search.
 
 use logmill_model::{Offset, Timestamp};
 
@@ -6,37 +9,39 @@ use super::{Partition, State};
 use crate::read::span::{FileRange, Span, bytes_from, points_around};
 use crate::read::time_corrections::TimeCorrections;
 
-/// The location of the first batch at or after a time.
+/// The result of looking for the first batch that was appended at or after a given time.
 #[derive(Debug)]
 pub(crate) enum AtTime {
-    /// It begins at this offset, which may be the end.
+    /// The batch begins at this offset. If there is no such batch, this is the partition's end
+    /// offset.
     Known(Offset),
+    /// The batch is somewhere in this file range.
     In(FileRange),
 }
 
-/// Where the newest bytes begin.
+/// The result of looking for the offset from which a partition still has a given number of bytes.
 #[derive(Debug)]
 pub(crate) enum RetainedFrom {
+    /// The retained bytes begin at this offset.
     From(Offset),
-    /// In this range, of which at most `spare_bytes` need not be retained.
-    In {
-        range: FileRange,
-        base: Offset,
-        spare_bytes: u64,
-    },
+    /// The retained bytes begin somewhere in `range`, which starts at the offset `base`. At most
+    /// the first `spare_bytes` of the range may be trimmed.
+    In { range: FileRange, base: Offset, spare_bytes: u64 },
 }
 
 impl Partition {
+    /// Locates the first batch whose corrected append time is `time` or later.
     pub(crate) fn at_time(&self, time: Timestamp, corrections: &TimeCorrections) -> AtTime {
         self.state.read().at_time(time, corrections)
     }
 
+    /// Locates the offset at which the partition's newest `bytes` bytes begin.
     pub(crate) fn retained_from(&self, bytes: u64) -> RetainedFrom {
         self.state.read().retained_from(bytes)
     }
 
-    /// The size of its batches from the start offset. For the file that contains the start offset,
-    /// this is prorated by offsets.
+    /// The size in bytes of the partition's batches from its start offset on. For the file that
+    /// contains the start offset, the size is prorated by offsets.
     pub(crate) fn bytes(&self) -> u64 {
         let state = self.state.read();
         let start = state.start();
@@ -59,6 +64,7 @@ impl State {
             }
             return AtTime::In(FileRange::from(span));
         }
+
         match &self.active {
             Some(active) if active.index.first_time >= time => {
                 AtTime::Known(active.index.base.max(self.start()))
@@ -74,6 +80,7 @@ impl State {
         if bytes == 0 {
             return RetainedFrom::From(self.end);
         }
+
         let mut newer = 0;
         if let Some(active) = &self.active {
             newer = active.index.bytes;
