@@ -1,9 +1,22 @@
-//! Recovers the log when a broker starts.
+//! Recovers the log in a data directory when a broker starts.
 //!
-//! Recovery first reads everything without changing anything: a foreign, incompatible or corrupt file
-//! fails startup with an error that names it. Sealed files are loaded from their indexes; the last
-//! file and those without an index are scanned. It then makes the journal's tail durable, in the
-//! steps described in `successor.rs`. Only then can the log be read.
+//! Recovery must tell a *torn write* from *corruption*. A torn write is an entry that a power
+//! failure interrupted; it was never acknowledged, and is cut off. Corruption is damage to bytes
+//! that were durable, and is reported as a loss. So a commit counts as *proven* only if something
+//! written later shows that it was durable (`evidence.rs`).
+//!
+//! Recovery has two phases. **The first changes nothing on disk**, so a foreign, incompatible or
+//! corrupt file can fail startup with an error that names it:
+//!
+//! 1. List the files, and read their headers (`directory.rs`).
+//! 2. Discard the journal files that an earlier recovery replaced (`live_files.rs`).
+//! 3. Discard the files that the cleaner replaced with segments (`file_set.rs`). The remaining
+//!    files are *live*.
+//! 4. Load the live files in order (`history.rs`). A sealed file is loaded from its index; the last
+//!    file and those without an index are scanned.
+//!
+//! The second phase creates a new journal file, copies the unproven commits to it, and seals the
+//! previous one (`successor.rs`). Only then can the log be read.
 
 mod continuity;
 mod directory;
@@ -51,39 +64,44 @@ pub struct Opened {
     pub journal: Box<dyn LogWriter>,
     pub cleaner: Cleaner,
     pub recovered: Recovered,
+    /// The work that recovery had to do.
     pub repairs: Repairs,
+    /// The preallocated journal files, whose number determines the disk level.
     pub(crate) pool: Arc<FilePool>,
 }
 
 /// Statistics about the work that recovery did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repairs {
-    /// Intact entries that were not proven durable and were rewritten.
+    /// The number of intact entries that nothing proved durable, and that were therefore copied to
+    /// the new journal file.
     pub superseded_entries: u64,
-    /// Bytes that were truncated and kept in a `.torn` file.
+    /// The bytes of a torn write that were cut off the journal and saved in a `.torn` file.
     pub torn_bytes: u64,
-    /// Journal files that were scanned: those without an index, and the last one unless it was
-    /// closed cleanly.
+    /// The number of files that were scanned instead of loaded from an index: those without a
+    /// usable index, and the last one unless it was closed cleanly.
     pub scanned_files: u64,
-    /// Their size.
+    /// The total size of the scanned files, in bytes.
     pub scanned_bytes: u64,
 }
 
-/// Opens the log in a data directory, which this process owns until the writer exits.
+/// Recovers and opens the log in a data directory. This process owns the directory until the log's
+/// writer exits.
 ///
 /// # Errors
-/// [`Error::Locked`] when another broker has the directory; [`Error::Corrupt`], [`Error::Missing`],
-/// [`Error::Format`] and [`Error::Foreign`] for files that can't be served, with nothing
-/// changed on disk; [`Error::Io`], [`Error::Sync`].
+/// [`Error::Locked`] if another broker owns the directory. [`Error::Corrupt`], [`Error::Missing`],
+/// [`Error::Format`] or [`Error::Foreign`] for files that cannot be served; nothing has then
+/// changed on disk. [`Error::Io`] or [`Error::Sync`] if the disk fails.
 pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Opened, Error> {
     open_expecting(storage, settings, &ExpectedState::default())
 }
 
-/// Opens a log with an expected state, from a snapshot or a backup.
+/// Like [`open`], but also verifies the log against what a snapshot or a backup's manifest says it
+/// must contain.
 ///
 /// # Errors
-/// As [`open`]; also [`Error::Missing`] when the log ends before an expected entry, and
-/// [`Error::ChangedBackup`] or [`Error::DamagedManifest`] for a changed copy of a backup.
+/// As [`open`]. Also [`Error::Missing`] if the log ends before an expected entry, and
+/// [`Error::ChangedBackup`] or [`Error::DamagedManifest`] for a modified copy of a backup.
 pub fn open_expecting(
     storage: Arc<dyn Storage>,
     settings: Settings,
@@ -94,10 +112,11 @@ pub fn open_expecting(
     open_as(storage, settings, &known, MissingFiles::Rejected)
 }
 
-/// Rejects a directory that has no journal but evidence that one existed.
+/// Rejects a directory without journal files if the expected state `known` proves that it once had
+/// some. Otherwise, the broker would start with an empty log.
 ///
 /// # Errors
-/// [`Error::JournalMissing`]; [`Error::Foreign`] and [`Error::Io`] as [`open`].
+/// [`Error::JournalMissing`]; [`Error::Foreign`] and [`Error::Io`] as for [`open`].
 pub fn require_journal(storage: &dyn Storage, known: &ExpectedState) -> Result<(), Error> {
     match &known.journal_proof {
         Some(found) if !directory::has_journal(storage)? => {
@@ -112,16 +131,17 @@ pub fn has_journal(storage: &dyn Storage) -> bool {
     directory::has_journal(storage).unwrap_or(false)
 }
 
-/// How to handle missing files.
+/// How recovery handles entries whose files are missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingFiles {
     /// Fail startup, unless their loss was accepted.
     Rejected,
-    /// Treat their entries as lost.
+    /// Treat the entries of missing files as lost, and continue.
     Accepted,
 }
 
-/// As [`open_expecting`].
+/// Like [`open_expecting`], with a choice of how to handle missing files. The caller has already
+/// added a backup's manifest to `expected`.
 pub(crate) fn open_as(
     storage: Arc<dyn Storage>,
     settings: Settings,
@@ -133,6 +153,7 @@ pub(crate) fn open_as(
     if missing == MissingFiles::Rejected {
         expected.reject_changed_files(&*storage)?;
     }
+
     let files = Files::new(Arc::clone(&storage), Access::ReadWrite, settings.points_cache_bytes);
     let found = FoundLog::read(files, expected, missing)?;
     let FoundLog { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch } = found;
@@ -147,10 +168,13 @@ pub(crate) fn open_as(
         None => 0,
     };
     successor::save_headerless(&*storage, &blank)?;
+
+    // Continue the journal in a new file, and only then seal or remove the old ones.
     let identity = successor::identity(cluster, epoch)?;
     let current = successor::create_file(&*storage, &settings, identity, &history, &visible)?;
     history.losses.move_ends(&visible);
     successor::end_old_files(&*storage, &settings, &history, &dead, &stray_indexes)?;
+
     visible.accept(gaps.accepted);
     visible.unaccepted_corruptions().iter().for_each(Corruption::report);
     visible.set_durable_csn(history.newest.csn);
@@ -162,9 +186,10 @@ pub(crate) fn open_as(
     let recovered = recovered(identity, &history, is_restored);
     let repairs = Repairs::new(&history, torn_bytes);
     repairs.report(&recovered);
+
     let log = JournalLog::new(Arc::clone(&visible));
     let newest = history.newest;
-    let proven = history.tail.map_or(newest.csn, |tail| tail.proven.csn);
+    let proven = history.proven().csn;
     let preallocator = Preallocator::start(Arc::clone(&storage), settings.clone())?;
     let pool = Arc::clone(preallocator.pool());
     let queue = Arc::new(Queue::new());
@@ -176,7 +201,8 @@ pub(crate) fn open_as(
     Ok(Opened { log, journal, cleaner, recovered, repairs, pool })
 }
 
-/// The log as [`open_as`] would find it, and its newest commit. Changes nothing.
+/// Reads the log as [`open_as`] would find it, without changing or locking the directory. Returns
+/// the log and its newest commit.
 pub(crate) fn open_read_only(
     storage: &Arc<dyn Storage>,
     expected: &ExpectedState,
@@ -190,22 +216,28 @@ pub(crate) fn open_read_only(
     Ok((JournalLog::new(visible), history.newest))
 }
 
-/// The contents of a directory before recovery modifies it.
+/// The result of recovery's first phase: the contents of a directory before anything in it is
+/// modified.
 struct FoundLog {
+    /// The readers' view, with the proven commits of all live files.
     visible: Arc<VisibleLog>,
     history: History,
     gaps: MissingEntries,
-    /// Paths of files that don't belong to the log any more.
+    /// The paths of the files that are no longer part of the log, and are to be removed.
     dead: Vec<String>,
-    /// Paths of files without a header.
+    /// The paths of the files that have no valid header, and nothing that recovery must keep.
     blank: Vec<String>,
+    /// The paths of the indexes whose log file is missing.
     stray_indexes: Vec<String>,
+    /// The cluster ID in the files' headers; `None` for a new log.
     cluster: Option<ClusterId>,
-    /// The newest epoch that created a file.
+    /// The newest epoch (broker run) that created a journal file.
     epoch: Epoch,
 }
 
 impl FoundLog {
+    /// Runs the first phase of recovery: selects the live files and loads them. Changes nothing on
+    /// disk.
     fn read(
         log_files: Files,
         expected: &ExpectedState,
@@ -216,9 +248,10 @@ impl FoundLog {
         let last_expected = directory.last_expected(&**storage, expected);
         let cluster = directory.cluster();
         let Directory { files, headerless, segments, blank, stray_indexes, epoch } = directory;
+
+        // Select the files that neither a recovery nor the cleaner has replaced.
         let LiveFiles { live, headerless, dead } =
             LiveFiles::select(files, headerless, blank.clone())?;
-        let visible = VisibleLog::new(log_files);
         let candidates = Candidates {
             journal: &live,
             segments: &segments,
@@ -229,18 +262,25 @@ impl FoundLog {
         set.gaps.last_expected = last_expected;
         set.gaps.accept_all = missing == MissingFiles::Accepted;
         let FileSet { live, dead: replaced, gaps, starts, corrections, .. } = set;
+
+        // Load them.
+        let visible = VisibleLog::new(log_files);
         visible.set_starts(starts);
-        corrections.iter().for_each(|(csn, time)| visible.times.add(*csn, *time));
+        for (csn, time) in corrections {
+            visible.times.add(csn, time);
+        }
         let unreadable = headerless.iter().map(|file| file.path.clone());
         visible.sealed.set_headerless(unreadable.chain(gaps.headerless_segments()).collect());
         let history = History::read(live, headerless, &gaps, &visible)?;
-        let dead = dead.into_iter().filter(|path| !gaps.is_of_missing(path)).chain(replaced);
+
+        let dead =
+            dead.into_iter().filter(|path| !gaps.is_of_missing(path)).chain(replaced).collect();
         let visible = Arc::new(visible);
-        let dead = dead.collect();
         Ok(Self { visible, history, gaps, dead, blank, stray_indexes, cluster, epoch })
     }
 }
 
+/// Summarizes the result of recovery for the engine.
 fn recovered(identity: StartIdentity, history: &History, is_restored: bool) -> Recovered {
     let StartIdentity { cluster, shard, epoch } = identity;
     Recovered {
@@ -264,6 +304,7 @@ impl Repairs {
         }
     }
 
+    /// Logs warnings about a torn write and about an unclean shutdown, if there were any.
     fn report(&self, recovered: &Recovered) {
         let Self { torn_bytes, superseded_entries, scanned_files, .. } = *self;
         if torn_bytes > 0 {
@@ -284,6 +325,7 @@ impl Repairs {
     }
 }
 
+/// Fails if the directory is a backup that was interrupted.
 fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     if storage.exists(INCOMPLETE)? {
         return Err(Error::IncompleteBackup { place: storage.place() });
@@ -291,13 +333,14 @@ fn reject_incomplete_backup(storage: &dyn Storage) -> Result<(), Error> {
     Ok(())
 }
 
-/// Turns a backup into a regular data directory and removes its partial files. Otherwise, a later
-/// backup could overwrite the data that the broker adds. Returns whether it was a backup.
+/// Turns a backup into a regular data directory by removing its manifest; otherwise, a later backup
+/// could overwrite the data that the broker adds. Also removes the partial files of an interrupted
+/// backup. Returns whether the directory was a backup.
 fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
     let is_backup = storage.exists(MANIFEST)?;
     if is_backup {
         storage.remove(MANIFEST).context("remove", MANIFEST)?;
-        // If a power cut brought it back, it would list files that have changed since.
+        // If a power failure brought the manifest back, it would list files that have changed since.
         storage.sync_names("", SyncSite::ROOT_FOLDER)?;
     }
     for dir in [FOLDER, SEGMENT_FOLDER] {
@@ -309,12 +352,14 @@ fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
     Ok(is_backup)
 }
 
-/// The cluster of a directory's files and the path of one of them; `None` when it has none.
+/// Returns the path of a directory's oldest readable journal file, and the cluster ID in its
+/// header. Returns `None` if there is no such file.
 pub(crate) fn cluster_of(storage: &Arc<dyn Storage>) -> Result<Option<(String, ClusterId)>, Error> {
     let Directory { files, .. } = Directory::read(storage)?;
     Ok(files.into_iter().next().map(|file| (file.path, file.header.cluster)))
 }
 
+/// Durably creates the directories for journal files and segments, unless they exist.
 fn create_dirs(storage: &dyn Storage) -> Result<(), Error> {
     for dir in [FOLDER, SEGMENT_FOLDER] {
         storage.create_dir(dir).context("create", dir)?;

@@ -1,11 +1,17 @@
-//! Lists the files of a directory by their names and headers. Changes nothing.
+//! The first step of recovery: lists the journal files and segments of a data directory, and checks
+//! their names and headers. Changes nothing.
+//!
+//! A file's header has a random *salt* that is part of every entry's checksum, so no entry can be
+//! read without the header. A *seal* is the entry that ends a finished file. The *index* of a
+//! sealed file is a separate file, which begins with a *summary* of its partitions. An *epoch* is
+//! one run of the broker.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use logmill_model::{ClusterId, Csn, Epoch, ShardId};
 
-use super::expected::{ExpectedEntry, ExpectedState, LastExpected};
+use super::expected::{ExpectedState, LastExpected};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{IndexEntry, IndexRange, ReadBuffer, Summary, index_file};
@@ -17,7 +23,7 @@ use crate::format::{
 use crate::journal::AHEAD_PREFIX;
 use crate::storage::{Storage, StorageFile};
 
-/// The shard of a single node.
+/// The only shard of a standalone broker.
 pub(super) const SHARD: ShardId = ShardId(0);
 
 /// A journal file or segment with a valid header. It is opened for each read, since there may be
@@ -42,18 +48,20 @@ impl JournalFile {
         self.open()?.bytes().context("read", &self.path)
     }
 
-    /// Whether nothing follows the header.
+    /// Whether the file has only zeros after its header.
     pub(super) fn is_blank(&self) -> Result<bool, Error> {
         let begin = FILE_HEADER_BYTES as u64;
         Ok(self.buffer()?.zeros_from(begin)? == begin)
     }
 
-    /// Index points of a partition; `None` unless they are intact.
+    /// Reads the points of one partition from the file's index, at the location `place`. Returns
+    /// `None` if they are missing or corrupt.
     pub(super) fn points(&self, place: IndexRange) -> Option<Vec<IndexEntry>> {
         index_file::read_points(&*self.storage, &self.path, place)
     }
 
-    /// Whether anything follows the header. The first bytes are usually enough.
+    /// Whether the file has anything but zeros after its header. This is the opposite of
+    /// [`is_blank`](Self::is_blank), but usually reads only the first bytes.
     pub(super) fn has_entries(&self) -> Result<bool, Error> {
         let begin = FILE_HEADER_BYTES as u64;
         let mut buffer = self.buffer()?.with_chunk_bytes(ENTRY_HEADER_BYTES);
@@ -61,7 +69,7 @@ impl JournalFile {
         Ok(first.iter().any(|byte| *byte != 0) || !self.is_blank()?)
     }
 
-    /// The seal at the end of the file, if any.
+    /// Reads the seal in the file's last bytes. Returns `None` if there is no valid seal.
     pub(super) fn seal(&self) -> Result<Option<EntryHeader>, Error> {
         let Some(seal_at) = self.bytes()?.checked_sub(ENTRY_HEADER_BYTES as u64) else {
             return Ok(None);
@@ -70,18 +78,21 @@ impl JournalFile {
         if bytes.len() < ENTRY_HEADER_BYTES {
             return Ok(None);
         }
-        let decoded = EntryHeader::decode(&array_at(&bytes, 0), self.header.salt);
-        Ok(decoded.ok().map(|(seal, _)| seal).filter(|seal| matches!(seal.kind, Kind::Seal(_))))
+        match EntryHeader::decode(&array_at(&bytes, 0), self.header.salt) {
+            Ok((header, _)) if matches!(header.kind, Kind::Seal(_)) => Ok(Some(header)),
+            _ => Ok(None),
+        }
     }
 
-    /// The summary in its index, if it is sealed and has one.
+    /// Reads the summary from the file's index. Returns `None` unless the file is sealed and has a
+    /// matching index.
     pub(super) fn summary(&self) -> Result<Option<Summary>, Error> {
         let file = self.open()?;
         Ok(index_file::read_summary(&*self.storage, &self.path, &self.header, &*file))
     }
 
-    /// The last commit of the file when it was sealed, by its index. All commits up to that were
-    /// durable, since an index is written after the seal.
+    /// The file's last commit according to its index, or `None` without a valid index. All commits
+    /// up to that one were durable, since an index is written after the seal.
     pub(super) fn sealed_at(&self) -> Option<Csn> {
         let summary = index_file::read_as_sealed(&*self.storage, &self.path, &self.header)?;
         Some(summary.seal.newest.csn)
@@ -92,70 +103,82 @@ impl JournalFile {
     }
 }
 
-/// A file with content, but without a valid header. Its salt is lost, and so are its entries.
+/// A journal file with content, but without a valid header. Its salt is lost, and so are its
+/// entries.
 pub(super) struct HeaderlessFile {
     pub(super) path: String,
     pub(super) name: FileName,
+    /// The size of the file, without the zeros at its end.
     pub(super) bytes: u64,
 }
 
+/// The log files that a data directory contains, whether or not they are still part of the log.
 #[derive(Default)]
 pub(super) struct Directory {
-    /// In the order of their creation.
+    /// The journal files with a valid header, in the order of their creation.
     pub(super) files: Vec<JournalFile>,
-    /// All segments, in arbitrary order.
+    /// The segments with a valid header, in no particular order.
     pub(super) segments: Vec<JournalFile>,
     /// Journal files with entries but without a header, in the order of their creation.
     pub(super) headerless: Vec<HeaderlessFile>,
-    /// Paths of files without a header, after a power cut. Such a journal file is empty, since
-    /// entries follow a durable header; such a segment is not live.
+    /// The paths of the files whose creation a power failure may have interrupted: journal files
+    /// with neither a valid header nor entries, and all segments without a valid header.
     pub(super) blank: Vec<String>,
-    /// Paths of indexes whose file is missing.
+    /// The paths of the indexes whose log file is missing.
     pub(super) stray_indexes: Vec<String>,
-    /// The newest epoch that created a file.
+    /// The newest epoch that created a journal file; 0 if there is none.
     pub(super) epoch: Epoch,
 }
 
 impl Directory {
+    /// Lists the directory and reads the header of each log file. Fails for unexpected files, files
+    /// of another cluster or format, and if the journal is missing entirely.
     pub(super) fn read(storage: &Arc<dyn Storage>) -> Result<Self, Error> {
         let mut directory = Self::default();
         directory.read_files(storage, FileKind::Journal)?;
         check_known(&directory.files, &directory.headerless)?;
         directory.read_files(storage, FileKind::Segment)?;
+
         // Segments and indexes are made from journal files, of which at least one always remains.
-        let of_journal = directory.segments.iter().map(|segment| &segment.path);
-        match of_journal.chain(&directory.stray_indexes).next() {
-            Some(found) if directory.files.is_empty() && directory.headerless.is_empty() => {
-                Err(Error::JournalMissing { found: found.clone() })
+        if directory.files.is_empty() && directory.headerless.is_empty() {
+            let segment = directory.segments.first().map(|segment| &segment.path);
+            if let Some(found) = segment.or(directory.stray_indexes.first()) {
+                return Err(Error::JournalMissing { found: found.clone() });
             }
-            _ => Ok(directory),
         }
+        Ok(directory)
     }
 
-    /// The cluster of its files, if it has any.
+    /// The cluster ID of the journal files; `None` if there are none.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.files.first().map(|file| file.header.cluster)
     }
 
-    /// The newest commit that is known from elsewhere, or from an index whose file is missing or
-    /// empty. An index is written after its file is durable.
+    /// Finds the newest commit that must have existed, according to the expected state `known` or
+    /// to an index whose file is missing or blank. An index is written only after its file is
+    /// durable.
     pub(super) fn last_expected(
         &self,
         storage: &dyn Storage,
         known: &ExpectedState,
     ) -> LastExpected {
-        let of_blank: Vec<String> = self.blank.iter().map(|path| index_path(path)).collect();
-        let of_index = |path: &String| {
-            let csn = index_file::last_csn_of_missing_file(storage, path)?;
-            Some(LastExpected { csn, evidence: format!("{path} proves entry {csn}") })
-        };
-        let is_of_this = |entry: &&ExpectedEntry| Some(entry.cluster) == self.cluster();
-        let known = known.entry.iter().filter(is_of_this).map(LastExpected::from);
-        let candidates =
-            self.stray_indexes.iter().chain(&of_blank).filter_map(of_index).chain(known);
-        candidates.max_by_key(|candidate| candidate.csn).unwrap_or_default()
+        let mut candidates = Vec::new();
+        let indexes_of_blank_files = self.blank.iter().map(|path| index_path(path));
+        for path in self.stray_indexes.iter().cloned().chain(indexes_of_blank_files) {
+            if let Some(csn) = index_file::last_csn_of_missing_file(storage, &path) {
+                let evidence = format!("{path} proves entry {csn}");
+                candidates.push(LastExpected { csn, evidence });
+            }
+        }
+        if let Some(entry) = &known.entry
+            && Some(entry.cluster) == self.cluster()
+        {
+            candidates.push(LastExpected::from(entry));
+        }
+        candidates.into_iter().max_by_key(|candidate| candidate.csn).unwrap_or_default()
     }
 
+    /// Adds all journal files, or all segments, and the stray indexes next to them.
     fn read_files(&mut self, storage: &Arc<dyn Storage>, kind: FileKind) -> Result<(), Error> {
         let dir = dir_of(kind);
         let listed = storage.names(dir)?;
@@ -165,6 +188,7 @@ impl Directory {
         if kind == FileKind::Journal {
             self.epoch = names.last().map_or(Epoch::ZERO, |(name, _)| name.epoch);
         }
+
         for (name, path) in names {
             match read_file(storage, path, kind, name)? {
                 Found::File(file) => {
@@ -189,11 +213,13 @@ fn dir_of(kind: FileKind) -> &'static str {
     }
 }
 
+/// Whether the directory has a journal file, judging only by names.
 pub(super) fn has_journal(storage: &dyn Storage) -> Result<bool, Error> {
     Ok(!names(FileKind::Journal, &storage.names(FOLDER)?)?.is_empty())
 }
 
-/// Rejects unexpected files, except for hidden ones, which file systems and editors create.
+/// Fails if the directory for files of this `kind` has a file with an unexpected name. Hidden files
+/// are allowed, since file systems and editors create them.
 fn check_names(kind: FileKind, listed: &[String]) -> Result<(), Error> {
     let is_known = |text: &str| match kind {
         _ if text.ends_with(INDEX_SUFFIX) => true,
@@ -203,23 +229,27 @@ fn check_names(kind: FileKind, listed: &[String]) -> Result<(), Error> {
                 || text.starts_with(AHEAD_PREFIX)
         }
     };
-    // An interrupted backup may have left a partial file.
-    let is_foreign = |text: &&String| {
-        !text.starts_with('.') && !is_known(text.strip_suffix(PART_SUFFIX).unwrap_or(text))
-    };
-    listed.iter().find(is_foreign).map_or(Ok(()), |text| {
-        let path = format!("{}/{text}", dir_of(kind));
-        Err(Error::foreign(&path, "unexpected file name"))
-    })
+    for name in listed {
+        // An interrupted backup may have left a partial file.
+        let final_name = name.strip_suffix(PART_SUFFIX).unwrap_or(name);
+        if !name.starts_with('.') && !is_known(final_name) {
+            let path = format!("{}/{name}", dir_of(kind));
+            return Err(Error::foreign(&path, "unexpected file name"));
+        }
+    }
+    Ok(())
 }
 
-/// The names and paths of all files of a kind, in the order of their creation.
+/// Parses the names of the files of this `kind` in a directory listing. Returns each with its path,
+/// ordered by epoch and first commit. Fails if a name has the right suffix but is invalid.
 fn names(kind: FileKind, listed: &[String]) -> Result<Vec<(FileName, String)>, Error> {
     let (suffix, what) = match kind {
         FileKind::Journal => (SUFFIX, "invalid journal file name"),
         FileKind::Segment => (SEGMENT_SUFFIX, "invalid segment name"),
     };
-    let parse = |text: &String| {
+
+    let mut names = Vec::new();
+    for text in listed.iter().filter(|text| text.ends_with(suffix)) {
         let path = format!("{}/{text}", dir_of(kind));
         let name = match kind {
             FileKind::Journal => {
@@ -229,29 +259,31 @@ fn names(kind: FileKind, listed: &[String]) -> Result<Vec<(FileName, String)>, E
                 text.parse().ok().map(|SegmentName { first, epoch, .. }| FileName { epoch, first })
             }
         };
-        name.map(|name| (name, path.clone())).ok_or_else(|| Error::foreign(&path, what))
-    };
-    let texts = listed.iter().filter(|text| text.ends_with(suffix));
-    let mut names = texts.map(parse).collect::<Result<Vec<_>, _>>()?;
+        let Some(name) = name else { return Err(Error::foreign(&path, what)) };
+        names.push((name, path));
+    }
     names.sort_unstable();
     Ok(names)
 }
 
-/// Indexes in a directory that belong to none of these files.
+/// Returns the paths of the indexes in a directory listing that belong to none of the `files`.
 fn stray_indexes(dir: &str, listed: &[String], files: &[(FileName, String)]) -> Vec<String> {
     let known: HashSet<String> = files.iter().map(|(_, path)| index_path(path)).collect();
     let indexes = listed.iter().filter(|text| text.ends_with(INDEX_SUFFIX));
     indexes.map(|text| format!("{dir}/{text}")).filter(|path| !known.contains(path)).collect()
 }
 
+/// The classification of a log file by its header.
 enum Found {
     File(JournalFile),
-    /// It has neither a header nor content.
+    /// The path of a journal file with neither a valid header nor entries, or of a segment without
+    /// a valid header.
     Blank(String),
     Headerless(HeaderlessFile),
 }
 
-/// Reads the header of a file, which must match the name.
+/// Reads the header of a log file, and classifies the file. Fails if the header contradicts the
+/// file's name, or has another format.
 fn read_file(
     storage: &Arc<dyn Storage>,
     path: String,
@@ -283,7 +315,8 @@ fn read_file(
     }
 }
 
-/// Fails if no file has a valid header, since the cluster is then unknown.
+/// Fails if there are journal files with entries but none with a valid header, since the cluster ID
+/// is then unknown.
 fn check_known(files: &[JournalFile], headerless: &[HeaderlessFile]) -> Result<(), Error> {
     match headerless.first() {
         Some(file) if files.is_empty() => Err(Error::corrupt(
@@ -295,6 +328,8 @@ fn check_known(files: &[JournalFile], headerless: &[HeaderlessFile]) -> Result<(
     }
 }
 
+/// Fails if `file` belongs to a shard of a cluster, or has another cluster ID than the `first`
+/// journal file.
 fn check_same_cluster(first: Option<&JournalFile>, file: &JournalFile) -> Result<(), Error> {
     if file.header.shard != SHARD {
         return Err(Error::foreign(&file.path, "it belongs to another shard"));

@@ -1,9 +1,15 @@
-//! Classifies an unreadable region as a torn write or corruption, based on what follows it.
+//! Classifies an unreadable region of a journal file as a torn write or as corruption, based on
+//! what follows it.
 //!
-//! Marks (checkpoints, seals, completion records) are written only after everything before them is
-//! durable, and a commit's header names the newest durable commit. So a valid header after the
-//! unreadable region can prove that a power cut did not tear it. Headers can't be forged, since
-//! their checksums include the file's salt.
+//! *Control entries* (checkpoints, seals and completion records) are written only after everything
+//! before them is durable, and each commit's header names the newest durable commit. So a valid
+//! header after the unreadable region can *prove* that the region was durable, and that no power
+//! failure tore it. Headers cannot be forged by record contents, since their checksums include the
+//! file's secret salt.
+//!
+//! A *superseding* file is one that a recovery created. It starts with copies of the commits that
+//! were not proven durable, followed by a *completion record*, and it replaces the older files from
+//! there on. CSN stands for commit sequence number.
 
 use std::ops::ControlFlow;
 
@@ -16,14 +22,17 @@ use crate::format::{ALIGNMENT, EntryHeader, FILE_HEADER_BYTES, Kind, SealReason}
 
 /// The evidence found after an unreadable region.
 pub(super) struct Lookahead {
-    /// Why the entry at the unreadable region must have been durable, if anything proves it.
+    /// The reason why the unreadable region must have been durable, for error messages. `None` if
+    /// it may be a torn write.
     pub(super) proof: Option<&'static str>,
-    /// Where the next possible entry begins.
+    /// The file position and header of the first later entry at which reading can resume, if there
+    /// is one.
     pub(super) next: Option<(u64, EntryHeader)>,
 }
 
-/// Looks past `position`, where the commit `expected` or a mark before it can't be read. `durable`
-/// is an earlier proof that it was durable.
+/// Searches the file after an unreadable region for proof that the region was durable, and for the
+/// next usable entry. The region begins at `position`, with the commit `expected` or a control
+/// entry before it. `durable` is a proof that the caller already has.
 pub(super) fn look_ahead(
     file: &JournalFile,
     position: u64,
@@ -52,6 +61,8 @@ pub(super) fn look_ahead(
     Ok(ahead)
 }
 
+/// Returns why a later entry with this `header` proves that the unreadable commit `expected` was
+/// durable, or `None` if it does not.
 fn proves(header: &EntryHeader, expected: Csn) -> Option<&'static str> {
     match header.kind {
         Kind::Commit if header.durable_csn >= expected => {
@@ -63,8 +74,8 @@ fn proves(header: &EntryHeader, expected: Csn) -> Option<&'static str> {
     }
 }
 
-/// Whether a superseding file contains everything that it supersedes: its index shows that it was
-/// sealed, or it has a completion record or a later entry.
+/// Whether a superseding file has all its copies. That is so if its index shows that it was sealed,
+/// or if it has a completion record or any other entry of its own epoch.
 pub(super) fn is_complete(file: &JournalFile) -> Result<bool, Error> {
     if file.sealed_at().is_some() {
         return Ok(true);
@@ -80,9 +91,9 @@ pub(super) fn is_complete(file: &JournalFile) -> Result<bool, Error> {
     Ok(complete.is_some())
 }
 
-/// Whether older files lack what a file supersedes from `from` on. Then the file was complete,
-/// although its completion record is corrupt. The older files end exactly there with a seal, and
-/// later ones are empty.
+/// Whether the `older` files no longer have the commits that a superseding file replaces, from the
+/// CSN `from` on. That is so if they were sealed exactly there, and any later ones are empty. The
+/// superseding file must then have been complete, although its completion record is corrupt.
 pub(super) fn source_is_gone(older: &[JournalFile], from: Csn) -> Result<bool, Error> {
     for file in older.iter().rev() {
         if file.header.first < from {
@@ -95,6 +106,7 @@ pub(super) fn source_is_gone(older: &[JournalFile], from: Csn) -> Result<bool, E
     Ok(true)
 }
 
+/// Whether a recovery has sealed `file` directly before the commit `from`.
 fn is_sealed_before(file: &JournalFile, from: Csn) -> Result<bool, Error> {
     let is_before = |seal: EntryHeader| {
         seal.kind == Kind::Seal(SealReason::Superseded) && seal.csn.next() == from

@@ -1,4 +1,5 @@
-//! The expected state of a directory's log, from a snapshot or a backup.
+//! The facts that a snapshot or a backup's manifest gives about a directory's log. Recovery uses
+//! them to detect missing or modified files.
 
 use crate::error::IoContext as _;
 use logmill_model::internal::CatalogRecord;
@@ -7,29 +8,36 @@ use logmill_model::{ClusterId, Csn};
 use crate::Error;
 use crate::storage::Storage;
 
+/// The facts about a log that are known from outside its files. The default expects nothing.
 #[derive(Debug, Clone, Default)]
 pub struct ExpectedState {
-    /// Topics and deployments, in case the catalog has lost some.
+    /// The definitions of topics and deployments from a snapshot, in case the log has lost some of
+    /// its catalog records.
     pub catalog: Vec<CatalogRecord>,
-    /// An entry that was durable.
+    /// An entry that is known to have been durable, so that the log must reach at least that far.
     pub entry: Option<ExpectedEntry>,
-    /// An object that proves that a journal existed.
+    /// The name of a file, such as a module or a snapshot, whose presence proves that the directory
+    /// once had a journal.
     pub journal_proof: Option<String>,
-    /// The files of a backup and their sizes in bytes; empty for other directories.
+    /// The paths of a backup's files and their sizes in bytes. Empty if the directory is not a
+    /// backup.
     pub files: Vec<(String, u64)>,
 }
 
-/// An entry that was durable: a log that ends earlier has lost something.
+/// An entry that is known to have been durable. A log that ends before it has lost data.
 #[derive(Debug, Clone)]
 pub struct ExpectedEntry {
+    /// The cluster that the entry belongs to. The expectation is ignored for the log of another
+    /// cluster.
     pub cluster: ClusterId,
     pub csn: Csn,
-    /// The evidence, printed after "though" in errors.
+    /// The reason why the entry is known. Error messages print it after the word "though".
     pub evidence: String,
 }
 
 impl ExpectedState {
-    /// The files of the backup that have changed, each with its actual and expected size.
+    /// Lists the files of a backup whose size has changed: the path, the actual size and the
+    /// expected size, in bytes. A missing file has the size 0.
     pub(crate) fn changed_files(
         &self,
         storage: &dyn Storage,
@@ -47,7 +55,7 @@ impl ExpectedState {
         Ok(changed)
     }
 
-    /// Rejects a modified copy of a backup.
+    /// Fails if any file of a backup does not have its expected size.
     pub(crate) fn reject_changed_files(&self, storage: &dyn Storage) -> Result<(), Error> {
         match self.changed_files(storage)?.first() {
             Some(&(path, bytes, expected)) => {
@@ -58,11 +66,12 @@ impl ExpectedState {
     }
 }
 
-/// The newest entry that is known to have existed.
+/// The newest entry that is known to have existed, from evidence outside the log's entries. Its CSN
+/// is 0 if there is no such evidence.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LastExpected {
     pub(crate) csn: Csn,
-    /// The evidence, printed after "though" in errors.
+    /// The reason why the entry is known. Error messages print it after the word "though".
     pub(crate) evidence: String,
 }
 

@@ -1,4 +1,11 @@
-//! Determines a live file's contents and how it ends, from its index or else by scanning it.
+//! Determines during recovery what one file of the log contains and how it ends, from its index or
+//! else by scanning it.
+//!
+//! Commits are identified by their commit sequence number (CSN). A commit is *proven* if something
+//! written later shows that it was durable. An unreadable region that is proven is *corruption*,
+//! and the scan continues after it. Any other may be a write that a power failure *tore*, and ends
+//! the file. A *control entry* has no batches; a *seal* is the control entry that ends a finished
+//! file.
 
 use std::collections::VecDeque;
 
@@ -16,42 +23,50 @@ use crate::files::{IndexBuilder, Seal, Summary};
 use crate::format::{ENTRY_HEADER_BYTES, EntryError, FileKind, Kind, Newest, SealReason};
 use crate::{Corruption, Error};
 
-/// How a file ends.
+/// The way in which a log file ends.
 pub(super) enum End {
+    /// The file ends with a seal, which was written for this reason.
     Sealed(SealReason),
-    /// A newer file replaces the rest; with the seal there, if any.
+    /// A newer file replaces the rest of this one. Holds the reason of the seal at that position,
+    /// if there is one.
     Replaced(Option<SealReason>),
-    /// No intact entry follows, and the rest may be a torn write.
+    /// The file has no seal. It ends with zeros, or with bytes that may be a torn write.
     Torn,
-    /// The rest was durable, and can't be read.
+    /// The rest of the file was durable, but is unreadable.
     Lost,
 }
 
-/// Where the batches of a file are.
+/// The locations of the batches in a file.
 pub(super) enum Contents {
+    /// The summary from the file's stored index.
     Summary(Summary),
+    /// The index that a scan of the file has built.
     Index(IndexBuilder),
 }
 
+/// Everything that recovery has found out about one file.
 pub(super) struct FileRead {
-    /// The commit before its first.
+    /// The last commit before this file.
     pub(super) before: Newest,
-    /// Without the unproven commits.
+    /// The batches of the file's proven commits.
     pub(super) contents: Contents,
-    /// Intact commits at the end that nothing proves durable.
+    /// The intact commits at the end of the file that nothing proves durable.
     pub(super) unproven: VecDeque<Placed>,
     pub(super) end: End,
-    /// Where the last intact entry ends, before the seal.
+    /// The file position at which the last intact entry ends, not counting the seal.
     pub(super) position: u64,
+    /// The file's last commit, proven or not, or `before` if it has none.
     pub(super) newest: Newest,
-    /// The newest commit that is proven durable, or the one before the file.
+    /// The file's last proven commit, or `before` if it has none.
     pub(super) proven: Newest,
     pub(super) corruptions: Vec<Corruption>,
 }
 
 impl FileRead {
-    /// Reads the live part of a file. `before` is the last commit of earlier files, `next` the
-    /// first one of a later file, and `gaps` the evidence of further commits.
+    /// Reads the part of a file that belongs to the log.
+    ///
+    /// `before` is the last commit of the earlier files. `next` returns the first CSN of the next
+    /// file that has entries. `gaps` has the evidence for commits that are in no file.
     pub(super) fn read(
         live: &Live,
         before: Newest,
@@ -67,20 +82,22 @@ impl FileRead {
                 None => Self::segment(file, before),
             };
         }
-        match summary {
-            Some(summary) if until.is_none_or(|until| until == summary.seal.newest.csn.next()) => {
-                Self::from_summary(file, summary, until, before)
-            }
-            _ => {
-                let known = match until {
-                    Some(until) => Durable::Followed(until),
-                    None => Durable::new(file, next()?, gaps),
-                };
-                Self::scanned(file, until, known, before)
-            }
+
+        // The index is usable only if it ends exactly where a newer file takes over.
+        if let Some(summary) = summary
+            && until.is_none_or(|until| until == summary.seal.newest.csn.next())
+        {
+            return Self::from_summary(file, summary, until, before);
         }
+        let known = match until {
+            Some(until) => Durable::Followed(until),
+            None => Durable::new(file, next()?, gaps),
+        };
+        Self::scanned(file, until, known, before)
     }
 
+    /// Describes a sealed file by the `summary` in its index. `until` is set if a newer file
+    /// replaces the commits from that CSN on.
     fn from_summary(
         file: &JournalFile,
         summary: Summary,
@@ -88,11 +105,14 @@ impl FileRead {
         before: Newest,
     ) -> Result<Self, Error> {
         let seal = summary.seal;
-        let read = Self::sealed(file, Contents::Summary(summary), seal, before)?;
-        let is_replaced = until.is_some();
-        Ok(if is_replaced { Self { end: End::Replaced(Some(seal.reason)), ..read } } else { read })
+        let mut read = Self::sealed(file, Contents::Summary(summary), seal, before)?;
+        if until.is_some() {
+            read.end = End::Replaced(Some(seal.reason));
+        }
+        Ok(read)
     }
 
+    /// Scans a segment that has no usable index.
     fn segment(file: &JournalFile, before: Newest) -> Result<Self, Error> {
         let SegmentRead { index, newest, prev_crc, position, corruptions } =
             SegmentRead::read(file)?;
@@ -101,7 +121,8 @@ impl FileRead {
         Ok(Self { corruptions, ..Self::sealed(file, Contents::Index(index), seal, before)? })
     }
 
-    /// A file that is live up to its seal.
+    /// Describes a file that belongs to the log up to its seal, so that all its commits are proven.
+    /// Fails if the checksum of its predecessor does not match the commit `before`.
     fn sealed(
         file: &JournalFile,
         contents: Contents,
@@ -125,6 +146,8 @@ impl FileRead {
         })
     }
 
+    /// Scans a journal file entry by entry, up to the CSN `until` if a newer file replaces the
+    /// rest. `known` is the evidence from outside the file for which commits were durable.
     fn scanned(
         file: &JournalFile,
         until: Option<Csn>,
@@ -139,11 +162,13 @@ impl FileRead {
             if until == Some(scan.newest().csn.next()) {
                 break End::Replaced(read_seal(&mut scan)?);
             }
+
             let newest = scan.newest();
             match scan.next()? {
                 Next::Commit(commit) => commits.newer.push_back(commit),
                 Next::Damaged(commit, lost, what) => {
                     let csn = commit.newest.csn;
+                    // Corrupt batches in an entry that nothing proves durable may be a torn write.
                     if look_ahead(file, position, csn, known.proof_of(csn))?.proof.is_none() {
                         scan.step_back(position, newest);
                         break End::Torn;
@@ -169,9 +194,11 @@ impl FileRead {
             }
             commits.prove(scan.durable_csn()).map_err(|what| scan.corrupt(what))?;
         };
+
         if matches!(end, End::Replaced(_)) {
             position = scan.position();
         }
+        // Any end but a torn one proves all commits before it.
         if !matches!(end, End::Torn) {
             commits.prove(scan.newest().csn).map_err(|what| scan.corrupt(what))?;
         }
@@ -187,7 +214,7 @@ impl FileRead {
         })
     }
 
-    /// The file's seal, or the one that it gets after its proven commits.
+    /// Returns the file's seal. If it has none, returns the seal that describes its proven commits.
     pub(super) fn seal(&self) -> Seal {
         let end = self.proven_end() + ENTRY_HEADER_BYTES as u64;
         let reason = match self.end {
@@ -198,33 +225,38 @@ impl FileRead {
         Seal { reason, prev_crc: self.before.entry_crc, newest: self.proven, end }
     }
 
+    /// Takes the locations of the file's batches, and leaves an empty index.
     pub(super) fn take_contents(&mut self) -> Contents {
         std::mem::replace(&mut self.contents, Contents::Index(IndexBuilder::default()))
     }
 
-    /// Where its proven commits end.
+    /// The file position at which the proven commits end.
     pub(super) fn proven_end(&self) -> u64 {
         self.unproven.front().map_or(self.position, |commit| commit.position)
     }
 }
 
-/// The commits read so far.
+/// The commits that the scan of a file has read so far.
 struct Commits {
-    /// Of commits that are proven durable.
+    /// The index of the commits that are proven durable.
     index: IndexBuilder,
-    /// The other commits.
+    /// The later commits, which are not proven yet, oldest first.
     newer: VecDeque<Placed>,
+    /// The newest proven commit.
     proven: Newest,
     corruptions: Vec<Corruption>,
 }
 
 impl Commits {
+    /// Starts with no commits, for a file that follows the commit `newest`.
     fn after(newest: Newest) -> Self {
         let index = IndexBuilder::default();
         let newer = VecDeque::new();
         Self { index, newer, proven: newest, corruptions: Vec::new() }
     }
 
+    /// Moves the commits up to the CSN `durable` into the index. Offsets that are missing before
+    /// one of their batches are attributed to the last corruption before it.
     fn prove(&mut self, durable: Csn) -> Result<(), Overlap> {
         while let Some(commit) = self.newer.pop_front_if(|commit| commit.newest.csn <= durable) {
             let missing = commit.index(&mut self.index)?;
@@ -243,63 +275,76 @@ impl Commits {
 
 /// The classification of an unreadable region.
 enum Skipped {
-    /// Corrupt; the scan continues after it.
+    /// The region is corrupt, and the scan continues after it.
     Corruption,
-    /// Corrupt, and no intact entry follows.
+    /// The region is corrupt, and no intact entry follows it.
     Rest,
-    /// Possibly torn.
+    /// Nothing proves that the region was durable, so it may be a torn write.
     Torn,
 }
 
-/// The part of a file that is known to have been durable.
+/// The evidence from outside a file for which of its commits were durable.
 #[derive(Debug, Clone, Copy)]
 enum Durable {
+    /// There is no such evidence.
     Unknown,
-    /// Everything: a later file begins with this commit.
+    /// The whole file was durable, because a later file begins with this commit.
     Followed(Csn),
-    /// Commits up to this one.
+    /// The commits up to this one were durable, because the file's index says that it was sealed
+    /// after it.
     Sealed(Csn),
-    /// The last file; commits up to the first of these, here or later. The second is the last one
-    /// possible.
-    Expected(Csn, Csn),
+    /// The file is the last one, but the log is known to have reached a commit in it or after it.
+    Expected {
+        /// The newest commit that is known to have been durable.
+        known: Csn,
+        /// An upper bound for the last commit of the log.
+        last_possible: Csn,
+    },
 }
 
 impl Durable {
+    /// Chooses the strongest evidence for `file`. `next` is the first CSN of the next file with
+    /// entries, if there is one.
     fn new(file: &JournalFile, next: Option<Csn>, gaps: &MissingEntries) -> Self {
         let last_expected = gaps.last_expected.csn;
         match (next, file.sealed_at()) {
             (Some(next), _) => Self::Followed(next),
             (None, Some(last)) if last >= last_expected => Self::Sealed(last),
             (None, _) if last_expected >= file.header.first => {
-                Self::Expected(last_expected, gaps.last_possible_csn(last_expected))
+                let last_possible = gaps.last_possible_csn(last_expected);
+                Self::Expected { known: last_expected, last_possible }
             }
             (None, Some(last)) => Self::Sealed(last),
             (None, None) => Self::Unknown,
         }
     }
 
-    /// Why `csn`, or a mark before it, must have been durable, if anything proves it.
+    /// Returns why the commit `csn`, or a control entry directly before it, must have been durable.
+    /// Returns `None` if this evidence does not prove it.
     fn proof_of(self, csn: Csn) -> Option<&'static str> {
         match self {
-            // The last mark precedes the first entry of the next file.
+            // The file's last control entry precedes the first commit of the next file.
             Self::Followed(next) => (csn <= next).then_some("a later file follows"),
             Self::Sealed(last) => (csn <= last).then_some("its index was written with it"),
-            Self::Expected(last, _) => (csn <= last).then_some("a later entry is known"),
+            Self::Expected { known, .. } => (csn <= known).then_some("a later entry is known"),
             Self::Unknown => None,
         }
     }
 
-    /// The file's last commit, when `newest` is the last one found.
+    /// The CSN of the last commit that the file can have had, given that `newest` is the last
+    /// readable one.
     fn last(self, newest: Csn) -> Csn {
         match self {
             Self::Followed(next) => Csn(next.0.saturating_sub(1)),
-            Self::Sealed(last) | Self::Expected(_, last) => last,
+            Self::Sealed(last) => last,
+            Self::Expected { last_possible, .. } => last_possible,
             Self::Unknown => newest,
         }
     }
 }
 
-/// Continues after an unreadable region, if it was durable.
+/// Classifies the unreadable region at the scan's position. If the region was durable, records it
+/// as corruption and moves the scan past it. `what` is the reason why it is unreadable.
 fn skip(
     file: &JournalFile,
     scan: &mut Scan<'_>,
@@ -313,6 +358,7 @@ fn skip(
     let expected = newest.csn.next();
     let Lookahead { proof, next } = look_ahead(file, position, expected, known.proof_of(expected))?;
     let Some(proof) = proof else { return Ok(Skipped::Torn) };
+
     commits.prove(newest.csn).map_err(|what| scan.corrupt(what))?;
     let what = format!("expected entry {expected}: {what}, and {proof}");
     let (bytes, skipped) = match next {
@@ -329,6 +375,7 @@ fn skip(
             (bytes, Skipped::Rest)
         }
     };
+
     let last = scan.newest().csn;
     let csns = (last >= expected).then_some(CsnRange { first: expected, last });
     commits.proven = scan.newest();
@@ -341,7 +388,8 @@ fn skip(
     Ok(skipped)
 }
 
-/// Reads the marks after the last live commit, up to the seal if there is one.
+/// Skips the control entries after the last commit that belongs to the log. Returns the reason of
+/// the seal if one follows them.
 fn read_seal(scan: &mut Scan<'_>) -> Result<Option<SealReason>, Error> {
     loop {
         match scan.peek()? {

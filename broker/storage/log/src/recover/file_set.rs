@@ -1,13 +1,16 @@
-//! Selects the files that make up the log after the cleaner has replaced some.
+//! Selects the *live* files, which make up the log, after the cleaner has replaced or dropped some.
 //!
-//! A segment is live once its record in `_segments` is durable. From then on, it replaces all
-//! other files that begin in its range, even if they still exist; so do records of dropped entries.
-//! Those records are in such files themselves. Therefore files are checked from the newest to the
-//! oldest: a replacement is always newer than everything it replaces, and a replaced file is not
-//! read.
+//! The cleaner rewrites files into a *segment*, and commits a record of that to the internal topic
+//! `_segments`. The segment is live once that record is durable. From then on, it replaces all
+//! other files that begin in its range of commit sequence numbers (CSNs), even if they still exist.
+//! A record of dropped entries does the same.
+//!
+//! Those records are themselves in the files that are being selected. So the files are checked from
+//! the newest to the oldest: a replacement is always recorded later than everything that it
+//! replaces, and a replaced file is never read.
 //!
 //! **If records of `_segments` may be lost, nothing is removed**, and a complete segment without a
-//! record is adopted if it holds entries that no other file has (`adoption.rs`).
+//! record is *adopted* if it holds entries that no other file has (`adoption.rs`).
 
 mod adoption;
 
@@ -23,42 +26,52 @@ use crate::Error;
 use crate::format::{FileHeader, FileKind, SEGMENT_FOLDER, file_name};
 use adoption::adoptable;
 
+/// The live files of a log, and the other facts that the records of `_segments` state.
 #[derive(Default)]
 pub(super) struct FileSet {
-    /// In the order of their entries.
+    /// The live files, in the order of their entries.
     pub(super) live: Vec<Live>,
-    /// Paths of files that were replaced or never committed.
+    /// The paths of the files to remove: those that were replaced, and segments whose record was
+    /// never committed.
     pub(super) dead: Vec<String>,
-    /// Information about entries that are in none of them.
+    /// Everything that is known about entries that are in no live file.
     pub(super) gaps: MissingEntries,
+    /// The offset that each partition was trimmed to.
     pub(super) starts: HashMap<PartitionId, Offset>,
-    /// The entries that corrected the time, and the corrected times.
+    /// The time corrections: the CSN of each entry that set the log's time back, and the time that
+    /// it set.
     pub(super) corrections: Vec<(Csn, Timestamp)>,
-    /// Segments without a record, by name.
+    /// The segments that no record of `_segments` refers to, by file name.
     pub(super) unreferenced: HashMap<String, JournalFile>,
 }
 
+/// The files from which the live ones are selected.
 pub(super) struct Candidates<'a> {
+    /// The journal files that no recovery has replaced.
     pub(super) journal: &'a [Live],
     pub(super) segments: &'a [JournalFile],
+    /// The journal files with entries but without a valid header.
     pub(super) headerless: &'a [HeaderlessFile],
-    /// Paths of unreadable files.
+    /// The paths of files that are not candidates, including all segments without a valid header.
     pub(super) blank: &'a [String],
 }
 
 /// An item read from `_segments` in one file.
 pub(super) enum SegmentsItem {
     Record(SegmentsRecord),
-    /// An unreadable region. Anything lost there is older than this entry.
+    /// A corrupt region, which may have held records of `_segments`. Any such record was committed
+    /// before this CSN.
     Bad(Csn),
 }
 
-/// Reads the records of `_segments` in one file, the newest first. The argument is the first entry
-/// of the next file, if there is one.
+/// A function that reads the records of `_segments` in one file, newest first. Its second argument
+/// is the first CSN of the next file that has entries, if there is one.
 pub(super) type ReadRecords<'a> =
     &'a dyn Fn(&Live, Option<Csn>) -> Result<Vec<SegmentsItem>, Error>;
 
 impl FileSet {
+    /// Selects the live files among the `candidates`. Starts over each time that it adopts a
+    /// segment, since the records in that segment can change the selection.
     pub(super) fn select(
         candidates: &Candidates<'_>,
         read_records: ReadRecords<'_>,
@@ -76,19 +89,23 @@ impl FileSet {
     }
 }
 
+/// One pass over the candidate files, from the newest to the oldest.
 struct Selection<'a> {
+    /// The paths of files that are not candidates, including all segments without a valid header.
     blank: &'a [String],
-    /// Files to be checked, by their first entry.
+    /// The files that remain to be checked, by their first CSN.
     waiting: BTreeMap<Csn, Live>,
-    /// The keys of the records that were applied.
+    /// The keys of the `_segments` records that were applied. Older records with these keys are
+    /// outdated.
     known: HashSet<String>,
-    /// The entries that segments replace.
+    /// The ranges of entries that live segments replace.
     replaced: Vec<CsnRange>,
     set: FileSet,
 }
 
 impl<'a> Selection<'a> {
-    /// `adopted` are segments that are live without a record.
+    /// Starts a pass. `adopted` has the segments that count as live although they have no record,
+    /// each with its name and a stand-in for the record.
     fn new(candidates: &Candidates<'a>, adopted: &[(String, SegmentRecord)]) -> Self {
         let Candidates { journal, segments, headerless, blank } = candidates;
         let by_first = |live: &Live| (live.file.header.first, live.clone());
@@ -103,6 +120,8 @@ impl<'a> Selection<'a> {
                 ..FileSet::default()
             },
         };
+
+        // An unreadable journal file may have held records of `_segments`.
         for HeaderlessFile { name, .. } in *headerless {
             let next = selection.waiting.range(name.first.next()..).next();
             selection.set.gaps.unsure(next.map_or(Csn(u64::MAX), |(first, _)| *first));
@@ -115,6 +134,8 @@ impl<'a> Selection<'a> {
         selection
     }
 
+    /// Checks all waiting files, newest first. Each is either replaced, or is live and has its
+    /// records applied.
     fn select(&mut self, read_records: ReadRecords<'_>) -> Result<(), Error> {
         let mut newer = None;
         while let Some((first, mut live)) = self.waiting.pop_last() {
@@ -131,7 +152,7 @@ impl<'a> Selection<'a> {
                     }
                 }
             }
-            // A preallocated header proves nothing.
+            // A file with only a header does not prove that the previous one was complete.
             if newer.is_some() || live.file.has_entries()? {
                 newer = Some(first);
             }
@@ -140,12 +161,14 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
+    /// Whether the entry `first` was dropped, or is in the range of a live segment.
     fn is_replaced(&self, first: Csn) -> bool {
         let first = CsnRange { first, last: first };
         self.set.gaps.removed.contains(first)
             || self.replaced.iter().any(|range| range.contains(first))
     }
 
+    /// Applies a record of `_segments`, unless a newer record with the same key was applied.
     fn take(&mut self, record: SegmentsRecord) -> Result<(), Error> {
         if !self.known.insert(record.key()) {
             return Ok(());
@@ -167,6 +190,8 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
+    /// Applies the record of the segment with this file `name`: makes the segment live, or notes
+    /// that it is missing.
     fn add_segment(&mut self, name: String, segment: &SegmentRecord) -> Result<(), Error> {
         let SegmentRecord { first, last, .. } = *segment;
         if self.is_replaced(first) {
@@ -187,7 +212,8 @@ impl<'a> Selection<'a> {
         Ok(())
     }
 
-    /// The segment replaces these entries.
+    /// Makes `segment` replace the entries in `range`, and queues it to be checked in place of the
+    /// file that begins there.
     fn replace_entries(&mut self, segment: JournalFile, range: CsnRange) {
         self.replaced.push(range);
         if let Some(old) = self.waiting.insert(range.first, Live::new(segment, None)) {
@@ -195,15 +221,18 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// Finishes the pass: lists the files to remove, and determines where each live journal file
+    /// ends.
     fn end(self) -> FileSet {
         let mut set = self.set;
         set.dead.extend(set.unreferenced.values().map(|file| file.path.clone()));
         if set.gaps.unsure_before > Csn::ZERO {
             set.dead.clear();
         }
-        set.live.reverse();
+
+        // The files were found newest first, so each one is preceded by its successor.
         let mut next = None;
-        for live in set.live.iter_mut().rev() {
+        for live in &mut set.live {
             let header = &live.file.header;
             live.until = match next {
                 Some(next) if header.kind == FileKind::Journal => until(live, next, &set.gaps),
@@ -211,13 +240,17 @@ impl<'a> Selection<'a> {
             };
             next = Some(live.file.header);
         }
+        set.live.reverse();
         set
     }
 }
 
-/// The CSN at which a journal file stops being live, if the next file, a segment or dropped entries
-/// replace its end. Everything before that was durable. The file may lack its own seal: a crash may
-/// have prevented it, and the file in which the next recovery recorded that may be gone.
+/// Returns the CSN from which the entries of a journal file are replaced: because they were
+/// dropped, or because the `next` file is a segment or supersedes them. Returns `None` if the file
+/// is live to its end.
+///
+/// Everything before that CSN was durable. The file may still lack its own seal: a crash may have
+/// prevented it, and the file in which the next recovery recorded that may be gone.
 fn until(live: &Live, next: FileHeader, gaps: &MissingEntries) -> Option<Csn> {
     let begins = gaps.removed.ranges().iter().map(|range| range.first);
     let removed =

@@ -1,4 +1,10 @@
-//! Reads all live files in order, and finds the end of the log. Changes nothing on disk.
+//! Loads all files of the log in order during recovery, and finds the end of the log. Changes
+//! nothing on disk.
+//!
+//! A commit is *proven* if something written later shows that it was durable. Only proven commits
+//! are made visible here; the unproven ones at the end are copied to a new file afterward
+//! (`successor.rs`). A *seal* is the entry that ends a finished file. A *headerless* file has
+//! entries but no valid header, so they are all lost. CSN stands for commit sequence number.
 
 use std::collections::VecDeque;
 
@@ -18,44 +24,51 @@ use crate::format::{FileName, Newest, SealReason};
 use crate::read::VisibleLog;
 use crate::{Corruption, Error};
 
+/// The result of loading all files of the log: where it ends, and what recovery must repair.
 #[derive(Default)]
 pub(super) struct History {
-    /// The newest commit.
+    /// The newest commit, proven or not. After lost entries at the end, this is the last one that
+    /// they can have had.
     pub(super) newest: Newest,
-    /// The last file of the previous run.
+    /// The last journal file of the previous run. `None` if the log is new or its end is lost.
     pub(super) tail: Option<Tail>,
-    /// Older files that a newer one replaces from some entry on, and that lack a seal there.
+    /// The older files whose end a newer file replaces, and that still lack a seal at that
+    /// position.
     pub(super) unsealed: Vec<Unsealed>,
-    /// Paths of files without a live commit.
+    /// The paths of the files that contribute no proven commit, and are to be removed.
     pub(super) empty: Vec<String>,
     pub(super) losses: Losses,
-    /// Whether the journal ends with an unreadable file.
+    /// Whether the end of the log is unreadable or missing.
     pub(super) lost_tail: bool,
-    /// The last visible file, and where it ends.
+    /// The path and size in bytes of the last file that was made visible.
     last_file: Option<(String, u64)>,
-    /// Rebuilt indexes.
+    /// The indexes that were rebuilt by scanning, and are not written yet.
     pub(super) new_indexes: NewIndexes,
-    /// Files with commits, and their size.
+    /// The number of files with proven commits.
     pub(super) files: u64,
+    /// The total size in bytes of the files with proven commits.
     pub(super) bytes: u64,
-    /// Files that were scanned, and their size.
+    /// The number of files that were scanned instead of loaded from an index.
     pub(super) scanned_files: u64,
+    /// The total size in bytes of the scanned files.
     pub(super) scanned_bytes: u64,
 }
 
-/// The end of the journal.
+/// The last journal file of the previous run, and how it ends.
 pub(super) struct Tail {
     pub(super) file: JournalFile,
-    /// Whether it was closed cleanly.
+    /// Whether the file was sealed by a clean shutdown.
     pub(super) stopped: bool,
     /// The newest commit that is proven durable, here or in an earlier file.
     pub(super) proven: Newest,
     /// Whether this file has a proven commit.
     pub(super) has_proven: bool,
-    /// Intact commits that nothing proves durable.
+    /// The intact commits at the end of the file that nothing proves durable.
     pub(super) unproven: VecDeque<Placed>,
-    /// Where the proven commits end, and where the intact ones do.
+    /// The file position at which the proven commits end.
     pub(super) proven_end: u64,
+    /// The file position at which the intact entries end. Anything after it is a torn write or the
+    /// seal.
     pub(super) whole_end: u64,
 }
 
@@ -67,7 +80,8 @@ pub(super) struct Unsealed {
 }
 
 impl History {
-    /// Reads the live files, and makes their proven commits visible.
+    /// Loads the files of the log in order, and publishes their proven commits to `visible`. The
+    /// entries of `headerless` files are recorded as lost.
     pub(super) fn read(
         live: Vec<Live>,
         headerless: Vec<HeaderlessFile>,
@@ -88,6 +102,8 @@ impl History {
         Ok(history)
     }
 
+    /// Loads one readable file, after accounting for any gap before it, and acts on how it ends.
+    /// `rest` has the files that follow it.
     fn read_file(
         &mut self,
         live: Live,
@@ -102,6 +118,7 @@ impl History {
                 Newest { entry_crc: first_prev_crc(&live.file)?, ..self.newest }
             }
         };
+
         let is_last = rest.is_empty();
         let mut read = FileRead::read(&live, before, &|| rest.first_with_entries(), gaps)?;
         let file = live.file;
@@ -110,6 +127,7 @@ impl History {
             self.scanned_files += 1;
             self.scanned_bytes += read.position;
         }
+
         match &read.end {
             End::Replaced(seal) => {
                 let newest = read.newest;
@@ -124,6 +142,7 @@ impl History {
                 self.end(file, read, visible)?;
             }
             End::Sealed(_) if is_last => {
+                // The seal or other evidence shows that a later file existed, but it is missing.
                 let newest = read.newest.csn;
                 let location = (file.path.clone(), read.seal().end);
                 let corruption = gaps.corruption_at_end(newest, &location)?;
@@ -148,7 +167,9 @@ impl History {
         Ok(())
     }
 
-    /// Treats all entries in an unreadable file as lost.
+    /// Records all entries of a headerless file as lost, and any gap before it. `next` is the first
+    /// CSN of the next file with entries. Without one, the number of lost entries is bounded by the
+    /// file's size.
     fn skip_headerless(
         &mut self,
         file: &HeaderlessFile,
@@ -162,6 +183,7 @@ impl History {
         if gap.first <= gap.last {
             self.skip_gap(gap, path, gaps, visible)?;
         }
+
         let expected = self.newest.csn.next();
         let what = "both copies of the file's header are corrupt";
         let last = match next {
@@ -177,8 +199,9 @@ impl History {
         Ok(())
     }
 
-    /// Skips entries that are in no file. The corruption is placed after the previous file, which
-    /// is therefore kept, or before the first one.
+    /// Records the entries of a `gap` before the file at the path `next` as lost, or fails if
+    /// nothing explains the gap. The corruption is attributed to the end of the previous file,
+    /// which is therefore kept, or else to the start of the next one.
     fn skip_gap(
         &mut self,
         gap: CsnRange,
@@ -192,7 +215,7 @@ impl History {
         Ok(())
     }
 
-    /// Continues after entries that are gone.
+    /// Records a `corruption` that spans whole entries, and advances the newest commit past them.
     fn skip(&mut self, corruption: Corruption, visible: &VisibleLog) {
         if let Some(CsnRange { last, .. }) = corruption.csns {
             self.newest = Newest { csn: last, entry_crc: 0, time: self.newest.time };
@@ -205,7 +228,8 @@ impl History {
         self.tail.as_ref().map_or(self.newest, |tail| tail.proven)
     }
 
-    /// Makes the proven commits of a file visible.
+    /// Makes the proven commits of a file visible, together with its losses. A file without any is
+    /// listed for removal instead.
     fn add_file(
         &mut self,
         file: &JournalFile,
@@ -230,6 +254,7 @@ impl History {
                 summary
             }
         };
+
         let log_file = visible.files.add(&file.path, file.header);
         log_file.set_seal(seal);
         self.last_file = Some((file.path.clone(), seal.end));
@@ -241,6 +266,7 @@ impl History {
         Ok(())
     }
 
+    /// Adds the last journal file of the previous run, and records it as the [`Tail`].
     fn end(
         &mut self,
         file: JournalFile,
@@ -261,7 +287,7 @@ impl History {
     }
 }
 
-/// The remaining files, in order.
+/// The files that remain to be loaded. Each list is in the order of the log.
 struct Rest {
     live: VecDeque<Live>,
     headerless: VecDeque<HeaderlessFile>,
@@ -277,6 +303,7 @@ impl Rest {
         self.live.is_empty() && self.headerless.is_empty()
     }
 
+    /// Takes the next file in the order of the log, from either list.
     fn pop(&mut self) -> Option<NextFile> {
         let headerless = self.headerless.front().map(|file| sort_key(file.name));
         match self.live.front().map(|live| sort_key(live.file.name())) {
@@ -287,7 +314,8 @@ impl Rest {
         }
     }
 
-    /// The first entry of the next file with entries. A preallocated header proves nothing.
+    /// The first CSN of the next remaining file that has entries, if there is one. A file with only
+    /// a header is skipped, since it does not prove that the previous file was complete.
     fn first_with_entries(&self) -> Result<Option<Csn>, Error> {
         let headerless = self.headerless.front().map(|file| file.name);
         for Live { file, .. } in &self.live {
@@ -300,7 +328,7 @@ impl Rest {
     }
 }
 
-/// The order of files: by first entry, then by age.
+/// The key that orders files in the log: by their first CSN, and then by the run that created them.
 fn sort_key(name: FileName) -> (Csn, Epoch) {
     (name.first, name.epoch)
 }

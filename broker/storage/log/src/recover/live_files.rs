@@ -1,8 +1,11 @@
-//! Selects the files that make up the journal after interrupted recoveries.
+//! Selects the *live* journal files, which make up the log, after earlier recoveries that may have
+//! been interrupted. All others are *dead*.
 //!
-//! A complete superseding file replaces all older files from its first CSN on: files that begin
-//! there or later are dead, and the one before it is live only up to there. An incomplete
-//! superseding file is dead: a recovery crashed while it copied, and its source still exists.
+//! Each recovery creates a *superseding* file, and copies the commits that were not proven durable
+//! to it. Once complete, that file replaces all older files from its first commit sequence number
+//! (CSN) on: files that begin there or later are dead, and the one before it is live only up to
+//! there. An incomplete superseding file is dead: the recovery crashed while it copied, and its
+//! source still exists.
 
 use logmill_model::Csn;
 
@@ -10,13 +13,14 @@ use super::directory::{HeaderlessFile, JournalFile};
 use super::evidence::{is_complete, source_is_gone};
 use crate::Error;
 
-/// A file of the journal.
+/// A journal file or segment that is part of the log.
 #[derive(Clone)]
 pub(super) struct Live {
     pub(super) file: JournalFile,
-    /// Entries from this CSN on are in a newer file.
+    /// The CSN from which a newer file replaces this file's entries; `None` if all of them are
+    /// live.
     pub(super) until: Option<Csn>,
-    /// Whether corruption was found in it: it is then scanned, even with an index.
+    /// Whether corruption was found in the file. It is then scanned, even if it has an index.
     pub(super) has_bad: bool,
 }
 
@@ -26,16 +30,19 @@ impl Live {
     }
 }
 
+/// The journal files of a directory, divided into live and dead ones.
 pub(super) struct LiveFiles {
-    /// In the order of their entries.
+    /// The readable live files, in the order of their entries.
     pub(super) live: Vec<Live>,
-    /// Unreadable files with entries, in the same order.
+    /// The live files that have entries but no valid header, in the order of their entries.
     pub(super) headerless: Vec<HeaderlessFile>,
-    /// Paths of files that are not live.
+    /// The paths of the files that are not live.
     pub(super) dead: Vec<String>,
 }
 
 impl LiveFiles {
+    /// Selects the live files, from the newest to the oldest. `files` and `headerless` must be in
+    /// the order of their creation. The `blank` files, which have no valid header, are all dead.
     pub(super) fn select(
         mut files: Vec<JournalFile>,
         mut headerless: Vec<HeaderlessFile>,
@@ -43,7 +50,9 @@ impl LiveFiles {
     ) -> Result<Self, Error> {
         let mut live = Vec::new();
         let mut dead = blank;
+        // The first CSN of the oldest complete superseding file so far.
         let mut replaced_from = None;
+        // The same CSN, until it has been applied to the file that it cuts short.
         let mut until = None;
         while let Some(file) = files.pop() {
             let first = file.header.first;
@@ -51,16 +60,17 @@ impl LiveFiles {
                 dead.push(file.path);
                 continue;
             }
+
             let until_here = until.take();
             if let Some(supersedes) = file.header.supersedes {
-                // A newer file proves that it was complete, even if its record is lost.
+                // A newer file proves that this one was complete, even if its completion record is lost.
                 let is_followed = !live.is_empty()
                     || headerless.last().is_some_and(|newer| newer.name > file.name());
                 if !is_followed && !is_complete(&file)? && !source_is_gone(&files, supersedes)? {
                     dead.push(file.path);
                     continue;
                 }
-                // It also replaces unreadable files.
+                // The superseding file also replaces older files without a header.
                 headerless
                     .retain(|other| other.name > file.name() || other.name.first < supersedes);
                 replaced_from = Some(supersedes);

@@ -1,8 +1,9 @@
-//! Determines which offsets were lost to corruption.
+//! Determines during recovery which offsets of each partition were lost to corruption.
 //!
-//! Journal files are dense: if a partition continues at a later offset after a corruption, exactly
-//! the offsets between are lost. If it does not continue, its end moves past every offset that the
-//! lost entries can have used.
+//! An unreadable entry does not reveal which partitions it appended to. But journal files have no
+//! gaps in their offsets: if a partition continues at a later offset after a corruption, exactly
+//! the offsets in between are lost. If the partition does not continue, its end moves past every
+//! offset that the lost entries can have used, so that none is reused.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -14,20 +15,23 @@ use crate::files::{IndexBuilder, Summary};
 use crate::read::{CorruptRange, LastFile, VisibleLog};
 use crate::{Corruption, OffsetRange};
 
-/// All corruption, in the order of the log.
+/// All corruption that recovery has found so far, in the order of the log.
 #[derive(Default)]
 pub(super) struct Losses {
     found: Vec<Found>,
 }
 
+/// One corruption, with what is needed to order it relative to the batches in its file.
 struct Found {
     corruption: Corruption,
-    /// Where the batches of each partition begin and end in the file.
+    /// For each partition, the positions in the corrupt file at which its first batch begins and
+    /// its last one ends.
     batches: Arc<HashMap<PartitionId, (u64, u64)>>,
 }
 
 impl Losses {
-    /// Adds the corruption of a file, and the positions of its batches.
+    /// Records the `corruptions` of one file, here and in `visible`. `index` locates the file's
+    /// batches.
     pub(super) fn add_file(
         &mut self,
         corruptions: &[Corruption],
@@ -46,8 +50,9 @@ impl Losses {
         }
     }
 
-    /// Assigns offsets that are missing between earlier files and this one to the last corruption
-    /// before them.
+    /// Records the offsets that are missing between the earlier files and the file at `path` as
+    /// lost, in each partition. They are attributed to the last corruption before them. Must be
+    /// called before that file is made visible.
     pub(super) fn find_gaps(&self, path: &str, summary: &Summary, visible: &VisibleLog) {
         if self.found.is_empty() {
             return;
@@ -59,23 +64,25 @@ impl Losses {
             if end < row.base
                 && let Some(found) = self.found.iter().rfind(comes_before)
             {
-                lose(
-                    visible,
-                    &found.corruption,
-                    OffsetRange { partition, from: end, to: row.base },
-                );
+                let lost = OffsetRange { partition, from: end, to: row.base };
+                lose(visible, &found.corruption, lost);
             }
         }
     }
 
-    /// Adds the losses within a file that is visible now.
+    /// Adds the lost offsets of a file's `corruptions` to their partitions, after the file was made
+    /// visible.
     pub(super) fn publish_lost(corruptions: &[Corruption], visible: &VisibleLog) {
         for corruption in corruptions {
-            corruption.lost.iter().for_each(|lost| lose(visible, corruption, *lost));
+            for lost in &corruption.lost {
+                lose(visible, corruption, *lost);
+            }
         }
     }
 
-    /// Assigns offsets that are missing before a copied batch to the last corruption.
+    /// Records the offsets between a partition's current end and `base` as lost to the last
+    /// corruption. `base` is the first offset of a batch that recovery has copied to the new
+    /// journal file.
     pub(super) fn find_gap(&self, partition: PartitionId, base: Offset, visible: &VisibleLog) {
         let end = visible.partition(partition).map_or(Offset::ZERO, |state| state.end());
         if end < base
@@ -85,16 +92,19 @@ impl Losses {
         }
     }
 
-    /// Advances unproven partition ends past any offsets that lost entries may have used. All files
-    /// must be visible.
+    /// For each partition without a batch after some lost entries, advances its end past all
+    /// offsets that those entries may have used, and records them as lost. All files must be
+    /// visible.
     pub(super) fn move_ends(&self, visible: &VisibleLog) {
         let with_entries = || self.found.iter().filter(|found| found.corruption.csns.is_some());
-        for (partition, Range { start: from, .. }) in visible.partitions() {
+        for (partition, Range { start, .. }) in visible.partitions() {
             let Some(state) = visible.partition(partition) else { continue };
-            let last = state.last_file();
-            for found in with_entries().filter(|found| !found.is_followed(partition, last.as_ref()))
-            {
-                let from = state.end().max(from).max(visible.start_of(partition));
+            let last_file = state.last_file();
+            for found in with_entries() {
+                if found.is_followed(partition, last_file.as_ref()) {
+                    continue;
+                }
+                let from = state.end().max(start).max(visible.start_of(partition));
                 let to = Offset(from.0.saturating_add(found.corruption.offsets_max()));
                 lose(visible, &found.corruption, OffsetRange { partition, from, to });
             }
@@ -103,6 +113,8 @@ impl Losses {
     }
 }
 
+/// Records the `lost` offsets in their partition and in their `corruption`, except for those that
+/// retention has removed anyway.
 fn lose(visible: &VisibleLog, corruption: &Corruption, lost: OffsetRange) {
     let Some(lost) = visible.missed(lost) else { return };
     visible.partition_or_new(lost.partition).lose(CorruptRange::new(corruption, lost));
@@ -110,14 +122,15 @@ fn lose(visible: &VisibleLog, corruption: &Corruption, lost: OffsetRange) {
 }
 
 impl Found {
-    /// Whether the corruption precedes the partition's first batch in the file at `path`, the last
-    /// one read.
+    /// Whether this corruption precedes the partition's first batch in the file at `path`, which is
+    /// the newest file read so far.
     fn comes_before(&self, partition: PartitionId, path: &str) -> bool {
         let first = self.batches.get(&partition).map(|(first, _)| *first);
         self.corruption.path != path || first.is_none_or(|first| self.corruption.position < first)
     }
 
-    /// Whether the partition has a batch after the corruption; its last one is in `last`.
+    /// Whether the partition has a batch after this corruption. `last` is the file with the
+    /// partition's last batch, if it has any.
     fn is_followed(&self, partition: PartitionId, last: Option<&LastFile>) -> bool {
         let Some(last) = last else { return false };
         // Position 0 precedes all batches of the file.

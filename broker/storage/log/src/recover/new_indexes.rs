@@ -1,19 +1,23 @@
-//! Rebuilt indexes, buffered until recovery succeeds: a failed startup changes nothing on disk.
+//! Buffers the indexes that recovery has rebuilt until it succeeds, since a failed startup must
+//! change nothing on disk.
 
 use crate::files::index_file;
 use crate::storage::Storage;
 
-/// Maximum buffered bytes. Other indexes are rebuilt on first read, or at the next startup.
+/// The maximum total size of the buffered indexes, in bytes. Any others are rebuilt again on their
+/// first read, or at the next startup.
 const KEEP_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct NewIndexes {
-    /// By the path of their file.
+    /// The encoded indexes, each with the path of its log file.
     indexes: Vec<(String, Vec<u8>)>,
+    /// The total size of the buffered indexes.
     bytes: usize,
 }
 
 impl NewIndexes {
+    /// Buffers the `index` of the log file at `path`, unless that would exceed [`KEEP_BYTES_MAX`].
     pub(super) fn push(&mut self, path: &str, index: Vec<u8>) {
         if self.bytes + index.len() <= KEEP_BYTES_MAX {
             self.bytes += index.len();
@@ -21,7 +25,7 @@ impl NewIndexes {
         }
     }
 
-    /// Writes them. The files must be durably sealed.
+    /// Writes the buffered indexes to disk. Their log files must be durably sealed.
     pub(super) fn write(&self, storage: &dyn Storage) {
         for (path, index) in &self.indexes {
             index_file::write(storage, path, index);

@@ -1,4 +1,4 @@
-//! A recovered commit with its position.
+//! A commit that recovery has found while scanning a journal file.
 
 use logmill_model::{Offset, PartitionId};
 
@@ -6,14 +6,20 @@ use crate::OffsetRange;
 use crate::files::{EntryLocation, IndexBuilder};
 use crate::format::{Head, Newest, Row};
 
+/// A commit's location in a journal file and the list of its batches, without their records.
 pub(super) struct Placed {
+    /// The commit's sequence number, checksum and time.
     pub(super) newest: Newest,
+    /// The file position at which the commit's entry begins.
     pub(super) position: u64,
+    /// The size of the commit's entry, in bytes.
     pub(super) length: u32,
+    /// The partition and envelope of each of the commit's batches.
     pub(super) rows: Vec<Row>,
 }
 
-/// A batch overlaps an earlier one.
+/// The error for a batch that begins at the offset `base`, although earlier batches of its
+/// partition reach up to `end`.
 #[derive(Debug, thiserror::Error)]
 #[error("{partition} ends at offset {end}, but a batch begins at {base}")]
 pub(super) struct Overlap {
@@ -29,8 +35,8 @@ impl Placed {
         Self { newest, position, length: header.length, rows }
     }
 
-    /// Adds its batches to the index of its file, and returns the offsets that are missing before
-    /// them.
+    /// Adds the commit's batches to the `index` of its file. Returns the offsets that are missing
+    /// between the file's earlier batches and these.
     pub(super) fn index(&self, index: &mut IndexBuilder) -> Result<Vec<OffsetRange>, Overlap> {
         let location = EntryLocation::new(self.position, self.length);
         let mut missing = Vec::new();

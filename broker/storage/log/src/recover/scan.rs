@@ -1,4 +1,10 @@
-//! Reads the entries of a file in order, and checks that each continues the one before.
+//! Reads the entries of a journal file in order during recovery, and checks that each continues the
+//! one before.
+//!
+//! Commits form a chain: each has the next commit sequence number (CSN), and repeats the checksum
+//! (*entry CRC*) of the previous commit. An entry CRC of 0 means that it is unknown, because that
+//! commit is lost. A *control entry* has no batches, and repeats the CSN and entry CRC of the
+//! commit before it. An *epoch* is one run of the broker.
 
 use std::fmt::Display;
 
@@ -10,29 +16,37 @@ use crate::files::ReadBuffer;
 use crate::format::{BatchError, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest};
 use crate::{Error, OffsetRange};
 
+/// A cursor over the entries of one journal file.
 pub(super) struct Scan<'a> {
     file: &'a JournalFile,
     buffer: ReadBuffer,
+    /// The file position of the next entry.
     position: u64,
     /// The last commit of the earlier files.
     before: Newest,
+    /// The last commit that was read or skipped, or `before` if there is none yet.
     newest: Newest,
+    /// The newest commit that the entries read so far prove durable.
     durable_csn: Csn,
-    /// Whether everything that the file supersedes has been read.
+    /// Whether the scan is past the commits that a recovery copied to the start of this file. Those
+    /// have an earlier epoch than the file; all later commits must have the file's.
     recovered: bool,
 }
 
+/// The result of reading one entry.
 pub(super) enum Next {
     Commit(Placed),
-    /// The header and table are valid, but these batches are corrupt.
+    /// A commit whose header and table are valid, but that has corrupt batches. Holds their offsets
+    /// and the error.
     Damaged(Placed, Vec<OffsetRange>, BatchError),
+    /// A control entry of this kind.
     Mark(Kind),
-    /// There is no intact entry at the position.
+    /// There is no intact entry at the scan's position, for this reason.
     Bad(EntryError),
 }
 
 impl<'a> Scan<'a> {
-    /// Begins after the file's header. `newest` is the last commit of the earlier files.
+    /// Starts a scan after the file's header. `newest` is the last commit of the earlier files.
     pub(super) fn new(file: &'a JournalFile, newest: Newest) -> Result<Self, Error> {
         Ok(Self {
             before: newest,
@@ -58,7 +72,8 @@ impl<'a> Scan<'a> {
         self.durable_csn
     }
 
-    /// Reads the next entry. An intact entry that does not belong here is an error.
+    /// Reads the next entry and advances past it, unless it is unreadable. Fails if the entry is
+    /// intact but does not continue the previous one.
     pub(super) fn next(&mut self) -> Result<Next, Error> {
         let head = match self.head()? {
             Ok(head) => head,
@@ -72,6 +87,7 @@ impl<'a> Scan<'a> {
             self.accept(&head);
             return Ok(Next::Mark(head.header.kind));
         }
+
         self.check_commit(&head)?;
         let Some(entry) = self.buffer.entry(self.position, &head)? else {
             return Ok(Next::Bad(EntryError::Truncated));
@@ -87,7 +103,8 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Resumes at a valid header after an unreadable region.
+    /// Continues the scan after an unreadable region, at the entry with this `header` at
+    /// `position`. The commits in between count as skipped.
     pub(super) fn resume_at(&mut self, position: u64, header: &EntryHeader) {
         let before = match header.kind {
             Kind::Commit => Csn(header.csn.0.saturating_sub(1)),
@@ -98,52 +115,62 @@ impl<'a> Scan<'a> {
         self.position = position;
     }
 
-    /// Skips the unreadable end of `bytes` bytes, in which the entries up to `last` are lost.
+    /// Skips the unreadable last `bytes` bytes of the file, in which the commits up to the CSN
+    /// `last` are lost.
     pub(super) fn skip_rest(&mut self, last: Csn, bytes: u64) {
         if last > self.newest.csn {
-            (self.newest.csn, self.newest.entry_crc) = (last, 0);
+            self.newest = Newest { csn: last, entry_crc: 0, ..self.newest };
         }
         self.position += bytes;
     }
 
-    /// The rest belongs to a newer file: `last` is the last entry of this one.
+    /// Lowers the newest commit to the CSN `last` if the scan has skipped past it, because a newer
+    /// file replaces the later commits.
     pub(super) fn end_at(&mut self, last: Csn) {
         if last < self.newest.csn {
-            (self.newest.csn, self.newest.entry_crc) = (last, 0);
+            self.newest = Newest { csn: last, entry_crc: 0, ..self.newest };
         }
     }
 
-    /// The commit before the file's first.
+    /// The last commit before this file.
     pub(super) fn before(&self) -> Newest {
         self.before
     }
 
-    /// Undoes the last step, since that entry may be torn.
+    /// Resets the scan to the `position` and the `newest` commit before the last entry, because
+    /// that entry may be a torn write.
     pub(super) fn step_back(&mut self, position: u64, newest: Newest) {
-        (self.position, self.newest) = (position, newest);
+        self.position = position;
+        self.newest = newest;
     }
 
-    /// The size of the unreadable end.
+    /// The number of bytes from the scan's position to the end of the file, not counting the zeros
+    /// at its end.
     pub(super) fn rest(&mut self) -> Result<u64, Error> {
         Ok(self.buffer.zeros_from(self.position)? - self.position)
     }
 
-    /// The kind of the entry at the position, if it is intact.
+    /// The kind of the next entry, without advancing. Returns `None` if its header or table is
+    /// unreadable.
     pub(super) fn peek(&mut self) -> Result<Option<Kind>, Error> {
         Ok(self.head()?.ok().map(|head| head.header.kind))
     }
 
+    /// Reads the header and table of the next entry. The outer error is an I/O failure; the inner
+    /// one says why the entry is invalid.
     fn head(&mut self) -> Result<Result<Head, EntryError>, Error> {
         self.buffer.head(self.position, self.file.header.salt)
     }
 
+    /// Advances past an entry that was verified, and notes which commits it proves durable.
     fn accept(&mut self, head: &Head) {
         self.durable_csn = self.durable_csn.max(head.header.durable_csn);
         self.recovered |= head.header.kind == Kind::Recovered;
         self.position += u64::from(head.header.length);
     }
 
-    /// Takes the previous commit's entry CRC from the first entry, if it is otherwise unknown.
+    /// If the entry CRC of the previous commit is unknown, adopts the value that this entry's
+    /// `header` states for it.
     fn chain(&mut self, header: &EntryHeader) {
         if !self.newest.is_chained() {
             self.newest.entry_crc = header.prev_crc;
@@ -153,6 +180,8 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Fails unless a commit has the next CSN, the previous commit's entry CRC, and an epoch that
+    /// fits its place in the file.
     fn check_commit(&mut self, head: &Head) -> Result<(), Error> {
         self.chain(&head.header);
         let expected = self.newest.csn.next();
@@ -171,6 +200,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
+    /// Fails unless a control entry repeats the CSN and entry CRC of the newest commit.
     fn check_mark(&mut self, head: &Head) -> Result<(), Error> {
         let header = &head.header;
         self.chain(header);
@@ -183,6 +213,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
+    /// Builds the error for corruption at the scan's position.
     pub(super) fn corrupt(&self, what: impl Display) -> Error {
         Error::corrupt(&self.file.path, self.position, what)
     }

@@ -1,8 +1,13 @@
-//! Reads a segment whose index is missing or corrupt.
+//! Scans a segment whose index is missing or corrupt.
 //!
-//! A segment is live only once it is durable, so unreadable data in it is corrupt, never torn. Its
-//! partitions are stored consecutively, so a lost entry held the offsets between the adjacent
-//! batches. That range may include offsets that compaction had removed.
+//! A *segment* is a file into which the cleaner rewrote older *source files*. It consists of
+//! *blocks*, which are entries with the batches of one partition, then *coverage* entries, which
+//! list the offsets of each partition that it covers, and finally a *seal*.
+//!
+//! A segment becomes part of the log only once it is durable, so unreadable data in it is always
+//! corruption, never a torn write. Its partitions are stored one after another, so a lost entry
+//! held the offsets between the adjacent batches. That range may include offsets that compaction
+//! had removed.
 
 use logmill_model::internal::CsnRange;
 use logmill_model::{Offset, PartitionId, limits};
@@ -14,21 +19,25 @@ use crate::format::{
 };
 use crate::{Corruption, Error, OffsetRange};
 
-/// The size of a coverage entry that another one follows.
+/// The size in bytes of the table of a full coverage entry. All but the last coverage entry of a
+/// segment are full.
 const FULL_COVERAGE_BYTES: u64 = (limits::APPENDS_MAX * COVERAGE_BYTES) as u64;
 
+/// The result of scanning a segment.
 pub(super) struct SegmentRead {
     pub(super) index: IndexBuilder,
-    /// The last commit of the files that it was made from.
+    /// The last commit of the segment's source files.
     pub(super) newest: Newest,
-    /// The entry CRC of the commit before these files.
+    /// The checksum of the last commit before the segment's source files.
     pub(super) prev_crc: u32,
-    /// Where its seal begins.
+    /// The file position at which the segment's seal begins.
     pub(super) position: u64,
     pub(super) corruptions: Vec<Corruption>,
 }
 
 impl SegmentRead {
+    /// Scans all entries of a segment, and skips unreadable regions. Fails if it has no intact
+    /// entry, or has an entry that belongs in a journal file.
     pub(super) fn read(file: &JournalFile) -> Result<Self, Error> {
         let mut buffer = file.buffer()?;
         let end = buffer.zeros_from_end()?;
@@ -61,30 +70,35 @@ impl SegmentRead {
     }
 }
 
+/// The state of a scan of a segment.
 struct Reading<'a> {
     file: &'a JournalFile,
     index: IndexBuilder,
     coverage: Vec<Coverage>,
-    /// The last batch: its partition, and the offset after it.
+    /// The partition and end offset of the last batch that was read.
     last: Option<(PartitionId, Offset)>,
     corruptions: Vec<Corruption>,
-    /// The neighbors of each lost entry.
+    /// The neighbors of each unreadable region.
     around: Vec<Around>,
-    /// Whether corruption directly precedes the next entry.
+    /// Whether an unreadable region directly precedes the next entry.
     is_behind_corruption: bool,
-    /// The last commit of the files that it was made from. Every entry has it; only the seal has
-    /// its checksum.
+    /// The last commit of the segment's source files; `None` until an entry was read. Every entry
+    /// has its sequence number and time, but only the seal has its checksum.
     newest: Option<Newest>,
+    /// The checksum of the last commit before the segment's source files.
     prev_crc: u32,
     is_sealed: bool,
 }
 
-/// The neighbors of a lost entry.
+/// The batches on either side of an unreadable region, which bound the offsets that it held.
 struct Around {
+    /// The index of the region in the scan's list of corruptions.
     corruption: usize,
+    /// The partition and end offset of the last batch before the region, if there is one.
     before: Option<(PartitionId, Offset)>,
+    /// The partition and first offset of the batch directly after the region, if there is one.
     after: Option<(PartitionId, Offset)>,
-    /// Whether the lost entry may be the coverage.
+    /// Whether the region may have held a coverage entry.
     is_coverage: bool,
 }
 
@@ -104,6 +118,7 @@ impl<'a> Reading<'a> {
         }
     }
 
+    /// Records an unreadable region of `bytes` bytes at `position`.
     fn bad(&mut self, position: u64, bytes: u64, what: EntryError) {
         let corruption = self.corruptions.len();
         let before = self.last;
@@ -112,6 +127,8 @@ impl<'a> Reading<'a> {
         self.is_behind_corruption = true;
     }
 
+    /// Processes the entry at `position`, whose header and table are valid: indexes a block's
+    /// batches and records corrupt ones, or collects coverage.
     fn take(&mut self, position: u64, head: &Head, entry: &bytes::Bytes) {
         let EntryHeader { csn, time, prev_crc, kind, .. } = head.header;
         self.is_sealed = matches!(kind, Kind::Seal(_));
@@ -120,18 +137,21 @@ impl<'a> Reading<'a> {
         if !self.is_sealed {
             self.prev_crc = prev_crc;
         }
+
         if std::mem::take(&mut self.is_behind_corruption)
             && let Some(around) = self.around.last_mut()
         {
             let row = head.rows.first();
             around.after = row.map(|row| (row.partition, row.envelope.base_offset));
             let bytes = self.corruptions.last().map_or(0, |corruption| corruption.bytes);
+            // Coverage follows all blocks, and only its last entry can be smaller than a full one.
             around.is_coverage = match kind {
                 Kind::Block => false,
                 Kind::Coverage => bytes >= FULL_COVERAGE_BYTES,
                 _ => self.coverage.is_empty() || bytes >= FULL_COVERAGE_BYTES,
             };
         }
+
         if kind == Kind::Block {
             let place = EntryLocation::new(position, head.header.length);
             for row in &head.rows {
@@ -148,7 +168,8 @@ impl<'a> Reading<'a> {
         self.coverage.extend(&head.coverage);
     }
 
-    /// Ends the file, whose seal begins at `position`.
+    /// Finishes the scan of a segment whose seal begins at `position`, and works out the offsets
+    /// that each unreadable region held.
     fn end(mut self, position: u64) -> Result<SegmentRead, Error> {
         let Some(newest) = self.newest else {
             let what = "the segment has no intact entry";
@@ -171,7 +192,8 @@ impl<'a> Reading<'a> {
 }
 
 impl Around {
-    /// The offsets between the neighboring batches, of all partitions that belong there.
+    /// Returns the offsets that the region may have held: the part of each partition's `coverage`
+    /// that lies between the two neighboring batches.
     fn lost(&self, coverage: &[Coverage]) -> Vec<OffsetRange> {
         let lost = |covered: &Coverage| {
             let partition = covered.partition;

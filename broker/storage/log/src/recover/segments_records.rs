@@ -1,4 +1,7 @@
-//! Reads the records of `_segments` in a file, before it is known whether the file is live.
+//! Reads the records of the internal topic `_segments` from one log file, early in recovery.
+//!
+//! These records state which files the cleaner has replaced, so they are needed before the log can
+//! be read in the normal way. CSN stands for commit sequence number.
 
 use bytes::Bytes;
 use logmill_model::internal::SegmentsRecord;
@@ -14,29 +17,35 @@ use crate::format::{FILE_HEADER_BYTES, Head, Kind};
 
 const PARTITION: PartitionId = PartitionId::SEGMENTS;
 
-/// Reads the records, newest first: through the file's index, or else from all entries that are
-/// intact or were durable. Everything was durable if a `newer` file exists. Torn writes are
-/// classified later.
+/// Reads the records of `_segments` in a file, newest first. Uses the file's index if it is usable,
+/// and otherwise scans the file.
+///
+/// `newer` is the first CSN of the next file with entries; if there is one, all of this file was
+/// durable. Reading stops silently at a possibly torn write, which a later step of recovery
+/// classifies.
 pub(super) fn read(live: &Live, newer: Option<Csn>) -> Result<Vec<SegmentsItem>, Error> {
     let file = &live.file;
     let mut records = Records { file, newer, buffer: file.buffer()?, found: Vec::new() };
-    let summary = file.summary()?;
-    let summary = summary
-        .filter(|summary| live.until.is_none_or(|until| until == summary.seal.newest.csn.next()));
-    match summary.map(|summary| points(file, &summary)) {
-        Some(Some(points)) => {
+    let indexed_points = file
+        .summary()?
+        .filter(|summary| live.until.is_none_or(|until| until == summary.seal.newest.csn.next()))
+        .and_then(|summary| points(file, &summary));
+
+    match indexed_points {
+        Some(points) => {
             for point in points {
                 records.buffer.read_ahead_to(point.end());
                 records.read(point.begin(), point.end(), live)?;
             }
         }
-        _ => records.read(FILE_HEADER_BYTES as u64, u64::MAX, live)?,
+        None => records.read(FILE_HEADER_BYTES as u64, u64::MAX, live)?,
     }
     records.found.reverse();
     Ok(records.found)
 }
 
-/// The index points of `_segments`; `None` if the index is unreadable.
+/// Reads the locations of the batches of `_segments` from a file's index. Returns `None` if the
+/// index is unreadable.
 fn points(file: &JournalFile, summary: &Summary) -> Option<Vec<IndexEntry>> {
     match summary.partitions.iter().find(|row| row.partition == PARTITION) {
         Some(row) => file.points(row.points),
@@ -44,14 +53,19 @@ fn points(file: &JournalFile, summary: &Summary) -> Option<Vec<IndexEntry>> {
     }
 }
 
+/// Collects the records of `_segments` in one file.
 struct Records<'a> {
     file: &'a JournalFile,
+    /// The first CSN of the next file with entries, if there is one.
     newer: Option<Csn>,
     buffer: ReadBuffer,
+    /// The records and corrupt regions found so far, oldest first.
     found: Vec<SegmentsItem>,
 }
 
 impl Records<'_> {
+    /// Collects the records from the entries between the file positions `position` and `end`. Stops
+    /// at a seal, at a possibly torn write, or where a newer file replaces this one.
     fn read(&mut self, mut position: u64, end: u64, live: &Live) -> Result<(), Error> {
         let mut expected = self.file.header.first;
         while position < end {
@@ -85,8 +99,10 @@ impl Records<'_> {
         Ok(())
     }
 
-    /// Where to resume after an unreadable region, if it was durable. If it may be torn, everything
-    /// after it is ignored.
+    /// Handles an unreadable region at `position`, where the commit `expected` should be. If the
+    /// region was durable, notes that records may be lost, and returns the position of the next
+    /// intact entry. Returns `None` if there is no such entry, or if the region may be a torn
+    /// write.
     fn after_corrupt(&mut self, position: u64, expected: Csn) -> Result<Option<u64>, Error> {
         let durable = self.newer.map(|_| "a later file follows");
         let Lookahead { proof, next } = look_ahead(self.file, position, expected, durable)?;
@@ -95,7 +111,7 @@ impl Records<'_> {
                 self.found.push(SegmentsItem::Bad(header.csn));
                 Ok(Some(next))
             }
-            // The file ends here, or has no end.
+            // The rest of the file was durable, and is more than unused zeros.
             (Some(_), None) if self.buffer.zeros_from(position)? > position => {
                 self.found.extend(self.newer.map(SegmentsItem::Bad));
                 Ok(None)
@@ -104,7 +120,7 @@ impl Records<'_> {
         }
     }
 
-    /// Adds the readable records of an entry.
+    /// Adds the records of `_segments` in the entry at `position`. Skips corrupt batches.
     fn take(&mut self, position: u64, head: &Head, entry: &Bytes) -> Result<(), Error> {
         let corrupt = |error: logmill_model::Error| {
             Error::corrupt(&self.file.path, position, error.to_string())

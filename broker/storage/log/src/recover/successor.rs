@@ -1,15 +1,18 @@
-//! Creates the journal file of the new epoch, and seals the old one after its proven entries.
+//! The second phase of recovery: creates the journal file of the new run, and seals the previous
+//! one, the *tail*.
 //!
-//! After an unclean shutdown, the page cache is not trusted: entries not proven durable are
-//! rewritten. A crash after any step recovers the same entries:
+//! A commit is *proven* if something written later shows that it was durable. After an unclean
+//! shutdown, the unproven commits at the end of the tail may exist only in the page cache, so they
+//! are copied to the new file. A crash after any step recovers the same entries:
 //!
-//! 1. The bytes to be truncated are durably kept in a `.torn` file.
-//! 2. A new file declares that it supersedes everything after the proven entries, and durably gets the
-//!    unproven ones. The old file remains the source.
-//! 3. The completion record is durable: the new file is the source. The record does not prove the
-//!    copies before it, since it may only have been in the page cache: if nothing follows it, the next
-//!    recovery copies them again.
-//! 4. Only then is the old file sealed after its proven entries, and empty files are removed.
+//! 1. Any *torn* bytes, which follow the tail's last intact entry, are durably saved in a `.torn`
+//!    file.
+//! 2. A new file declares that it supersedes everything after the proven commits, and durably gets
+//!    copies of the unproven ones. The old file still counts as their source.
+//! 3. A *completion record* follows the copies. Once it is durable, the new file is the source. The
+//!    record does not prove the copies before it, since it may itself have been only in the page
+//!    cache: if nothing follows it, the next recovery copies them again.
+//! 4. Only then is the old file sealed after its proven commits, and empty files are removed.
 
 use std::io::IoSlice;
 
@@ -31,10 +34,11 @@ use crate::read::VisibleLog;
 use crate::storage::{Storage, SyncSite};
 use crate::{Error, Settings};
 
-/// The size of one write of the torn bytes.
+/// The minimum size in bytes of each read that copies data into a `.torn` file.
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Frees the space that the tail never used, since recovery needs some on a full disk.
+/// Cuts the preallocated zeros off the end of the tail, since recovery needs some space even on a
+/// full disk.
 fn free_unused_space(storage: &dyn Storage, tail: &Tail) -> Result<(), Error> {
     if tail.stopped {
         return Ok(());
@@ -49,29 +53,30 @@ fn free_unused_space(storage: &dyn Storage, tail: &Tail) -> Result<(), Error> {
     Ok(())
 }
 
-/// Keeps the bytes after the tail's intact entries in a `.torn` file; returns how many there are.
+/// Saves the bytes after the tail's last intact entry in a `.torn` file, and returns their number.
 pub(super) fn save_torn(storage: &dyn Storage, tail: &Tail) -> Result<u64, Error> {
     if tail.stopped {
         return Ok(0);
     }
-    let keep = || save_beside(storage, &tail.file.path, tail.file.buffer()?, tail.whole_end);
-    let (bytes, _) = match keep() {
+    let save = || save_beside(storage, &tail.file.path, tail.file.buffer()?, tail.whole_end);
+    match save() {
         Err(error) if error.is_disk_full() => {
             free_unused_space(storage, tail)?;
-            keep()?
+            save()
         }
-        kept => kept?,
-    };
-    Ok(bytes)
+        saved => saved,
+    }
 }
 
-/// Saves the content of headerless files before they are removed. It is usually left over from a
-/// power cut, but may be another program's data.
+/// Saves the content of the `blank` journal files, which have no valid header, in `.torn` files
+/// before they are removed. It is usually left over from a power failure, but may be another
+/// program's data.
 pub(super) fn save_headerless(storage: &dyn Storage, blank: &[String]) -> Result<(), Error> {
     for path in blank.iter().filter(|path| path.ends_with(SUFFIX)) {
         let file = storage.open(path).context("open", path)?;
-        let (bytes, kept) = save_beside(storage, path, ReadBuffer::new(path, file), 0)?;
+        let bytes = save_beside(storage, path, ReadBuffer::new(path, file), 0)?;
         if bytes > 0 {
+            let kept = torn_path(path);
             tracing::warn!(
                 path,
                 bytes,
@@ -83,20 +88,26 @@ pub(super) fn save_headerless(storage: &dyn Storage, blank: &[String]) -> Result
     Ok(())
 }
 
-/// Keeps a file's bytes from a position on in another file, durably; returns their number and the
-/// other path.
+/// The path of the file that keeps the bytes which recovery removes from the file at `path`.
+fn torn_path(path: &str) -> String {
+    format!("{path}{TORN_SUFFIX}")
+}
+
+/// Durably copies the file at `path`, from the position `from` on and without the zeros at its end,
+/// to a `.torn` file. Returns the number of bytes. Creates no file if there are none.
 fn save_beside(
     storage: &dyn Storage,
     path: &str,
     mut buffer: ReadBuffer,
     from: u64,
-) -> Result<(u64, String), Error> {
+) -> Result<u64, Error> {
     let end = buffer.zeros_from(from)?;
-    let path = format!("{path}{TORN_SUFFIX}");
     if end == from {
-        return Ok((0, path));
+        return Ok(0);
     }
-    // An interrupted recovery has kept the same bytes.
+
+    let path = torn_path(path);
+    // If the file exists, an interrupted recovery has saved the same bytes in it.
     let file = storage.replace(&path).context("create", &path)?;
     let mut position = from;
     while position < end {
@@ -108,10 +119,11 @@ fn save_beside(
     }
     // The name becomes durable with the new journal file's, before anything is truncated.
     file.sync_as(&path, SyncSite::TORN)?;
-    Ok((end - from, path))
+    Ok(end - from)
 }
 
-/// Creates the new file with copies of the unproven entries, and makes those visible.
+/// Creates the new journal file, with copies of the unproven commits and the completion record, and
+/// then makes those commits visible.
 pub(super) fn create_file(
     storage: &dyn Storage,
     settings: &Settings,
@@ -121,14 +133,18 @@ pub(super) fn create_file(
 ) -> Result<Current, Error> {
     let proven = history.proven();
     let first = proven.csn.next();
-    let unproven = history.tail.iter().flat_map(|tail| &tail.unproven);
-    let least = ActiveFile::least_bytes(unproven.map(|placed| u64::from(placed.length)).sum());
-    let free_unused_space =
-        || history.tail.as_ref().map_or(Ok(()), |tail| free_unused_space(storage, tail));
-    let preallocated = PreallocatedFile::create_first(storage, settings, least, free_unused_space)?;
+    let unproven = || history.tail.iter().flat_map(|tail| &tail.unproven);
+    let copied_bytes = unproven().map(|placed| u64::from(placed.length)).sum();
+    let bytes_min = ActiveFile::least_bytes(copied_bytes);
+    let free_space = || match &history.tail {
+        Some(tail) => free_unused_space(storage, tail),
+        None => Ok(()),
+    };
+    let preallocated = PreallocatedFile::create_first(storage, settings, bytes_min, free_space)?;
     let beginning = Beginning { first, supersedes: Some(first) };
     let file = ActiveFile::begin(storage, preallocated, identity, beginning)?;
     let mut current = Current::new(file, proven, visible);
+
     let mut positions = Vec::new();
     if let Some(tail) = &history.tail {
         let mut from = tail.file.buffer()?;
@@ -146,8 +162,8 @@ pub(super) fn create_file(
         current.file.sync(SyncSite::COPIES)?;
     }
     current.file.write_mark(Kind::Recovered, history.newest, proven.csn, SyncSite::COMPLETION)?;
-    let unproven = history.tail.iter().flat_map(|tail| &tail.unproven);
-    for (placed, position) in unproven.zip(positions) {
+
+    for (placed, position) in unproven().zip(positions) {
         for Row { partition, envelope, .. } in &placed.rows {
             history.losses.find_gap(*partition, envelope.base_offset, visible);
         }
@@ -156,7 +172,8 @@ pub(super) fn create_file(
     Ok(current)
 }
 
-/// Makes a commit visible that was copied to `location`.
+/// Makes the batches of a commit visible that was copied to `location` in the new file. Fails if
+/// they overlap earlier batches.
 fn publish_copy(
     current: &mut Current,
     location: EntryLocation,
@@ -177,8 +194,8 @@ fn publish_copy(
     Ok(())
 }
 
-/// The header and bytes of an entry that was read before. A copy differs only in what binds the
-/// header to its file.
+/// Reads the entry of a scanned commit again, and returns its header and all its bytes. Fails if
+/// the entry has changed since the scan.
 fn read_whole(
     file: &JournalFile,
     buffer: &mut ReadBuffer,
@@ -195,7 +212,8 @@ fn read_whole(
     Err(Error::corrupt(&file.path, placed.position, "the entry changed while it was copied"))
 }
 
-/// Seals or removes the old files, once the new one holds everything that follows them.
+/// Seals the old files that lack a seal, writes the rebuilt indexes, and removes the `dead` and
+/// empty files and the `stray_indexes`. The new file must already be complete.
 pub(super) fn end_old_files(
     storage: &dyn Storage,
     settings: &Settings,
@@ -214,11 +232,12 @@ pub(super) fn end_old_files(
         seal_superseded(storage, path, header, tail.proven, tail.proven_end)?;
     }
     history.new_indexes.write(storage);
+
     for path in stray_indexes {
         // Best effort: the next startup retries.
         let _ = storage.remove(path);
     }
-    // If a power cut restores one, it is still dead, and the next startup removes it.
+    // If a power failure brings one of these back, it is still dead, and the next startup removes it.
     for path in dead.iter().chain(&history.empty) {
         index_file::remove(storage, path);
         if !spare::keep(storage, settings, path) {
@@ -234,8 +253,8 @@ fn remove(storage: &dyn Storage, path: &str) -> Result<(), Error> {
     storage.remove(path).context("remove", path)
 }
 
-/// The identity of this run: the cluster of the files or a new one, and an epoch above all
-/// others.
+/// Returns the identity of this run: the `cluster` ID of the existing files or a new random one,
+/// and the epoch (run number) after `newest_epoch`.
 pub(super) fn identity(
     cluster: Option<ClusterId>,
     newest_epoch: Epoch,

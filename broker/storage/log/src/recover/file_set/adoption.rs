@@ -1,8 +1,10 @@
-//! Finds live segments whose record is lost.
+//! Finds segments that belong to the log although their record is lost.
 //!
-//! Normally, only its record in `_segments` makes a segment live. If that record may be lost and
-//! some entries are in no file, a complete segment that holds them is adopted, since its source
-//! files are gone. If several qualify, the newest one was made from the others.
+//! A *segment* is a file into which the cleaner rewrote older files. Normally, it belongs to the
+//! log only if the internal topic `_segments` has a record of it. If that record may have been lost
+//! to corruption, and some entries are in no other file, a complete segment that holds them is
+//! *adopted*, since its source files are gone. If several qualify, the newest one was made from the
+//! others.
 
 use logmill_model::Csn;
 use logmill_model::internal::{CsnRange, SegmentRecord};
@@ -12,23 +14,28 @@ use crate::Error;
 use crate::format::{Kind, SealReason};
 use crate::recover::directory::JournalFile;
 
-/// A segment without a record that holds entries which no other file has, if records may be lost.
+/// Finds a segment to adopt: one without a record that holds entries which no other file has.
+/// Returns its file name and a stand-in for its record. Returns `None` if there is no such segment,
+/// or if no record can have been lost.
 pub(super) fn adoptable(set: &FileSet) -> Result<Option<(String, SegmentRecord)>, Error> {
     if set.gaps.unsure_before == Csn::ZERO || set.unreferenced.is_empty() {
         return Ok(None);
     }
+
     let mut segments = Vec::new();
     for (name, file) in &set.unreferenced {
         if let Some(last) = last_of_segment(file)? {
             segments.push((file.header.epoch, name, CsnRange { first: file.header.first, last }));
         }
     }
+    // By epoch and then by name, so that the last match is the newest segment.
     segments.sort_unstable();
+
     for gap in gaps(set)? {
-        let has = |(_, _, range): &&(_, &String, CsnRange)| {
+        let holds_gap = |(_, _, range): &&(_, &String, CsnRange)| {
             range.first <= gap.first && gap.first <= range.last
         };
-        if let Some((_, name, CsnRange { first, last })) = segments.iter().rfind(has) {
+        if let Some((_, name, CsnRange { first, last })) = segments.iter().rfind(holds_gap) {
             let record = SegmentRecord { first: *first, last: *last, replaces: Vec::new() };
             return Ok(Some(((*name).clone(), record)));
         }
@@ -36,7 +43,8 @@ pub(super) fn adoptable(set: &FileSet) -> Result<Option<(String, SegmentRecord)>
     Ok(None)
 }
 
-/// Missing entries between the files, as far as their ends are known.
+/// Lists the ranges of entries that are missing between the selected files, and that a lost record
+/// may explain. A gap is found only if the end of the file before it is known.
 fn gaps(set: &FileSet) -> Result<Vec<CsnRange>, Error> {
     let mut gaps = Vec::new();
     let mut next = Some(Csn::ZERO.next());
@@ -48,12 +56,12 @@ fn gaps(set: &FileSet) -> Result<Vec<CsnRange>, Error> {
         let sealed = live.file.seal()?.map(|seal| seal.csn.next());
         next = live.until.into_iter().chain(sealed).min();
     }
-    let gone =
-        |gap: &CsnRange| gap.last < set.gaps.unsure_before && !set.gaps.removed.contains(*gap);
-    Ok(gaps.into_iter().filter(gone).collect())
+    gaps.retain(|gap| gap.last < set.gaps.unsure_before && !set.gaps.removed.contains(*gap));
+    Ok(gaps)
 }
 
-/// The last entry of a segment; `None` if it is not sealed.
+/// The sequence number of the last commit that a segment covers; `None` if the segment is
+/// incomplete.
 fn last_of_segment(file: &JournalFile) -> Result<Option<Csn>, Error> {
     let seal = file.seal()?.filter(|seal| seal.kind == Kind::Seal(SealReason::Cleaned));
     Ok(seal.map(|seal| seal.csn))
