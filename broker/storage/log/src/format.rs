@@ -1,13 +1,14 @@
 //! The on-disk format: headers, entries, coverage and file names. No I/O.
 
+mod control_entry;
 mod coverage;
 mod entry;
 mod file_header;
 mod file_name;
 mod layout;
-mod mark;
 mod version;
 
+pub(crate) use control_entry::{CommitInfo, control_entry};
 pub(crate) use coverage::{COVERAGE_BYTES, Coverage};
 pub(crate) use entry::{
     ALIGNMENT, BatchError, DecodedHead, ENTRY_HEADER_BYTES, EntryBody, EntryError, EntryHeader,
@@ -23,6 +24,5 @@ pub(crate) use file_name::{
 };
 pub use file_name::{INCOMPLETE, MANIFEST};
 pub(crate) use layout::{array_at, u32_at, u64_at};
-pub(crate) use mark::{Newest, mark};
 pub(crate) use version::SHARDS_FILE;
 pub use version::{CLUSTER_FILE, FORMAT_VERSION, FormatMismatch, require_json_format};

@@ -10,10 +10,10 @@ mod queue;
 mod tail;
 mod writer;
 
-pub(crate) use active_file::{ActiveFile, Beginning, seal_superseded};
+pub(crate) use active_file::{ActiveFile, FileStart, seal_superseded};
 pub(crate) use preallocate::{AHEAD_PREFIX, PreallocatedFile, Preallocator};
 pub(crate) use queue::Queue;
-pub(crate) use writer::{Current, Start, Writer};
+pub(crate) use writer::{CurrentFile, Writer, WriterStart};
 
 use std::sync::Arc;
 use std::thread::JoinHandle;

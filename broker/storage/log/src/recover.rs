@@ -28,8 +28,8 @@ mod history;
 mod live_files;
 mod losses;
 mod new_indexes;
-mod placed;
 mod scan;
+mod scanned_commit;
 mod segment_read;
 mod segments_records;
 mod successor;
@@ -41,10 +41,10 @@ use logmill_model::{ClusterId, Epoch};
 use crate::error::IoContext as _;
 use crate::files::{Access, Files};
 use crate::format::{
-    FOLDER, INCOMPLETE, MANIFEST, Newest, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
+    CommitInfo, FOLDER, INCOMPLETE, MANIFEST, PART_SUFFIX, SEGMENT_FOLDER, StartIdentity,
 };
 use crate::journal::preallocate::FilePool;
-use crate::journal::{Journal, Preallocator, Queue, Start, Writer, preallocate};
+use crate::journal::{Journal, Preallocator, Queue, Writer, WriterStart, preallocate};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, SyncSite};
 use crate::{Cleaner, Corruption, Error, JournalLog, LogWriter, Recovered, Settings, objects};
@@ -195,8 +195,17 @@ pub(crate) fn open_as(
     let queue = Arc::new(Queue::new());
     let cleaner =
         Cleaner::new(Arc::clone(&visible), Arc::clone(&queue), identity, &settings, gaps.removed);
-    let start =
-        Start { storage, settings, visible, identity, current, newest, proven, preallocator, lock };
+    let start = WriterStart {
+        storage,
+        settings,
+        visible,
+        identity,
+        current,
+        newest,
+        proven,
+        preallocator,
+        lock,
+    };
     let journal = Box::new(Journal::start(Writer::new(start, queue), newest.csn)?);
     Ok(Opened { log, journal, cleaner, recovered, repairs, pool })
 }
@@ -207,7 +216,7 @@ pub(crate) fn open_read_only(
     storage: &Arc<dyn Storage>,
     expected: &ExpectedState,
     missing: MissingFiles,
-) -> Result<(JournalLog, Newest), Error> {
+) -> Result<(JournalLog, CommitInfo), Error> {
     reject_incomplete_backup(&**storage)?;
     let files = Files::new(Arc::clone(storage), Access::ReadOnly, 0);
     let FoundLog { visible, history, gaps, .. } = FoundLog::read(files, expected, missing)?;

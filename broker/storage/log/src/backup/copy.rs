@@ -10,7 +10,7 @@ use super::{Copied, Target};
 use crate::Error;
 use crate::error::IoContext as _;
 use crate::files::{CHUNK_BYTES, LogFile, ReadBuffer};
-use crate::format::{EntryHeader, Kind, Newest, PART_SUFFIX, SealReason, mark};
+use crate::format::{CommitInfo, EntryHeader, Kind, PART_SUFFIX, SealReason, control_entry};
 use crate::objects::OBJECT_BYTES_MAX;
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageFile, SyncSite};
@@ -47,11 +47,11 @@ pub(super) fn sealed(
 pub(super) fn active(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
-    mut newest: Newest,
+    mut newest: CommitInfo,
     until: Csn,
     target: &Target,
     copied: &mut Copied,
-) -> Result<Newest, Error> {
+) -> Result<CommitInfo, Error> {
     let mut source = EntryReader::open(visible, file)?;
     let mut part = Part::create(target, &file.path)?;
     part.write(&source.header()?)?;
@@ -59,14 +59,14 @@ pub(super) fn active(
         let EntryHeader { kind, csn, prev_crc, time, .. } = head.header;
         newest = match kind {
             Kind::Commit if csn > until => break,
-            Kind::Commit => Newest { csn, entry_crc: head.entry_crc, time },
+            Kind::Commit => CommitInfo { csn, entry_crc: head.entry_crc, time },
             Kind::Seal(_) => break,
-            // A mark repeats the previous commit.
-            _ => Newest { csn, entry_crc: prev_crc, time },
+            // A control entry repeats the previous commit.
+            _ => CommitInfo { csn, entry_crc: prev_crc, time },
         };
         source.step(&mut |bytes| part.write(bytes).map(|()| true))?;
     }
-    part.write(&mark(Kind::Seal(SealReason::Stopped), newest, newest.csn, &file.header))?;
+    part.write(&control_entry(Kind::Seal(SealReason::Stopped), newest, newest.csn, &file.header))?;
     let length = part.finish(target)?;
     copied.copied_bytes += length;
     copied.files.push((file.path.clone(), length));

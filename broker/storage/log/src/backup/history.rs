@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Target, put};
 use crate::Error;
 use crate::error::IoContext as _;
-use crate::format::{Newest, PART_SUFFIX};
+use crate::format::{CommitInfo, PART_SUFFIX};
 use crate::storage::{Storage, SyncSite};
 
 const PATH: &str = "backup-history.json";
@@ -35,14 +35,18 @@ impl BackupHistory {
             .map_err(|error| Error::io("decode", PATH, std::io::Error::other(error)))
     }
 
-    pub(super) fn contains(&self, commit: Newest) -> bool {
+    pub(super) fn contains(&self, commit: CommitInfo) -> bool {
         commit.is_chained() && self.commits.contains(&(commit.csn.0, commit.entry_crc))
     }
 
     /// Adds the last commit of a new backup to the histories of the log and of that backup.
     ///
     /// A failure in the log's storage is only logged: a backup must succeed when that disk is full.
-    pub(super) fn record(log: &dyn Storage, target: &Target, last: Newest) -> Result<(), Error> {
+    pub(super) fn record(
+        log: &dyn Storage,
+        target: &Target,
+        last: CommitInfo,
+    ) -> Result<(), Error> {
         let mut history = Self::read(log).unwrap_or_else(|error| {
             tracing::warn!(%error, "the backup history is unreadable; starting a new one");
             Self::default()
@@ -56,7 +60,7 @@ impl BackupHistory {
         target.add(PATH)
     }
 
-    fn add(&mut self, last: Newest) {
+    fn add(&mut self, last: CommitInfo) {
         self.commits.retain(|(csn, _)| Csn(*csn) < last.csn);
         self.commits.push((last.csn.0, last.entry_crc));
         let excess = self.commits.len().saturating_sub(BACKUPS_MAX);

@@ -16,7 +16,7 @@ use super::directory::rejected;
 use super::history::BackupHistory;
 use super::manifest::Manifest;
 use super::{PinnedLog, Target};
-use crate::format::{FILE_HEADER_BYTES, FileKind, Kind, Newest};
+use crate::format::{CommitInfo, FILE_HEADER_BYTES, FileKind, Kind};
 use crate::recover::{MissingFiles, open_read_only};
 use crate::{Error, ExpectedState};
 
@@ -95,7 +95,7 @@ fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>,
 }
 
 /// Objects unless `log` has had the commit `newest`.
-fn compare(log: &PinnedLog, newest: Newest) -> Result<Option<Objection>, Error> {
+fn compare(log: &PinnedLog, newest: CommitInfo) -> Result<Option<Objection>, Error> {
     let last = newest.csn;
     let objection = match look_up(log, last)? {
         Lookup::Found { entry_crc } => {

@@ -13,9 +13,9 @@ use super::Throttle;
 use crate::error::IoContext as _;
 use crate::files::{EntryLocation, IndexBuilder, Seal};
 use crate::format::{
-    COVERAGE_BYTES, Coverage, ENTRY_HEADER_BYTES, EntryBody, EntryHeader, EntryStamp, FileHeader,
-    FileKind, Kind, Newest, ROW_BYTES_MAX, SEGMENT_FOLDER, Salt, SealReason, SegmentName,
-    StartIdentity, mark,
+    COVERAGE_BYTES, CommitInfo, Coverage, ENTRY_HEADER_BYTES, EntryBody, EntryHeader, EntryStamp,
+    FileHeader, FileKind, Kind, ROW_BYTES_MAX, SEGMENT_FOLDER, Salt, SealReason, SegmentName,
+    StartIdentity, control_entry,
 };
 use crate::journal::preallocate::spare;
 use crate::storage::{Storage, StorageFile, SyncSite};
@@ -40,7 +40,7 @@ pub(super) struct Origin {
     /// The entry CRC of the commit before the first of the files.
     pub(super) prev_crc: u32,
     /// The last commit of the files.
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
 }
 
 pub(super) struct SegmentWriter<'a> {
@@ -136,7 +136,7 @@ impl<'a> SegmentWriter<'a> {
         }
         let newest = self.origin.newest;
         let reason = SealReason::Cleaned;
-        self.write(&[&mark(Kind::Seal(reason), newest, newest.csn, &self.header)])?;
+        self.write(&[&control_entry(Kind::Seal(reason), newest, newest.csn, &self.header)])?;
         // A reused spare file may be longer.
         self.file.truncate(self.position).context("truncate", &self.path)?;
         self.sync()?;
@@ -151,7 +151,7 @@ impl<'a> SegmentWriter<'a> {
         if appends.is_empty() {
             return Ok(());
         }
-        let Newest { csn, time, .. } = self.origin.newest;
+        let CommitInfo { csn, time, .. } = self.origin.newest;
         let body = EntryBody::new(EntryStamp { csn, time }, &appends);
         let mut batches = body.batches.concat();
         batches.extend(body.padding());

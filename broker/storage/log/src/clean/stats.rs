@@ -24,7 +24,7 @@ pub(super) struct CleanerView {
 
 /// The live bytes of a file.
 #[derive(Debug, Default, Clone, Copy)]
-struct Live {
+struct LiveFile {
     /// Estimated live bytes.
     needed: u64,
     /// Upper bound of the live bytes.
@@ -49,7 +49,7 @@ impl Cleaner {
         let avoided = files.iter().filter(|sealed| self.is_avoided(&sealed.file));
         let avoided: HashSet<u64> = avoided.map(|sealed| sealed.file.id).collect();
         let horizon = self.horizon(inputs);
-        let mut live: HashMap<u64, Live> = HashMap::new();
+        let mut live: HashMap<u64, LiveFile> = HashMap::new();
         let mut due = Vec::new();
         let mut sizes = HashMap::new();
         let mut superseded = Vec::new();
@@ -93,7 +93,7 @@ impl Cleaner {
     fn stats<'a>(
         &self,
         files: &[SealedFile],
-        mut live: HashMap<u64, Live>,
+        mut live: HashMap<u64, LiveFile>,
         superseded: impl Iterator<Item = &'a (u64, PartitionId, u64)>,
         inputs: &CleanerInputs<'_>,
     ) -> Vec<FileStats> {
@@ -149,10 +149,10 @@ impl Cleaner {
     }
 }
 
-fn file_stats(sealed: &SealedFile, live: Option<Live>, cleanable: bool) -> FileStats {
+fn file_stats(sealed: &SealedFile, live: Option<LiveFile>, cleanable: bool) -> FileStats {
     let bytes = sealed.file.seal().map_or(0, |seal| seal.end);
     let is_dead = live.is_none();
-    let Live { needed, most } = live.unwrap_or_default();
+    let LiveFile { needed, most } = live.unwrap_or_default();
     let data = sealed.data_bytes.max(most);
     // Headers and tables are as dead as their batches.
     let share = |part: u64| {

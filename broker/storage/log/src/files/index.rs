@@ -61,7 +61,7 @@ use std::collections::HashMap;
 
 use logmill_model::{Csn, ENVELOPE_BYTES, Envelope, Offset, PartitionId, Timestamp};
 
-use crate::format::{Coverage, Newest, Salt, SealReason};
+use crate::format::{CommitInfo, Coverage, Salt, SealReason};
 
 pub(crate) use codec::{SUMMARY_HEADER_BYTES, decode_points, decode_summary, summary_bytes};
 
@@ -222,7 +222,7 @@ pub(crate) struct Seal {
     /// The entry CRC of the commit before its first.
     pub(crate) prev_crc: u32,
     /// Its last commit, or the one before its first if it has none.
-    pub(crate) newest: Newest,
+    pub(crate) newest: CommitInfo,
     /// The file's size.
     pub(crate) end: u64,
 }

@@ -64,11 +64,12 @@ fn has_seal(
 ) -> Option<bool> {
     let begin = seal.end.checked_sub(ENTRY_HEADER_BYTES as u64)?;
     let bytes = read_exactly(file, begin, ENTRY_HEADER_BYTES)?;
-    let (mark, _) = EntryHeader::decode(bytes.first_chunk()?, header.salt).ok()?;
+    let (last_entry, _) = EntryHeader::decode(bytes.first_chunk()?, header.salt).ok()?;
     let newest = &seal.newest;
     Some(
-        mark.kind == Kind::Seal(seal.reason)
-            && (mark.csn, mark.prev_crc, mark.time) == (newest.csn, newest.entry_crc, newest.time),
+        last_entry.kind == Kind::Seal(seal.reason)
+            && (last_entry.csn, last_entry.prev_crc, last_entry.time)
+                == (newest.csn, newest.entry_crc, newest.time),
     )
 }
 

@@ -56,7 +56,7 @@ pub(crate) use batches::BatchError;
 pub(crate) use body::EntryBody;
 pub(crate) use row::{EntryStamp, ROW_BYTES_MAX, ROW_BYTES_MIN, Row};
 
-/// The size of an entry's header. Marks consist of only a header.
+/// The size of an entry's header. Control entries consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
 /// Entries begin at multiples of this.
 pub(crate) const ALIGNMENT: usize = 8;

@@ -17,15 +17,15 @@ use super::preallocate::PreallocatedFile;
 use super::preallocate::spare::SPARE_BYTES;
 use crate::error::IoContext as _;
 use crate::format::{
-    ENTRY_HEADER_BYTES, FILE_HEADER_BYTES, FOLDER, FileHeader, FileKind, FileName, Kind, Newest,
-    Salt, SealReason, StartIdentity, mark,
+    CommitInfo, ENTRY_HEADER_BYTES, FILE_HEADER_BYTES, FOLDER, FileHeader, FileKind, FileName,
+    Kind, Salt, SealReason, StartIdentity, control_entry,
 };
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::{Error, Settings};
 
 /// The bytes that stay reserved after the last commit, so that a final checkpoint and the seal need
 /// no new space.
-const MARKS_BYTES: u64 = 2 * ENTRY_HEADER_BYTES as u64;
+const TRAILER_BYTES: u64 = 2 * ENTRY_HEADER_BYTES as u64;
 /// The unit in which file space is allocated, in bytes.
 const PAGE_BYTES: u64 = 4096;
 /// The number of bytes that one call of [`ActiveFile::prewrite`] fills with zeros.
@@ -57,7 +57,7 @@ pub(crate) struct ActiveFile {
 
 /// The place of a new journal file in the sequence of commits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Beginning {
+pub(crate) struct FileStart {
     /// The commit sequence number (CSN) of the file's first commit.
     pub(crate) first: Csn,
     /// The CSN from which this file replaces the entries of all older files. Only the file that a
@@ -68,9 +68,9 @@ pub(crate) struct Beginning {
 impl ActiveFile {
     /// The smallest size in bytes of a file that holds `entries_bytes` of commits and one control
     /// entry, plus the header and the reserve for sealing it.
-    pub(crate) fn least_bytes(entries_bytes: u64) -> u64 {
+    pub(crate) fn bytes_min(entries_bytes: u64) -> u64 {
         let control_entry_bytes = ENTRY_HEADER_BYTES as u64;
-        let bytes = FILE_HEADER_BYTES as u64 + entries_bytes + control_entry_bytes + MARKS_BYTES;
+        let bytes = FILE_HEADER_BYTES as u64 + entries_bytes + control_entry_bytes + TRAILER_BYTES;
         bytes.next_multiple_of(PAGE_BYTES)
     }
 
@@ -80,10 +80,10 @@ impl ActiveFile {
         storage: &dyn Storage,
         preallocated: PreallocatedFile,
         identity: StartIdentity,
-        beginning: Beginning,
+        start: FileStart,
     ) -> Result<Self, Error> {
         let StartIdentity { cluster, shard, epoch } = identity;
-        let Beginning { first, supersedes } = beginning;
+        let FileStart { first, supersedes } = start;
         let path = FileName { epoch, first }.path();
         let salt = Salt::random(&path)?;
         let kind = FileKind::Journal;
@@ -132,14 +132,14 @@ impl ActiveFile {
     /// Whether the allocated space suffices for an entry of `entry_bytes` at `position`, and for
     /// sealing the file after it.
     pub(crate) fn has_room(&self, position: u64, entry_bytes: u64) -> bool {
-        position + entry_bytes + MARKS_BYTES <= self.allocated
+        position + entry_bytes + TRAILER_BYTES <= self.allocated
     }
 
     /// Extends the allocated space so that another `entries_bytes` of entries fit. Returns `false`
     /// if the disk is full, or if a file that already has commits would exceed the largest size
     /// that an index can address.
     pub(crate) fn grow(&mut self, entries_bytes: u64) -> Result<bool, Error> {
-        let end = self.position + entries_bytes + MARKS_BYTES;
+        let end = self.position + entries_bytes + TRAILER_BYTES;
         let end = end.next_multiple_of(PAGE_BYTES);
         if self.has_commits && end > Settings::JOURNAL_FILE_BYTES_MAX {
             return Ok(false);
@@ -204,14 +204,14 @@ impl ActiveFile {
 
     /// Appends and syncs a control entry of the given `kind` after the commit `newest`. Everything
     /// before it must already be durable. A seal also releases the file's unused space.
-    pub(crate) fn write_mark(
+    pub(crate) fn write_control_entry(
         &mut self,
         kind: Kind,
-        newest: Newest,
+        newest: CommitInfo,
         durable_csn: Csn,
         site: SyncSite,
     ) -> Result<(), Error> {
-        let bytes = mark(kind, newest, durable_csn, &self.header);
+        let bytes = control_entry(kind, newest, durable_csn, &self.header);
         self.write(&[IoSlice::new(&bytes)], bytes.len() as u64)?;
         if matches!(kind, Kind::Seal(_)) {
             // A file without commits keeps enough space to become a spare file at the next startup,
@@ -229,11 +229,11 @@ pub(crate) fn seal_superseded(
     storage: &dyn Storage,
     path: &str,
     header: &FileHeader,
-    newest: Newest,
+    newest: CommitInfo,
     position: u64,
 ) -> Result<(), Error> {
     let file = storage.open(path).context("open", path)?;
-    let bytes = mark(Kind::Seal(SealReason::Superseded), newest, newest.csn, header);
+    let bytes = control_entry(Kind::Seal(SealReason::Superseded), newest, newest.csn, header);
     file.truncate(position).context("truncate", path)?;
     file.write_at(&[IoSlice::new(&bytes)], position).context("write", path)?;
     file.sync_as(path, SyncSite::SEAL)

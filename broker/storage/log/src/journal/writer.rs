@@ -19,29 +19,29 @@ use std::time::Instant;
 
 use logmill_model::{Csn, DiskLevel};
 
-use super::active_file::{ActiveFile, Beginning};
+use super::active_file::{ActiveFile, FileStart};
 use super::pacing::Pacer;
 use super::preallocate::{FilePool, Preallocator};
 use super::queue::{Pending, Queue, Work};
 use super::tail::TailRing;
 use crate::files::EntryLocation;
-use crate::format::{ENTRY_HEADER_BYTES, EntryHeader, Kind, Newest, SealReason, StartIdentity};
+use crate::format::{CommitInfo, ENTRY_HEADER_BYTES, EntryHeader, Kind, SealReason, StartIdentity};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageLock, SyncSite};
 use crate::{Error, OnPanic, Settings};
-pub(crate) use current::Current;
+pub(crate) use current::CurrentFile;
 use group::Group;
 
 /// The state that recovery passes to the writer.
 #[derive(Debug)]
-pub(crate) struct Start {
+pub(crate) struct WriterStart {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) settings: Settings,
     pub(crate) visible: Arc<VisibleLog>,
     pub(crate) identity: StartIdentity,
-    pub(crate) current: Current,
+    pub(crate) current: CurrentFile,
     /// The newest commit in the log.
-    pub(crate) newest: Newest,
+    pub(crate) newest: CommitInfo,
     /// The CSN of the newest proven commit.
     pub(crate) proven: Csn,
     pub(crate) preallocator: Preallocator,
@@ -57,9 +57,9 @@ pub(crate) struct Writer {
     /// The readers' view of the log, to which durable entries are published.
     visible: Arc<VisibleLog>,
     identity: StartIdentity,
-    current: Current,
+    current: CurrentFile,
     /// The newest commit that was given a position in a file, whether it is durable yet or not.
-    newest: Newest,
+    newest: CommitInfo,
     /// The CSN of the newest commit that a later durable entry proves durable.
     proven: Csn,
     /// The entries that were taken from the queue and are not yet acknowledged, oldest first.
@@ -76,7 +76,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(start: Start, queue: Arc<Queue>) -> Self {
+    pub(crate) fn new(start: WriterStart, queue: Arc<Queue>) -> Self {
         Self {
             queue,
             tail: TailRing::new(start.settings.tail_bytes),
@@ -245,7 +245,7 @@ impl Writer {
             }
             self.group.gather(entry.body.padding());
 
-            self.newest = Newest { csn: entry.csn, entry_crc, time: entry.time };
+            self.newest = CommitInfo { csn: entry.csn, entry_crc, time: entry.time };
             positions.push(position);
         }
         positions
@@ -301,7 +301,7 @@ impl Writer {
 
     /// Writes a checkpoint, which proves the last commits durable while no later commit does.
     fn checkpoint(&mut self) -> Result<(), Error> {
-        self.write_mark(Kind::Checkpoint, SyncSite::CHECKPOINT)?;
+        self.write_control_entry(Kind::Checkpoint, SyncSite::CHECKPOINT)?;
         self.visible.count(|stats| stats.checkpoints += 1);
         Ok(())
     }
@@ -313,8 +313,8 @@ impl Writer {
     /// file gets an entry.
     fn roll(&mut self) -> Result<bool, Error> {
         let Some(file) = self.pool().take()? else { return Ok(false) };
-        let beginning = Beginning { first: self.newest.csn.next(), supersedes: None };
-        let begun = ActiveFile::begin(&*self.storage, file.clone(), self.identity, beginning);
+        let start = FileStart { first: self.newest.csn.next(), supersedes: None };
+        let begun = ActiveFile::begin(&*self.storage, file.clone(), self.identity, start);
         let next = match begun {
             // The file has not been renamed and holds no journal data.
             Err(error @ Error::Io { .. }) if error.is_disk_full() => {
@@ -332,21 +332,21 @@ impl Writer {
 
         // A backup pins the sealed files and the active one, so the old file must always be among them.
         self.seal(SealReason::Rolled)?;
-        self.current = Current::new(next, self.newest, &self.visible);
+        self.current = CurrentFile::new(next, self.newest, &self.visible);
         Ok(true)
     }
 
     /// Ends the active file with a durable seal, and writes its index.
     fn seal(&mut self, reason: SealReason) -> Result<(), Error> {
-        self.write_mark(Kind::Seal(reason), SyncSite::SEAL)?;
+        self.write_control_entry(Kind::Seal(reason), SyncSite::SEAL)?;
         self.current.end(reason, self.newest, &*self.storage, &self.visible);
         Ok(())
     }
 
     /// Appends and syncs a control entry, which proves all earlier commits durable.
-    fn write_mark(&mut self, kind: Kind, site: SyncSite) -> Result<(), Error> {
+    fn write_control_entry(&mut self, kind: Kind, site: SyncSite) -> Result<(), Error> {
         let durable = self.visible.durable_csn();
-        self.current.file.write_mark(kind, self.newest, durable, site)?;
+        self.current.file.write_control_entry(kind, self.newest, durable, site)?;
         self.visible.count(|stats| stats.journal_bytes += ENTRY_HEADER_BYTES as u64);
         self.proven = durable;
         Ok(())

@@ -213,11 +213,11 @@ struct Progress<'a> {
     /// The offset of the next batch if nothing is missing before it.
     expected: Offset,
     /// The last unreadable region, until a later batch of the partition is found.
-    bad: Option<Bad>,
+    unreadable: Option<UnreadableRegion>,
 }
 
 /// An unreadable region of a file.
-struct Bad {
+struct UnreadableRegion {
     /// The file position at which the region begins.
     at: u64,
     bytes: u64,
@@ -254,7 +254,7 @@ impl<'a> Walk<'a> {
         let file = &range.file;
         let end = range.end;
         let buffer = file.buffer(files.open(file)?);
-        let progress = Progress { file, expected: Offset::ZERO, bad: None };
+        let progress = Progress { file, expected: Offset::ZERO, unreadable: None };
         Ok(Self { buffer, partition, end, from, wanted_bytes, progress })
     }
 
@@ -285,7 +285,7 @@ impl<'a> Walk<'a> {
 
         // Only an unreadable region makes the rest of the range a loss. Otherwise, the points may
         // simply end before the range does, if they were chosen by time.
-        if self.progress.bad.is_some() {
+        if self.progress.unreadable.is_some() {
             return self.progress.reach(self.end, &mut visit);
         }
         Ok(Flow::Continue)
@@ -305,7 +305,8 @@ impl<'a> Walk<'a> {
             let head = match head {
                 Ok(head) => head,
                 Err(what) => {
-                    self.progress.bad = Some(Bad { at: entry_at, bytes: entries.skip()?, what });
+                    self.progress.unreadable =
+                        Some(UnreadableRegion { at: entry_at, bytes: entries.skip()?, what });
                     continue;
                 }
             };
@@ -346,8 +347,8 @@ impl Progress<'_> {
         visit: &mut impl FnMut(Seen<'_>) -> Result<Flow, Error>,
     ) -> Result<Flow, Error> {
         let from = std::mem::replace(&mut self.expected, base);
-        match self.bad.take() {
-            Some(Bad { at: position, bytes, what }) if from < base => {
+        match self.unreadable.take() {
+            Some(UnreadableRegion { at: position, bytes, what }) if from < base => {
                 let path = self.file.path.as_str().into();
                 let lost = CorruptRange { from, to: base, path, position };
                 visit(Seen::Lost(CorruptRead { lost, bytes, what: what.to_string() }))

@@ -13,13 +13,13 @@ use logmill_model::internal::{CsnRange, RemovedRecord};
 use super::directory::JournalFile;
 use super::expected::LastExpected;
 use crate::damage::{AcceptedLosses, MISSING_BYTES_MAX, entries_in};
-use crate::format::{FILE_HEADER_BYTES, Newest, SEGMENT_FOLDER, file_name};
+use crate::format::{CommitInfo, FILE_HEADER_BYTES, SEGMENT_FOLDER, file_name};
 use crate::{Corruption, Error};
 
 /// What directly precedes a file in the log.
 pub(super) enum Predecessor {
     /// The file continues this commit, which may have been dropped.
-    Commit(Newest),
+    Commit(CommitInfo),
     /// Entries that are in no file, although no record shows that they were dropped.
     Gap(CsnRange),
 }
@@ -74,7 +74,11 @@ impl MissingEntries {
 
     /// Determines what precedes `file`, given that the previous file ended with the commit
     /// `newest`. Fails if the two files overlap.
-    pub(super) fn before(&self, file: &JournalFile, newest: Newest) -> Result<Predecessor, Error> {
+    pub(super) fn before(
+        &self,
+        file: &JournalFile,
+        newest: CommitInfo,
+    ) -> Result<Predecessor, Error> {
         let first = file.header.first;
         let expected = newest.csn.next();
         if first == expected {
@@ -88,7 +92,11 @@ impl MissingEntries {
         let gap = CsnRange { first: expected, last: Csn(first.0 - 1) };
         if self.removed.contains(gap) {
             let entry_crc = first_prev_crc(file)?;
-            return Ok(Predecessor::Commit(Newest { csn: gap.last, entry_crc, time: newest.time }));
+            return Ok(Predecessor::Commit(CommitInfo {
+                csn: gap.last,
+                entry_crc,
+                time: newest.time,
+            }));
         }
         Ok(Predecessor::Gap(gap))
     }

@@ -15,12 +15,12 @@ use logmill_model::internal::CsnRange;
 use super::continuity::MissingEntries;
 use super::directory::JournalFile;
 use super::evidence::{Lookahead, look_ahead};
-use super::live_files::Live;
-use super::placed::{Overlap, Placed};
+use super::live_files::LiveFile;
 use super::scan::{Next, Scan};
+use super::scanned_commit::{Overlap, ScannedCommit};
 use super::segment_read::SegmentRead;
 use crate::files::{IndexBuilder, Seal, Summary};
-use crate::format::{ENTRY_HEADER_BYTES, EntryError, FileKind, Kind, Newest, SealReason};
+use crate::format::{CommitInfo, ENTRY_HEADER_BYTES, EntryError, FileKind, Kind, SealReason};
 use crate::{Corruption, Error};
 
 /// The way in which a log file ends.
@@ -47,18 +47,18 @@ pub(super) enum Contents {
 /// Everything that recovery has found out about one file.
 pub(super) struct FileRead {
     /// The last commit before this file.
-    pub(super) before: Newest,
+    pub(super) before: CommitInfo,
     /// The batches of the file's proven commits.
     pub(super) contents: Contents,
     /// The intact commits at the end of the file that nothing proves durable.
-    pub(super) unproven: VecDeque<Placed>,
+    pub(super) unproven: VecDeque<ScannedCommit>,
     pub(super) end: End,
     /// The file position at which the last intact entry ends, not counting the seal.
     pub(super) position: u64,
     /// The file's last commit, proven or not, or `before` if it has none.
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
     /// The file's last proven commit, or `before` if it has none.
-    pub(super) proven: Newest,
+    pub(super) proven: CommitInfo,
     pub(super) corruptions: Vec<Corruption>,
 }
 
@@ -68,14 +68,14 @@ impl FileRead {
     /// `before` is the last commit of the earlier files. `next` returns the first CSN of the next
     /// file that has entries. `gaps` has the evidence for commits that are in no file.
     pub(super) fn read(
-        live: &Live,
-        before: Newest,
+        live: &LiveFile,
+        before: CommitInfo,
         next: &dyn Fn() -> Result<Option<Csn>, Error>,
         gaps: &MissingEntries,
     ) -> Result<Self, Error> {
-        let Live { file, until, has_bad } = live;
+        let LiveFile { file, until, has_corruption } = live;
         let until = *until;
-        let summary = if *has_bad { None } else { file.summary()? };
+        let summary = if *has_corruption { None } else { file.summary()? };
         if file.header.kind == FileKind::Segment {
             return match summary {
                 Some(summary) => Self::from_summary(file, summary, None, before),
@@ -102,7 +102,7 @@ impl FileRead {
         file: &JournalFile,
         summary: Summary,
         until: Option<Csn>,
-        before: Newest,
+        before: CommitInfo,
     ) -> Result<Self, Error> {
         let seal = summary.seal;
         let mut read = Self::sealed(file, Contents::Summary(summary), seal, before)?;
@@ -113,7 +113,7 @@ impl FileRead {
     }
 
     /// Scans a segment that has no usable index.
-    fn segment(file: &JournalFile, before: Newest) -> Result<Self, Error> {
+    fn segment(file: &JournalFile, before: CommitInfo) -> Result<Self, Error> {
         let SegmentRead { index, newest, prev_crc, position, corruptions } =
             SegmentRead::read(file)?;
         let end = position + ENTRY_HEADER_BYTES as u64;
@@ -127,7 +127,7 @@ impl FileRead {
         file: &JournalFile,
         contents: Contents,
         Seal { reason, prev_crc, newest, end }: Seal,
-        before: Newest,
+        before: CommitInfo,
     ) -> Result<Self, Error> {
         let position = end - ENTRY_HEADER_BYTES as u64;
         if before.is_chained() && prev_crc != before.entry_crc {
@@ -135,7 +135,7 @@ impl FileRead {
             return Err(Error::corrupt(&file.path, position, what));
         }
         Ok(Self {
-            before: Newest { entry_crc: prev_crc, ..before },
+            before: CommitInfo { entry_crc: prev_crc, ..before },
             contents,
             unproven: VecDeque::new(),
             end: End::Sealed(reason),
@@ -152,7 +152,7 @@ impl FileRead {
         file: &JournalFile,
         until: Option<Csn>,
         known: Durable,
-        before: Newest,
+        before: CommitInfo,
     ) -> Result<Self, Error> {
         let mut scan = Scan::new(file, before)?;
         let mut commits = Commits::after(before);
@@ -181,8 +181,8 @@ impl FileRead {
                         ..Corruption::at(&file.path, position, bytes, what)
                     });
                 }
-                Next::Mark(Kind::Seal(reason)) => break End::Sealed(reason),
-                Next::Mark(_) => {}
+                Next::Control(Kind::Seal(reason)) => break End::Sealed(reason),
+                Next::Control(_) => {}
                 Next::Bad(what) => match skip(file, &mut scan, &mut commits, until, known, what)? {
                     Skipped::Corruption => {}
                     Skipped::Rest => {
@@ -241,15 +241,15 @@ struct Commits {
     /// The index of the commits that are proven durable.
     index: IndexBuilder,
     /// The later commits, which are not proven yet, oldest first.
-    newer: VecDeque<Placed>,
+    newer: VecDeque<ScannedCommit>,
     /// The newest proven commit.
-    proven: Newest,
+    proven: CommitInfo,
     corruptions: Vec<Corruption>,
 }
 
 impl Commits {
     /// Starts with no commits, for a file that follows the commit `newest`.
-    fn after(newest: Newest) -> Self {
+    fn after(newest: CommitInfo) -> Self {
         let index = IndexBuilder::default();
         let newer = VecDeque::new();
         Self { index, newer, proven: newest, corruptions: Vec::new() }

@@ -21,7 +21,7 @@ use logmill_model::{Csn, Offset, PartitionId, Timestamp};
 
 use super::continuity::{MissingEntries, MissingSegment};
 use super::directory::{HeaderlessFile, JournalFile};
-use super::live_files::Live;
+use super::live_files::LiveFile;
 use crate::Error;
 use crate::format::{FileHeader, FileKind, SEGMENT_FOLDER, file_name};
 use adoption::adoptable;
@@ -30,7 +30,7 @@ use adoption::adoptable;
 #[derive(Default)]
 pub(super) struct FileSet {
     /// The live files, in the order of their entries.
-    pub(super) live: Vec<Live>,
+    pub(super) live: Vec<LiveFile>,
     /// The paths of the files to remove: those that were replaced, and segments whose record was
     /// never committed.
     pub(super) dead: Vec<String>,
@@ -48,7 +48,7 @@ pub(super) struct FileSet {
 /// The files from which the live ones are selected.
 pub(super) struct Candidates<'a> {
     /// The journal files that no recovery has replaced.
-    pub(super) journal: &'a [Live],
+    pub(super) journal: &'a [LiveFile],
     pub(super) segments: &'a [JournalFile],
     /// The journal files with entries but without a valid header.
     pub(super) headerless: &'a [HeaderlessFile],
@@ -67,7 +67,7 @@ pub(super) enum SegmentsItem {
 /// A function that reads the records of `_segments` in one file, newest first. Its second argument
 /// is the first CSN of the next file that has entries, if there is one.
 pub(super) type ReadRecords<'a> =
-    &'a dyn Fn(&Live, Option<Csn>) -> Result<Vec<SegmentsItem>, Error>;
+    &'a dyn Fn(&LiveFile, Option<Csn>) -> Result<Vec<SegmentsItem>, Error>;
 
 impl FileSet {
     /// Selects the live files among the `candidates`. Starts over each time that it adopts a
@@ -94,7 +94,7 @@ struct Selection<'a> {
     /// The paths of files that are not candidates, including all segments without a valid header.
     blank: &'a [String],
     /// The files that remain to be checked, by their first CSN.
-    waiting: BTreeMap<Csn, Live>,
+    waiting: BTreeMap<Csn, LiveFile>,
     /// The keys of the `_segments` records that were applied. Older records with these keys are
     /// outdated.
     known: HashSet<String>,
@@ -108,7 +108,7 @@ impl<'a> Selection<'a> {
     /// each with its name and a stand-in for the record.
     fn new(candidates: &Candidates<'a>, adopted: &[(String, SegmentRecord)]) -> Self {
         let Candidates { journal, segments, headerless, blank } = candidates;
-        let by_first = |live: &Live| (live.file.header.first, live.clone());
+        let by_first = |live: &LiveFile| (live.file.header.first, live.clone());
         let by_name = |file: &JournalFile| (file_name(&file.path).to_owned(), file.clone());
         let mut selection = Self {
             blank,
@@ -147,7 +147,7 @@ impl<'a> Selection<'a> {
                 match item {
                     SegmentsItem::Record(record) => self.take(record)?,
                     SegmentsItem::Bad(before) => {
-                        live.has_bad = true;
+                        live.has_corruption = true;
                         self.set.gaps.unsure(before);
                     }
                 }
@@ -216,7 +216,7 @@ impl<'a> Selection<'a> {
     /// file that begins there.
     fn replace_entries(&mut self, segment: JournalFile, range: CsnRange) {
         self.replaced.push(range);
-        if let Some(old) = self.waiting.insert(range.first, Live::new(segment, None)) {
+        if let Some(old) = self.waiting.insert(range.first, LiveFile::new(segment, None)) {
             self.set.dead.push(old.file.path);
         }
     }
@@ -251,7 +251,7 @@ impl<'a> Selection<'a> {
 ///
 /// Everything before that CSN was durable. The file may still lack its own seal: a crash may have
 /// prevented it, and the file in which the next recovery recorded that may be gone.
-fn until(live: &Live, next: FileHeader, gaps: &MissingEntries) -> Option<Csn> {
+fn until(live: &LiveFile, next: FileHeader, gaps: &MissingEntries) -> Option<Csn> {
     let begins = gaps.removed.ranges().iter().map(|range| range.first);
     let removed =
         begins.filter(|begin| *begin > live.file.header.first && *begin < next.first).min();

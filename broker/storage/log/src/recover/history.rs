@@ -14,13 +14,13 @@ use logmill_model::{Csn, Epoch};
 use super::continuity::{MissingEntries, Predecessor, first_prev_crc};
 use super::directory::{HeaderlessFile, JournalFile};
 use super::file_read::{Contents, End, FileRead};
-use super::live_files::Live;
+use super::live_files::LiveFile;
 use super::losses::Losses;
 use super::new_indexes::NewIndexes;
-use super::placed::Placed;
+use super::scanned_commit::ScannedCommit;
 use crate::damage::entries_in;
 use crate::files::{IndexBuilder, index_file};
-use crate::format::{FileName, Newest, SealReason};
+use crate::format::{CommitInfo, FileName, SealReason};
 use crate::read::VisibleLog;
 use crate::{Corruption, Error};
 
@@ -29,7 +29,7 @@ use crate::{Corruption, Error};
 pub(super) struct History {
     /// The newest commit, proven or not. After lost entries at the end, this is the last one that
     /// they can have had.
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
     /// The last journal file of the previous run. `None` if the log is new or its end is lost.
     pub(super) tail: Option<Tail>,
     /// The older files whose end a newer file replaces, and that still lack a seal at that
@@ -60,11 +60,11 @@ pub(super) struct Tail {
     /// Whether the file was sealed by a clean shutdown.
     pub(super) stopped: bool,
     /// The newest commit that is proven durable, here or in an earlier file.
-    pub(super) proven: Newest,
+    pub(super) proven: CommitInfo,
     /// Whether this file has a proven commit.
     pub(super) has_proven: bool,
     /// The intact commits at the end of the file that nothing proves durable.
-    pub(super) unproven: VecDeque<Placed>,
+    pub(super) unproven: VecDeque<ScannedCommit>,
     /// The file position at which the proven commits end.
     pub(super) proven_end: u64,
     /// The file position at which the intact entries end. Anything after it is a torn write or the
@@ -75,7 +75,7 @@ pub(super) struct Tail {
 /// A file that needs a seal after its commit `newest`, which ends at `position`.
 pub(super) struct Unsealed {
     pub(super) file: JournalFile,
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
     pub(super) position: u64,
 }
 
@@ -83,13 +83,13 @@ impl History {
     /// Loads the files of the log in order, and publishes their proven commits to `visible`. The
     /// entries of `headerless` files are recorded as lost.
     pub(super) fn read(
-        live: Vec<Live>,
+        live: Vec<LiveFile>,
         headerless: Vec<HeaderlessFile>,
         gaps: &MissingEntries,
         visible: &VisibleLog,
     ) -> Result<Self, Error> {
         let mut history = Self::default();
-        let mut rest = Rest { live: live.into(), headerless: headerless.into() };
+        let mut rest = RemainingFiles { live: live.into(), headerless: headerless.into() };
         while let Some(next) = rest.pop() {
             match next {
                 NextFile::Live(live) => history.read_file(live, &mut rest, gaps, visible)?,
@@ -106,8 +106,8 @@ impl History {
     /// `rest` has the files that follow it.
     fn read_file(
         &mut self,
-        live: Live,
-        rest: &mut Rest,
+        live: LiveFile,
+        rest: &mut RemainingFiles,
         gaps: &MissingEntries,
         visible: &VisibleLog,
     ) -> Result<(), Error> {
@@ -115,7 +115,7 @@ impl History {
             Predecessor::Commit(before) => before,
             Predecessor::Gap(gap) => {
                 self.skip_gap(gap, &live.file.path, gaps, visible)?;
-                Newest { entry_crc: first_prev_crc(&live.file)?, ..self.newest }
+                CommitInfo { entry_crc: first_prev_crc(&live.file)?, ..self.newest }
             }
         };
 
@@ -218,13 +218,13 @@ impl History {
     /// Records a `corruption` that spans whole entries, and advances the newest commit past them.
     fn skip(&mut self, corruption: Corruption, visible: &VisibleLog) {
         if let Some(CsnRange { last, .. }) = corruption.csns {
-            self.newest = Newest { csn: last, entry_crc: 0, time: self.newest.time };
+            self.newest = CommitInfo { csn: last, entry_crc: 0, time: self.newest.time };
         }
         self.losses.add_file(&[corruption], &IndexBuilder::default(), visible);
     }
 
     /// The newest commit that is proven durable.
-    pub(super) fn proven(&self) -> Newest {
+    pub(super) fn proven(&self) -> CommitInfo {
         self.tail.as_ref().map_or(self.newest, |tail| tail.proven)
     }
 
@@ -288,17 +288,17 @@ impl History {
 }
 
 /// The files that remain to be loaded. Each list is in the order of the log.
-struct Rest {
-    live: VecDeque<Live>,
+struct RemainingFiles {
+    live: VecDeque<LiveFile>,
     headerless: VecDeque<HeaderlessFile>,
 }
 
 enum NextFile {
-    Live(Live),
+    Live(LiveFile),
     Headerless(HeaderlessFile),
 }
 
-impl Rest {
+impl RemainingFiles {
     fn is_empty(&self) -> bool {
         self.live.is_empty() && self.headerless.is_empty()
     }
@@ -318,7 +318,7 @@ impl Rest {
     /// a header is skipped, since it does not prove that the previous file was complete.
     fn first_with_entries(&self) -> Result<Option<Csn>, Error> {
         let headerless = self.headerless.front().map(|file| file.name);
-        for Live { file, .. } in &self.live {
+        for LiveFile { file, .. } in &self.live {
             let is_before = headerless.is_none_or(|name| sort_key(file.name()) < sort_key(name));
             if is_before && file.has_entries()? {
                 return Ok(Some(file.header.first));

@@ -15,25 +15,25 @@ use crate::Error;
 
 /// A journal file or segment that is part of the log.
 #[derive(Clone)]
-pub(super) struct Live {
+pub(super) struct LiveFile {
     pub(super) file: JournalFile,
     /// The CSN from which a newer file replaces this file's entries; `None` if all of them are
     /// live.
     pub(super) until: Option<Csn>,
     /// Whether corruption was found in the file. It is then scanned, even if it has an index.
-    pub(super) has_bad: bool,
+    pub(super) has_corruption: bool,
 }
 
-impl Live {
+impl LiveFile {
     pub(super) fn new(file: JournalFile, until: Option<Csn>) -> Self {
-        Self { file, until, has_bad: false }
+        Self { file, until, has_corruption: false }
     }
 }
 
 /// The journal files of a directory, divided into live and dead ones.
 pub(super) struct LiveFiles {
     /// The readable live files, in the order of their entries.
-    pub(super) live: Vec<Live>,
+    pub(super) live: Vec<LiveFile>,
     /// The live files that have entries but no valid header, in the order of their entries.
     pub(super) headerless: Vec<HeaderlessFile>,
     /// The paths of the files that are not live.
@@ -76,7 +76,7 @@ impl LiveFiles {
                 replaced_from = Some(supersedes);
                 until = Some(supersedes);
             }
-            live.push(Live::new(file, until_here));
+            live.push(LiveFile::new(file, until_here));
         }
         live.reverse();
         Ok(Self { live, headerless, dead })

@@ -11,9 +11,11 @@ use std::fmt::Display;
 use logmill_model::Csn;
 
 use super::directory::JournalFile;
-use super::placed::Placed;
+use super::scanned_commit::ScannedCommit;
 use crate::files::ReadBuffer;
-use crate::format::{BatchError, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest};
+use crate::format::{
+    BatchError, CommitInfo, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind,
+};
 use crate::{Error, OffsetRange};
 
 /// A cursor over the entries of one journal file.
@@ -23,9 +25,9 @@ pub(super) struct Scan<'a> {
     /// The file position of the next entry.
     position: u64,
     /// The last commit of the earlier files.
-    before: Newest,
+    before: CommitInfo,
     /// The last commit that was read or skipped, or `before` if there is none yet.
-    newest: Newest,
+    newest: CommitInfo,
     /// The newest commit that the entries read so far prove durable.
     durable_csn: Csn,
     /// Whether the scan is past the commits that a recovery copied to the start of this file. Those
@@ -35,19 +37,19 @@ pub(super) struct Scan<'a> {
 
 /// The result of reading one entry.
 pub(super) enum Next {
-    Commit(Placed),
+    Commit(ScannedCommit),
     /// A commit whose header and table are valid, but that has corrupt batches. Holds their offsets
     /// and the error.
-    Damaged(Placed, Vec<OffsetRange>, BatchError),
+    Damaged(ScannedCommit, Vec<OffsetRange>, BatchError),
     /// A control entry of this kind.
-    Mark(Kind),
+    Control(Kind),
     /// There is no intact entry at the scan's position, for this reason.
     Bad(EntryError),
 }
 
 impl<'a> Scan<'a> {
     /// Starts a scan after the file's header. `newest` is the last commit of the earlier files.
-    pub(super) fn new(file: &'a JournalFile, newest: Newest) -> Result<Self, Error> {
+    pub(super) fn new(file: &'a JournalFile, newest: CommitInfo) -> Result<Self, Error> {
         Ok(Self {
             before: newest,
             file,
@@ -63,7 +65,7 @@ impl<'a> Scan<'a> {
         self.position
     }
 
-    pub(super) fn newest(&self) -> Newest {
+    pub(super) fn newest(&self) -> CommitInfo {
         self.newest
     }
 
@@ -83,9 +85,9 @@ impl<'a> Scan<'a> {
             return Err(self.corrupt("a journal file must not contain segment entries"));
         }
         if head.header.kind != Kind::Commit {
-            self.check_mark(&head)?;
+            self.check_control_entry(&head)?;
             self.accept(&head);
-            return Ok(Next::Mark(head.header.kind));
+            return Ok(Next::Control(head.header.kind));
         }
 
         self.check_commit(&head)?;
@@ -95,11 +97,11 @@ impl<'a> Scan<'a> {
         let damage = head.batches(&entry).err().map(|what| (head.bad_batches(&entry), what));
         let position = self.position;
         self.accept(&head);
-        let placed = Placed::new(position, head);
-        self.newest = placed.newest;
+        let commit = ScannedCommit::new(position, head);
+        self.newest = commit.newest;
         Ok(match damage {
-            None => Next::Commit(placed),
-            Some((lost, what)) => Next::Damaged(placed, lost, what),
+            None => Next::Commit(commit),
+            Some((lost, what)) => Next::Damaged(commit, lost, what),
         })
     }
 
@@ -110,7 +112,8 @@ impl<'a> Scan<'a> {
             Kind::Commit => Csn(header.csn.0.saturating_sub(1)),
             _ => header.csn,
         };
-        self.newest = Newest { csn: before, entry_crc: header.prev_crc, time: self.newest.time };
+        self.newest =
+            CommitInfo { csn: before, entry_crc: header.prev_crc, time: self.newest.time };
         self.recovered |= header.epoch == self.file.header.epoch;
         self.position = position;
     }
@@ -119,7 +122,7 @@ impl<'a> Scan<'a> {
     /// `last` are lost.
     pub(super) fn skip_rest(&mut self, last: Csn, bytes: u64) {
         if last > self.newest.csn {
-            self.newest = Newest { csn: last, entry_crc: 0, ..self.newest };
+            self.newest = CommitInfo { csn: last, entry_crc: 0, ..self.newest };
         }
         self.position += bytes;
     }
@@ -128,18 +131,18 @@ impl<'a> Scan<'a> {
     /// file replaces the later commits.
     pub(super) fn end_at(&mut self, last: Csn) {
         if last < self.newest.csn {
-            self.newest = Newest { csn: last, entry_crc: 0, ..self.newest };
+            self.newest = CommitInfo { csn: last, entry_crc: 0, ..self.newest };
         }
     }
 
     /// The last commit before this file.
-    pub(super) fn before(&self) -> Newest {
+    pub(super) fn before(&self) -> CommitInfo {
         self.before
     }
 
     /// Resets the scan to the `position` and the `newest` commit before the last entry, because
     /// that entry may be a torn write.
-    pub(super) fn step_back(&mut self, position: u64, newest: Newest) {
+    pub(super) fn step_back(&mut self, position: u64, newest: CommitInfo) {
         self.position = position;
         self.newest = newest;
     }
@@ -201,7 +204,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Fails unless a control entry repeats the CSN and entry CRC of the newest commit.
-    fn check_mark(&mut self, head: &Head) -> Result<(), Error> {
+    fn check_control_entry(&mut self, head: &Head) -> Result<(), Error> {
         let header = &head.header;
         self.chain(header);
         if (header.csn, header.prev_crc) != (self.newest.csn, self.newest.entry_crc) {

@@ -15,7 +15,7 @@ use logmill_model::{Offset, PartitionId, limits};
 use super::directory::JournalFile;
 use crate::files::{EntryLocation, IndexBuilder};
 use crate::format::{
-    COVERAGE_BYTES, Coverage, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind, Newest,
+    COVERAGE_BYTES, CommitInfo, Coverage, EntryError, EntryHeader, FILE_HEADER_BYTES, Head, Kind,
 };
 use crate::{Corruption, Error, OffsetRange};
 
@@ -27,7 +27,7 @@ const FULL_COVERAGE_BYTES: u64 = (limits::APPENDS_MAX * COVERAGE_BYTES) as u64;
 pub(super) struct SegmentRead {
     pub(super) index: IndexBuilder,
     /// The last commit of the segment's source files.
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
     /// The checksum of the last commit before the segment's source files.
     pub(super) prev_crc: u32,
     /// The file position at which the segment's seal begins.
@@ -41,14 +41,14 @@ impl SegmentRead {
     pub(super) fn read(file: &JournalFile) -> Result<Self, Error> {
         let mut buffer = file.buffer()?;
         let end = buffer.zeros_from_end()?;
-        let mut reading = Reading::new(file);
+        let mut scan = SegmentScan::new(file);
         let mut entries = buffer.entries(file.header.salt, FILE_HEADER_BYTES as u64..end);
         while let Some(entry) = entries.next_entry()? {
             let position = entries.position;
             let (head, bytes) = match entry {
                 Ok(entry) => entry,
                 Err(what) => {
-                    reading.bad(position, entries.skip()?, what);
+                    scan.bad(position, entries.skip()?, what);
                     continue;
                 }
             };
@@ -59,19 +59,19 @@ impl SegmentRead {
                     "a segment must not contain journal entries",
                 ));
             }
-            reading.take(position, &head, &bytes);
+            scan.take(position, &head, &bytes);
             if let Kind::Seal(_) = head.header.kind {
-                return reading.end(position);
+                return scan.end(position);
             }
         }
         // The seal is corrupt; its exact position does not matter.
-        let seal_at = reading.corruptions.last().map_or(end, |corruption| corruption.position);
-        reading.end(seal_at)
+        let seal_at = scan.corruptions.last().map_or(end, |corruption| corruption.position);
+        scan.end(seal_at)
     }
 }
 
 /// The state of a scan of a segment.
-struct Reading<'a> {
+struct SegmentScan<'a> {
     file: &'a JournalFile,
     index: IndexBuilder,
     coverage: Vec<Coverage>,
@@ -79,19 +79,19 @@ struct Reading<'a> {
     last: Option<(PartitionId, Offset)>,
     corruptions: Vec<Corruption>,
     /// The neighbors of each unreadable region.
-    around: Vec<Around>,
+    neighbors: Vec<Neighbors>,
     /// Whether an unreadable region directly precedes the next entry.
     is_behind_corruption: bool,
     /// The last commit of the segment's source files; `None` until an entry was read. Every entry
     /// has its sequence number and time, but only the seal has its checksum.
-    newest: Option<Newest>,
+    newest: Option<CommitInfo>,
     /// The checksum of the last commit before the segment's source files.
     prev_crc: u32,
     is_sealed: bool,
 }
 
 /// The batches on either side of an unreadable region, which bound the offsets that it held.
-struct Around {
+struct Neighbors {
     /// The index of the region in the scan's list of corruptions.
     corruption: usize,
     /// The partition and end offset of the last batch before the region, if there is one.
@@ -102,7 +102,7 @@ struct Around {
     is_coverage: bool,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> SegmentScan<'a> {
     fn new(file: &'a JournalFile) -> Self {
         Self {
             file,
@@ -110,7 +110,7 @@ impl<'a> Reading<'a> {
             coverage: Vec::new(),
             last: None,
             corruptions: Vec::new(),
-            around: Vec::new(),
+            neighbors: Vec::new(),
             is_behind_corruption: false,
             newest: None,
             prev_crc: 0,
@@ -123,7 +123,7 @@ impl<'a> Reading<'a> {
         let corruption = self.corruptions.len();
         let before = self.last;
         self.corruptions.push(Corruption::at(&self.file.path, position, bytes, what));
-        self.around.push(Around { corruption, before, after: None, is_coverage: true });
+        self.neighbors.push(Neighbors { corruption, before, after: None, is_coverage: true });
         self.is_behind_corruption = true;
     }
 
@@ -133,19 +133,19 @@ impl<'a> Reading<'a> {
         let EntryHeader { csn, time, prev_crc, kind, .. } = head.header;
         self.is_sealed = matches!(kind, Kind::Seal(_));
         let entry_crc = if self.is_sealed { prev_crc } else { 0 };
-        self.newest = Some(Newest { csn, entry_crc, time });
+        self.newest = Some(CommitInfo { csn, entry_crc, time });
         if !self.is_sealed {
             self.prev_crc = prev_crc;
         }
 
         if std::mem::take(&mut self.is_behind_corruption)
-            && let Some(around) = self.around.last_mut()
+            && let Some(neighbors) = self.neighbors.last_mut()
         {
             let row = head.rows.first();
-            around.after = row.map(|row| (row.partition, row.envelope.base_offset));
+            neighbors.after = row.map(|row| (row.partition, row.envelope.base_offset));
             let bytes = self.corruptions.last().map_or(0, |corruption| corruption.bytes);
             // Coverage follows all blocks, and only its last entry can be smaller than a full one.
-            around.is_coverage = match kind {
+            neighbors.is_coverage = match kind {
                 Kind::Block => false,
                 Kind::Coverage => bytes >= FULL_COVERAGE_BYTES,
                 _ => self.coverage.is_empty() || bytes >= FULL_COVERAGE_BYTES,
@@ -176,11 +176,11 @@ impl<'a> Reading<'a> {
             return Err(Error::corrupt(&self.file.path, position, what));
         };
         self.coverage.iter().for_each(|covered| self.index.cover(covered));
-        for around in &self.around {
-            let corruption = &mut self.corruptions[around.corruption];
-            corruption.lost = around.lost(&self.coverage);
+        for neighbors in &self.neighbors {
+            let corruption = &mut self.corruptions[neighbors.corruption];
+            corruption.lost = neighbors.lost(&self.coverage);
             // If only the seal is corrupt, the coverage is complete.
-            if around.is_coverage && (self.is_sealed || self.coverage.is_empty()) {
+            if neighbors.is_coverage && (self.is_sealed || self.coverage.is_empty()) {
                 corruption.csns =
                     Some(CsnRange { first: self.file.header.first, last: newest.csn });
                 (corruption.is_cut, corruption.may_hide_partitions) = (true, true);
@@ -191,7 +191,7 @@ impl<'a> Reading<'a> {
     }
 }
 
-impl Around {
+impl Neighbors {
     /// Returns the offsets that the region may have held: the part of each partition's `coverage`
     /// that lies between the two neighboring batches.
     fn lost(&self, coverage: &[Coverage]) -> Vec<OffsetRange> {

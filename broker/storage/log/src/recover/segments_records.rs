@@ -10,7 +10,7 @@ use logmill_model::{Csn, PartitionId};
 use super::directory::JournalFile;
 use super::evidence::{Lookahead, look_ahead};
 use super::file_set::SegmentsItem;
-use super::live_files::Live;
+use super::live_files::LiveFile;
 use crate::Error;
 use crate::files::{IndexEntry, ReadBuffer, Summary};
 use crate::format::{FILE_HEADER_BYTES, Head, Kind};
@@ -23,7 +23,7 @@ const PARTITION: PartitionId = PartitionId::SEGMENTS;
 /// `newer` is the first CSN of the next file with entries; if there is one, all of this file was
 /// durable. Reading stops silently at a possibly torn write, which a later step of recovery
 /// classifies.
-pub(super) fn read(live: &Live, newer: Option<Csn>) -> Result<Vec<SegmentsItem>, Error> {
+pub(super) fn read(live: &LiveFile, newer: Option<Csn>) -> Result<Vec<SegmentsItem>, Error> {
     let file = &live.file;
     let mut records = Records { file, newer, buffer: file.buffer()?, found: Vec::new() };
     let indexed_points = file
@@ -66,7 +66,7 @@ struct Records<'a> {
 impl Records<'_> {
     /// Collects the records from the entries between the file positions `position` and `end`. Stops
     /// at a seal, at a possibly torn write, or where a newer file replaces this one.
-    fn read(&mut self, mut position: u64, end: u64, live: &Live) -> Result<(), Error> {
+    fn read(&mut self, mut position: u64, end: u64, live: &LiveFile) -> Result<(), Error> {
         let mut expected = self.file.header.first;
         while position < end {
             let Ok(head) = self.buffer.head(position, self.file.header.salt)? else {

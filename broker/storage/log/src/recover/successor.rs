@@ -21,7 +21,7 @@ use logmill_model::{ClusterId, Epoch};
 
 use super::directory::{JournalFile, SHARD};
 use super::history::{History, Tail};
-use super::placed::Placed;
+use super::scanned_commit::ScannedCommit;
 use crate::error::IoContext as _;
 use crate::files::{EntryLocation, ReadBuffer, index_file};
 use crate::format::{
@@ -29,7 +29,7 @@ use crate::format::{
     array_at, random_bytes,
 };
 use crate::journal::preallocate::spare;
-use crate::journal::{ActiveFile, Beginning, Current, PreallocatedFile, seal_superseded};
+use crate::journal::{ActiveFile, CurrentFile, FileStart, PreallocatedFile, seal_superseded};
 use crate::read::VisibleLog;
 use crate::storage::{Storage, SyncSite};
 use crate::{Error, Settings};
@@ -130,28 +130,28 @@ pub(super) fn create_file(
     identity: StartIdentity,
     history: &History,
     visible: &VisibleLog,
-) -> Result<Current, Error> {
+) -> Result<CurrentFile, Error> {
     let proven = history.proven();
     let first = proven.csn.next();
     let unproven = || history.tail.iter().flat_map(|tail| &tail.unproven);
-    let copied_bytes = unproven().map(|placed| u64::from(placed.length)).sum();
-    let bytes_min = ActiveFile::least_bytes(copied_bytes);
+    let copied_bytes = unproven().map(|commit| u64::from(commit.length)).sum();
+    let bytes_min = ActiveFile::bytes_min(copied_bytes);
     let free_space = || match &history.tail {
         Some(tail) => free_unused_space(storage, tail),
         None => Ok(()),
     };
     let preallocated = PreallocatedFile::create_first(storage, settings, bytes_min, free_space)?;
-    let beginning = Beginning { first, supersedes: Some(first) };
-    let file = ActiveFile::begin(storage, preallocated, identity, beginning)?;
-    let mut current = Current::new(file, proven, visible);
+    let start = FileStart { first, supersedes: Some(first) };
+    let file = ActiveFile::begin(storage, preallocated, identity, start)?;
+    let mut current = CurrentFile::new(file, proven, visible);
 
     let mut positions = Vec::new();
     if let Some(tail) = &history.tail {
         let mut from = tail.file.buffer()?;
-        for placed in &tail.unproven {
+        for commit in &tail.unproven {
             let file = &mut current.file;
             positions.push(file.position());
-            let (header, bytes) = read_whole(&tail.file, &mut from, placed)?;
+            let (header, bytes) = read_whole(&tail.file, &mut from, commit)?;
             let header = EntryHeader { durable_csn: proven.csn, ..header };
             let (head, _) = header.encode(file.salt());
             let parts = [IoSlice::new(&head), IoSlice::new(&bytes[ENTRY_HEADER_BYTES..])];
@@ -161,13 +161,18 @@ pub(super) fn create_file(
     if !positions.is_empty() {
         current.file.sync(SyncSite::COPIES)?;
     }
-    current.file.write_mark(Kind::Recovered, history.newest, proven.csn, SyncSite::COMPLETION)?;
+    current.file.write_control_entry(
+        Kind::Recovered,
+        history.newest,
+        proven.csn,
+        SyncSite::COMPLETION,
+    )?;
 
-    for (placed, position) in unproven().zip(positions) {
-        for Row { partition, envelope, .. } in &placed.rows {
+    for (commit, position) in unproven().zip(positions) {
+        for Row { partition, envelope, .. } in &commit.rows {
             history.losses.find_gap(*partition, envelope.base_offset, visible);
         }
-        publish_copy(&mut current, EntryLocation::new(position, placed.length), placed, visible)?;
+        publish_copy(&mut current, EntryLocation::new(position, commit.length), commit, visible)?;
     }
     Ok(current)
 }
@@ -175,12 +180,12 @@ pub(super) fn create_file(
 /// Makes the batches of a commit visible that was copied to `location` in the new file. Fails if
 /// they overlap earlier batches.
 fn publish_copy(
-    current: &mut Current,
+    current: &mut CurrentFile,
     location: EntryLocation,
-    placed: &Placed,
+    commit: &ScannedCommit,
     visible: &VisibleLog,
 ) -> Result<(), Error> {
-    for Row { partition, envelope, .. } in &placed.rows {
+    for Row { partition, envelope, .. } in &commit.rows {
         let state = visible.partition_or_new(*partition);
         let base = envelope.base_offset;
         let end = state.end();
@@ -199,17 +204,17 @@ fn publish_copy(
 fn read_whole(
     file: &JournalFile,
     buffer: &mut ReadBuffer,
-    placed: &Placed,
+    commit: &ScannedCommit,
 ) -> Result<(EntryHeader, Bytes), Error> {
-    let length = placed.length as usize;
-    let bytes = buffer.at(placed.position, length)?;
+    let length = commit.length as usize;
+    let bytes = buffer.at(commit.position, length)?;
     if bytes.len() >= length
         && let Ok((header, entry_crc)) = EntryHeader::decode(&array_at(&bytes, 0), file.header.salt)
-        && entry_crc == placed.newest.entry_crc
+        && entry_crc == commit.newest.entry_crc
     {
         return Ok((header, bytes.slice(..length)));
     }
-    Err(Error::corrupt(&file.path, placed.position, "the entry changed while it was copied"))
+    Err(Error::corrupt(&file.path, commit.position, "the entry changed while it was copied"))
 }
 
 /// Seals the old files that lack a seal, writes the rebuilt indexes, and removes the `dead` and

@@ -5,7 +5,7 @@ use logmill_model::{Csn, Offset, PartitionId, Timestamp, TopicId};
 use super::{
     IndexBuilder, IndexEntry, IndexRange, PartitionIndex, PartitionSummary, Seal, Summary,
 };
-use crate::format::{Kind, Newest, Salt, SealReason, array_at, u32_at, u64_at};
+use crate::format::{CommitInfo, Kind, Salt, SealReason, array_at, u32_at, u64_at};
 
 const MAGIC: [u8; 8] = *b"LOGMILLI";
 const VERSION: u8 = 1;
@@ -181,7 +181,7 @@ pub(crate) fn decode_summary(bytes: &[u8]) -> Option<Summary> {
 }
 
 fn seal(reason: SealReason, header: &[u8; SUMMARY_HEADER_BYTES]) -> Seal {
-    let newest = Newest {
+    let newest = CommitInfo {
         csn: Csn(u64_at(header, 40)),
         entry_crc: u32_at(header, 56),
         time: Timestamp(u64_at(header, 48)),

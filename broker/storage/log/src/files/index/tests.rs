@@ -25,7 +25,7 @@ fn envelope(base: u64, records: u32, bytes: u32, time: u64) -> Envelope {
 }
 
 fn seal() -> Seal {
-    let newest = Newest { csn: Csn(0x44), entry_crc: 0x66, time: Timestamp(0x55) };
+    let newest = CommitInfo { csn: Csn(0x44), entry_crc: 0x66, time: Timestamp(0x55) };
     Seal { reason: SealReason::Rolled, prev_crc: 0x77, newest, end: 0x2000 }
 }
 

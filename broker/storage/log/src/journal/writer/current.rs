@@ -3,27 +3,27 @@
 use std::sync::Arc;
 
 use crate::files::{IndexBuilder, LogFile, Seal, index_file};
-use crate::format::{FileHeader, Newest, SealReason};
+use crate::format::{CommitInfo, FileHeader, SealReason};
 use crate::journal::active_file::ActiveFile;
 use crate::read::VisibleLog;
 use crate::storage::Storage;
 
 /// The active journal file, with its read handle and its index.
 #[derive(Debug)]
-pub(crate) struct Current {
+pub(crate) struct CurrentFile {
     pub(crate) file: ActiveFile,
     /// The handle through which readers access the same file.
     pub(crate) log_file: Arc<LogFile>,
     /// The index of the batches in the file's durable entries.
     pub(crate) index: IndexBuilder,
     /// The last commit before this file.
-    before: Newest,
+    before: CommitInfo,
 }
 
-impl Current {
+impl CurrentFile {
     /// Registers a new `file` with readers as the active file. `before` is the last commit before
     /// it.
-    pub(crate) fn new(file: ActiveFile, before: Newest, visible: &VisibleLog) -> Self {
+    pub(crate) fn new(file: ActiveFile, before: CommitInfo, visible: &VisibleLog) -> Self {
         let log_file = visible.files.add(file.path(), *file.header());
         visible.sealed.set_active(&log_file);
         Self { file, log_file, index: IndexBuilder::default(), before }
@@ -34,7 +34,7 @@ impl Current {
     pub(crate) fn end(
         &mut self,
         reason: SealReason,
-        newest: Newest,
+        newest: CommitInfo,
         storage: &dyn Storage,
         visible: &VisibleLog,
     ) {

@@ -51,7 +51,7 @@ fn span(id: u64, bases: &[u64]) -> Span {
     for (n, base) in bases.iter().enumerate() {
         index.add(PARTITION, location(n as u64), &envelope(*base, 1));
     }
-    let newest = crate::format::Newest::default();
+    let newest = crate::format::CommitInfo::default();
     let reason = crate::format::SealReason::Rolled;
     let seal = Seal { reason, prev_crc: 0, newest, end: 0 };
     let (summary, _) = index.finish(Salt([0; 16]), Csn(1), seal);

@@ -4,12 +4,12 @@ use logmill_model::{Offset, PartitionId};
 
 use crate::OffsetRange;
 use crate::files::{EntryLocation, IndexBuilder};
-use crate::format::{Head, Newest, Row};
+use crate::format::{CommitInfo, Head, Row};
 
 /// A commit's location in a journal file and the list of its batches, without their records.
-pub(super) struct Placed {
+pub(super) struct ScannedCommit {
     /// The commit's sequence number, checksum and time.
-    pub(super) newest: Newest,
+    pub(super) newest: CommitInfo,
     /// The file position at which the commit's entry begins.
     pub(super) position: u64,
     /// The size of the commit's entry, in bytes.
@@ -28,10 +28,10 @@ pub(super) struct Overlap {
     base: Offset,
 }
 
-impl Placed {
+impl ScannedCommit {
     pub(super) fn new(position: u64, head: Head) -> Self {
         let Head { header, entry_crc, rows, .. } = head;
-        let newest = Newest { csn: header.csn, entry_crc, time: header.time };
+        let newest = CommitInfo { csn: header.csn, entry_crc, time: header.time };
         Self { newest, position, length: header.length, rows }
     }
 
