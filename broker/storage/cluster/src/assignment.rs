@@ -1,16 +1,21 @@
-//! Shard assignment, computed from the heartbeats that one broker has observed.
+//! Decides which shards a broker should own, from the heartbeats that it has observed. Performs no
+//! I/O.
 //!
-//! Clocks are never compared: a broker is considered dead once its heartbeat has not changed for a
-//! while by the observer's clock. Views may differ, so two brokers may want the same shard. The
-//! store then fences the one that opened the log first.
+//! There is no leader: each broker computes a [`Plan`] for itself from its own [`View`]. Clocks are
+//! never compared. A peer is *suspect*, and later *dead*, once its heartbeat has not changed for a
+//! while by the observer's clock; until it is suspect, it is *active*. Views may differ, so two
+//! brokers may want the same shard. The store then fences the one that opened the log first.
 //!
-//! Fencing does not cover reads, so a broker *claims* a shard before taking it. An owner stops
-//! serving reads when it sees a claim, or at the latest after [`READ_LEASE`]. The new owner therefore
-//! waits that long after its claim.
+//! Fencing does not cover reads, so a broker *claims* a suspect peer's shard before taking it. An
+//! owner stops serving reads when it sees a claim, or at the latest after [`READ_LEASE`]. The new
+//! owner therefore waits that long after its claim.
 //!
 //! A live owner gives a shard away by a *handoff*: it names the next owner in its heartbeat, closes
 //! the log and releases the shard. The handoff stays in the heartbeat until the shard has an owner.
-//! It does so to even out the load, when it is drained or stops, and when it is [impaired](crate::health).
+//! A broker does so to balance the load, when an operator has *drained* it, when it shuts down, and
+//! when it is [*impaired*](crate::health): running, but unable to serve the shard. A broker that
+//! was recently impaired is on *probation*, and any other is *healthy*. The *takers* are the
+//! brokers that may be given more shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,50 +28,55 @@ use crate::health::ShardStatus;
 
 pub(crate) mod balance;
 
-/// Heartbeat interval.
+/// The time between two heartbeats of a broker.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an owner may serve reads after starting its last heartbeat.
 pub(crate) const READ_LEASE: Duration = Duration::from_millis(2500);
-/// Time without a heartbeat after which a broker's shards are claimed.
+/// The time without a heartbeat after which a peer is suspect, and its shards are claimed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(1700);
-/// Time without a heartbeat after which a broker's shards are taken over.
+/// The time without a heartbeat after which a peer is dead, and its shards are taken over.
 const DEAD_AFTER: Duration = Duration::from_millis(4000);
 /// Minimum time a shard stays with its owner before it may be rebalanced.
 const REBALANCE_DELAY: Duration = Duration::from_secs(10);
-/// How long the reason for a move must last. Views are stale for much less, so two brokers do not
-/// act on the same imbalance, and an impaired one first learns whether its peers have the same fault.
+/// How long a broker must have had a reason to hand off a shard before it does so. Views are stale
+/// for much less, so two brokers do not act on the same imbalance, and an impaired broker first
+/// learns whether its peers have the same fault.
 const MOVE_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that a broker publishes in its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) address: BrokerAddress,
-    /// The shards whose log it has open, or is opening.
+    /// The shards whose log the broker has open, or is opening.
     pub(crate) owns: BTreeSet<ShardId>,
-    /// The shards it will open if their owner keeps missing heartbeats.
+    /// The shards that the broker will open if their owner keeps missing heartbeats.
     pub(crate) claims: BTreeSet<ShardId>,
+    /// Whether the broker is shutting down.
     pub(crate) is_leaving: bool,
-    /// The last published contents version of each of its shards.
+    /// For each shard, the last version of its contents that the broker has published. The contents
+    /// are the facts that other shards need, such as tokens and end offsets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) contents: BTreeMap<ShardId, ContentsVersion>,
-    /// The load of each shard that it owns or hands off, in KiB per second.
+    /// The load of each shard that the broker owns or hands off, in KiB per second.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) loads: BTreeMap<ShardId, u64>,
-    /// The next owner of each shard that it gives away.
+    /// The ID of the next owner of each shard that the broker is handing off.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) handoffs: BTreeMap<ShardId, u32>,
-    /// The shards that it is unable to serve at the moment, whether or not it owns them.
+    /// The shards that the broker is unable to serve at the moment, whether or not it owns them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) impaired: BTreeSet<ShardId>,
-    /// The shards that it is unable to serve, or was so recently. It is healthy if there are none.
+    /// The shards that the broker is unable to serve, or was recently. The broker is healthy if
+    /// there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) probation: BTreeSet<ShardId>,
-    /// The ID of a peer that does not respond to its probes, although another one does.
+    /// The ID of a peer that does not respond to this broker's probes, although another peer does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unreachable_peer: Option<u32>,
 }
 
-/// Version of a shard's contents, ordered by epoch, then by number.
+/// The version of the facts that a shard publishes to the others, such as tokens and end offsets.
+/// Versions are ordered by the owner's epoch, and then by number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ContentsVersion {
     pub(crate) epoch: Epoch,
@@ -76,20 +86,26 @@ pub(crate) struct ContentsVersion {
 /// This broker's view of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
+    /// The state in the peer's latest heartbeat.
     pub(crate) member: Member,
-    /// When its heartbeat last changed, by the local monotonic clock. It is moved forward by the time
-    /// in which this broker could not observe heartbeats.
+    /// When the peer's heartbeat last changed, as time since this machine's boot. It is moved
+    /// forward by any time in which this broker could not observe heartbeats.
     pub(crate) changed: Duration,
 }
 
 /// What one broker knows about the cluster at one moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct View<'a> {
+    /// The ID of the observing broker.
     pub(crate) id: u32,
     pub(crate) shard_count: u16,
+    /// The state of the observing broker.
     pub(crate) me: &'a Member,
+    /// The observer's peers by ID, including dead ones.
     pub(crate) others: &'a BTreeMap<u32, Seen>,
+    /// The IDs of the brokers that an operator has drained.
     pub(crate) drained: &'a BTreeSet<u32>,
+    /// The current time, since the observer's machine booted.
     pub(crate) now: Duration,
 }
 
@@ -98,17 +114,20 @@ pub(crate) struct View<'a> {
 pub(crate) struct Plan {
     pub(crate) owns: BTreeSet<ShardId>,
     pub(crate) claims: BTreeSet<ShardId>,
-    /// The part of `owns` that former owners have just handed off to this broker.
+    /// The shards in `owns` that their former owners have just handed off to this broker.
     pub(crate) received: BTreeSet<ShardId>,
+    /// The ID of the next owner of each shard that this broker should hand off.
     pub(crate) handoffs: BTreeMap<ShardId, u32>,
-    /// Since when this broker has had a reason to give a shard away: its load or an impairment.
+    /// The time since which this broker has had a reason to hand off a shard, either its load or an
+    /// impairment. `None` if it has no such reason.
     pub(crate) move_wanted_since: Option<Duration>,
 }
 
-/// Brokers by ID.
+/// The published states of some brokers, by broker ID.
 type Brokers<'a> = BTreeMap<u32, &'a Member>;
 
 impl Seen {
+    /// How long the peer's heartbeat has been unchanged.
     pub(crate) fn silent(&self, now: Duration) -> Duration {
         now.saturating_sub(self.changed)
     }
@@ -127,13 +146,15 @@ impl<'a> View<'a> {
         (0..self.shard_count).map(ShardId)
     }
 
-    /// This broker and the peers that satisfy `filter`.
+    /// Returns this broker and the peers that satisfy `filter`.
     fn brokers(self, filter: impl Fn(&Seen) -> bool) -> Brokers<'a> {
         let peers = self.others.iter().filter(|(_, peer)| filter(peer));
         peers.map(|(id, peer)| (*id, &peer.member)).chain([(self.id, self.me)]).collect()
     }
 
-    /// The brokers that are eligible for more shards. Drained ones are the last resort.
+    /// Returns the brokers that may be given more shards: the active ones that are not shutting
+    /// down. Drained brokers are included only if there is no other, or if only drained ones are
+    /// healthy.
     fn takers(self) -> Brokers<'a> {
         let mut takers = self.brokers(|peer| !peer.is_suspect(self.now));
         takers.retain(|_, member| !member.is_leaving);
@@ -143,14 +164,14 @@ impl<'a> View<'a> {
         takers
     }
 
-    /// The shards that no live broker owns.
+    /// Returns the shards that have no owner, or a dead one.
     pub(crate) fn unowned(self) -> BTreeSet<ShardId> {
         let live = self.brokers(|peer| !peer.is_dead(self.now));
         let is_owned = |shard: &ShardId| live.values().any(|member| member.owns.contains(shard));
         self.shards().filter(|shard| !is_owned(shard)).collect()
     }
 
-    /// Whether a shard is about to get a new owner, by a handoff or a failover.
+    /// Whether any shard is about to get a new owner, by a handoff or a failover.
     pub(crate) fn is_changing(self) -> bool {
         let live = self.brokers(|peer| !peer.is_dead(self.now));
         let is_giving = |member: &&Member| {
@@ -159,22 +180,23 @@ impl<'a> View<'a> {
         let is_failing = |peer: &Seen| {
             peer.is_suspect(self.now) && !peer.is_dead(self.now) && !peer.member.owns.is_empty()
         };
-        live.values().any(is_giving)
-            || self.others.values().any(is_failing)
-            || !(self.unowned().is_empty() || self.takers().is_empty())
+        let can_take_unowned = !self.unowned().is_empty() && !self.takers().is_empty();
+        live.values().any(is_giving) || self.others.values().any(is_failing) || can_take_unowned
     }
 
-    /// Whether a peer could take the shards of this broker.
+    /// Whether a healthy peer could take the shards of this broker.
     pub(crate) fn has_healthy_peer(self) -> bool {
         healthy(&self.takers()).keys().any(|id| *id != self.id)
     }
 
-    /// Whether two peers cannot reach this broker. With only one, the fault may be on either side.
+    /// Whether at least two active peers report that they cannot reach this broker. With only one,
+    /// the fault may be on either side.
     pub(crate) fn is_isolated(self) -> bool {
         let active = self.brokers(|peer| !peer.is_suspect(self.now));
         active.values().filter(|member| member.unreachable_peer == Some(self.id)).count() >= 2
     }
 
+    /// Reports whether a shard is owned by this broker, served by a peer, or not served at all.
     pub(crate) fn shard_status(self, shard: ShardId) -> ShardStatus {
         let live = self.brokers(|peer| !peer.is_dead(self.now));
         match live.iter().find(|(_, member)| member.owns.contains(&shard)) {
@@ -184,13 +206,14 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Whether a responsive peer owns a shard.
+    /// Whether an active peer owns this shard.
     pub(crate) fn has_other_owner(self, shard: ShardId) -> bool {
         let mut responsive = self.others.values().filter(|peer| !peer.is_suspect(self.now));
         responsive.any(|peer| peer.member.owns.contains(&shard))
     }
 
-    /// Whether another broker claims a shard, believes that it owns it, or hands it to a third one.
+    /// Whether a peer that is not dead claims this shard, believes that it owns it, or hands it off
+    /// to a third broker.
     pub(crate) fn is_disputed(self, shard: ShardId) -> bool {
         let wants = |member: &Member| {
             member.owns.contains(&shard)
@@ -201,21 +224,25 @@ impl<'a> View<'a> {
     }
 }
 
-/// The brokers that are not on probation.
+/// Returns those of the `brokers` that are not on probation for any shard.
 fn healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
     let mut healthy = brokers.clone();
     healthy.retain(|_, member| member.probation.is_empty());
     healthy
 }
 
-/// The brokers that are not on probation, or all if each one is.
+/// Returns those of the `brokers` that are not on probation, or all of them if each one is.
 fn prefer_healthy<'a>(brokers: &Brokers<'a>) -> Brokers<'a> {
     let healthy = healthy(brokers);
     if healthy.is_empty() { brokers.clone() } else { healthy }
 }
 
-/// The brokers to which an impaired owner may hand a shard. One that is on probation for other shards only is
-/// a last resort: a shard that no broker can open puts all on probation, and must not keep the others from moving.
+/// Returns the brokers to which an impaired owner may hand off `shard`: the `takers` that are not
+/// on probation for it, and that can serve all their own shards.
+///
+/// A broker that is on probation only for other shards is the last resort. It must qualify, because
+/// a shard that no broker can open puts all of them on probation, and that must not keep other
+/// shards from moving.
 fn rescuers<'a>(takers: &Brokers<'a>, shard: ShardId) -> Brokers<'a> {
     let mut able = takers.clone();
     able.retain(|_, member| {
@@ -224,47 +251,52 @@ fn rescuers<'a>(takers: &Brokers<'a>, shard: ShardId) -> Brokers<'a> {
     prefer_healthy(&able)
 }
 
-/// Computes the plan. `since` holds the time at which this broker acquired each shard that it may
-/// hand off. `move_wanted_since` comes from the previous plan.
+/// Computes which shards the observing broker should own, claim and hand off.
+///
+/// `acquired_at` has each shard that the broker may hand off now, with the time at which it
+/// acquired it. `move_wanted_since` comes from the previous plan.
 pub(crate) fn plan(
     view: View<'_>,
-    since: &BTreeMap<ShardId, Duration>,
+    acquired_at: &BTreeMap<ShardId, Duration>,
     move_wanted_since: Option<Duration>,
 ) -> Plan {
     let View { id, me, now, .. } = view;
     let active = view.brokers(|peer| !peer.is_suspect(now));
     let takers = view.takers();
     let mut plan = take_unowned(view, &active, &takers);
+
+    // A handoff continues while its target is eligible, until the shard has another owner.
     plan.handoffs.clone_from(&me.handoffs);
     plan.handoffs.retain(|shard, to| {
         let is_taken = active.values().any(|member| member.owns.contains(shard));
         takers.contains_key(to) && (me.owns.contains(shard) || !is_taken)
     });
 
-    let healthy = healthy(&takers);
-    let movable = me.owns.iter().copied().filter(|shard| since.contains_key(shard));
-    let begin = move_wanted_since.unwrap_or(now);
-    let has_waited = now >= begin + MOVE_DELAY;
+    let movable = me.owns.iter().copied().filter(|shard| acquired_at.contains_key(shard));
+    let wanted_since = move_wanted_since.unwrap_or(now);
+    let has_waited = now >= wanted_since + MOVE_DELAY;
+    let can_be_rescued = |shard: &ShardId| !rescuers(&takers, *shard).is_empty();
+
     if !takers.contains_key(&id) {
+        // This broker is drained or shutting down, so all its shards go at once.
         balance::give_away(me, movable, &prefer_healthy(&takers), &mut plan.handoffs);
-    } else if me.impaired.intersection(&me.owns).any(|shard| !rescuers(&takers, *shard).is_empty())
-    {
-        plan.move_wanted_since = Some(begin);
+    } else if me.impaired.intersection(&me.owns).any(can_be_rescued) {
+        // It cannot serve some of its shards, but a peer could.
+        plan.move_wanted_since = Some(wanted_since);
         if has_waited {
             for shard in movable.filter(|shard| me.impaired.contains(shard)) {
-                balance::give_away(
-                    me,
-                    std::iter::once(shard),
-                    &rescuers(&takers, shard),
-                    &mut plan.handoffs,
-                );
+                let rescuers = rescuers(&takers, shard);
+                balance::give_away(me, std::iter::once(shard), &rescuers, &mut plan.handoffs);
             }
         }
     } else if is_at_rest(view, &active, &takers)
-        && let Some(next) = balance::next_move(&healthy).filter(|next| next.from == id)
+        && let Some(next) = balance::next_move(&healthy(&takers))
+        && next.from == id
     {
-        plan.move_wanted_since = Some(begin);
-        let may_move = since.get(&next.shard).is_some_and(|since| now >= *since + REBALANCE_DELAY);
+        // The best way to balance the load is to move one of its shards.
+        plan.move_wanted_since = Some(wanted_since);
+        let may_move =
+            acquired_at.get(&next.shard).is_some_and(|time| now >= *time + REBALANCE_DELAY);
         if may_move && has_waited {
             plan.handoffs.insert(next.shard, next.to);
         }
@@ -272,7 +304,8 @@ pub(crate) fn plan(
     plan
 }
 
-/// Whether each shard has exactly one owner, which keeps it.
+/// Whether no shard is changing its owner: no active broker has a claim or a handoff, and each
+/// shard has exactly one active owner, which is a taker.
 fn is_at_rest(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> bool {
     let owners = |brokers: &Brokers<'_>, shard: &ShardId| {
         brokers.values().filter(|member| member.owns.contains(shard)).count()
@@ -281,13 +314,17 @@ fn is_at_rest(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> boo
         && view.shards().all(|shard| owners(active, &shard) == 1 && owners(takers, &shard) == 1)
 }
 
-/// Takes or claims this broker's part of the shards that have no responsive owner. They are divided
-/// by count, on which views agree more often than on loads.
+/// Starts the plan of the observing broker: it keeps its shards, and takes or claims its part of
+/// those that have no active owner.
+///
+/// A shard goes to the broker that a handoff names. The others are divided by count, on which
+/// different views agree more often than on loads.
 fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> Plan {
     let View { id, me, others, now, .. } = view;
     let mut plan = Plan { owns: me.owns.clone(), ..Plan::default() };
     let mut counts: BTreeMap<u32, usize> =
         takers.iter().map(|(id, member)| (*id, member.owns.len())).collect();
+
     for shard in view.shards() {
         if active.values().any(|member| member.owns.contains(&shard)) {
             continue;
@@ -301,6 +338,8 @@ fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> P
         if next != id {
             continue;
         }
+
+        // A suspect owner may still be serving reads.
         if others.values().any(|peer| peer.member.owns.contains(&shard) && !peer.is_dead(now)) {
             plan.claims.insert(shard);
             continue;
@@ -313,10 +352,11 @@ fn take_unowned(view: View<'_>, active: &Brokers<'_>, takers: &Brokers<'_>) -> P
     plan
 }
 
-/// Among the healthiest takers, the one with the fewest shards. Ties are broken by a hash of the
-/// shard and broker IDs.
+/// Chooses the next owner of a shard: among the healthiest `takers`, the one with the fewest shards
+/// according to `counts`. Ties are broken by a hash of the shard and broker IDs, so that all
+/// brokers choose alike.
 fn next_owner(shard: ShardId, takers: &Brokers<'_>, counts: &BTreeMap<u32, usize>) -> Option<u32> {
-    let mixed =
+    let hash =
         |id: u32| (u64::from(id) ^ u64::from(shard.0) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let best = takers.iter().min_by_key(|(id, member)| {
         let health = (
@@ -324,7 +364,7 @@ fn next_owner(shard: ShardId, takers: &Brokers<'_>, counts: &BTreeMap<u32, usize
             member.probation.contains(&shard),
             !member.probation.is_empty(),
         );
-        (health, counts.get(id), mixed(**id))
+        (health, counts.get(id), hash(**id))
     });
     best.map(|(id, _)| *id)
 }

@@ -33,10 +33,13 @@ use crate::log::{Caches, cache_on_disk};
 use crate::metered::MeteredStore;
 use crate::stalls::Stalls;
 
-/// The marker that keeps all shards closed while a backup is restored.
+/// The name of the object that exists while a backup is being restored, and keeps brokers from
+/// opening any shard. Its content identifies the backup.
 pub(crate) const RESTORING: &str = "restoring";
-/// The object that lets a broker restart with the `--restore-from` that created its cluster.
+/// The name of the object that identifies the backup from which the cluster was restored. It lets a
+/// broker restart with the same `--restore-from` option.
 pub(crate) const RESTORED: &str = "restored";
+/// The default interval at which a busy log writes small commits to a remote store.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefixes of the environment variables for credentials and endpoints, as read by the vendors' own
 /// tools.
@@ -46,47 +49,54 @@ const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 #[derive(Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
-    /// `store` behind the disk cache, if there is one.
+    /// The same store behind the disk cache, or `store` itself if there is no such cache.
     cached_store: Arc<dyn ObjectStore>,
     caches: Arc<Caches>,
+    /// Tracks the store requests that are slow or fail.
     stalls: Arc<Stalls>,
     prefix: Path,
     /// The URL as configured, for error messages.
     url: String,
     cluster: ClusterId,
     shard_count: u16,
+    /// Whether the store is a local directory (`file://`).
     is_local: bool,
     write_interval: Duration,
 }
 
+/// The content of `cluster.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Cluster {
     format: u8,
+    /// The cluster ID, in hexadecimal.
     cluster: String,
     shard_count: u16,
 }
 
 impl Bucket {
-    /// Opens the cluster at `url`, creating it if needed. The URL is `s3://BUCKET/PREFIX`, the same
-    /// with `gs` or `az`, or `file:///DIRECTORY`. A new cluster gets `shard_count`, or 1.
+    /// Opens the cluster at `url`, and creates it if needed. The URL is `s3://BUCKET/PREFIX`, the
+    /// same with `gs` or `az`, or `file:///DIRECTORY`. A new cluster gets `shard_count` shards, or
+    /// one by default.
     ///
     /// # Errors
-    /// If the bucket is unusable. It is left unchanged, except for self-test objects.
-    /// [`Error::ShardCount`] if the cluster has another count than the given one.
+    /// If the bucket is unusable. It is then left unchanged, except for self-test objects.
+    /// [`Error::ShardCount`] if an existing cluster has another count than the given one.
     pub async fn open(url: &str, shard_count: Option<u16>) -> Result<Self, Error> {
         let (store, prefix) = connect(url)?;
         let is_local = url.starts_with("file:");
         Self::open_in(store, prefix, url, is_local, shard_count).await
     }
 
-    /// Whether there is a cluster at `url`. It writes no object.
+    /// Whether there is a cluster at `url`. Writes no object.
     pub(crate) async fn exists(url: &str) -> Result<bool, Error> {
         let (store, prefix) = connect(url)?;
         let found = read(&*store, &prefix.join(CLUSTER_FILE)).await;
         Ok(found.map_err(|error| Error::store(url, error))?.is_some())
     }
 
-    /// Opens or creates the cluster in an already connected store.
+    /// Opens or creates the cluster under `prefix` in a store that is already connected. `url` is
+    /// only used in messages, and `is_local` says whether the store is a directory. A new cluster
+    /// gets one shard.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -99,6 +109,8 @@ impl Bucket {
         Self::open_in(store, prefix, url, is_local, None).await
     }
 
+    /// Like [`in_store`](Self::in_store), but with the shard count that the operator has `asked`
+    /// for, if any. A store must be empty and pass a self-test before a cluster is created in it.
     pub(crate) async fn open_in(
         store: Arc<dyn ObjectStore>,
         prefix: Path,
@@ -109,6 +121,7 @@ impl Bucket {
         let stalls = Arc::default();
         let store: Arc<dyn ObjectStore> =
             Arc::new(MeteredStore::new(store, prefix.clone(), Arc::clone(&stalls)));
+
         let failed = |error| Error::store(url, error);
         let path = prefix.clone().join(CLUSTER_FILE);
         let found = match read(&*store, &path).await.map_err(failed)? {
@@ -125,6 +138,7 @@ impl Bucket {
                 },
             },
         };
+
         require_json_format(&found)
             .map_err(|mismatch| Error::Format { place: url.to_owned(), mismatch })?;
         let bad = |what: String| Error::Foreign { url: url.to_owned(), what };
@@ -136,9 +150,12 @@ impl Bucket {
         if !(1..=SHARDS_MAX).contains(&shard_count) {
             return Err(bad(format!("{CLUSTER_FILE} has a shard count of {shard_count}")));
         }
-        if let Some(asked) = asked.filter(|asked| *asked != shard_count) {
+        if let Some(asked) = asked
+            && asked != shard_count
+        {
             return Err(Error::ShardCount { url: url.to_owned(), found: shard_count, asked });
         }
+
         let cached_store = Arc::clone(&store);
         let caches = Arc::default();
         // A directory does not bill requests.
@@ -165,7 +182,8 @@ impl Bucket {
         Self { write_interval, ..self }
     }
 
-    /// Caches the tables of all shards in `dir`, unless the store is itself a directory.
+    /// Enables a cache in `dir` for the table files of all shards' databases, unless the store is
+    /// itself a directory.
     ///
     /// # Errors
     /// If `dir` cannot be created.
@@ -198,7 +216,8 @@ impl Bucket {
         Arc::clone(&self.store)
     }
 
-    /// The store for databases.
+    /// The store through which the shards' databases read, which includes the disk cache if there
+    /// is one.
     pub(crate) fn cached_store(&self) -> Arc<dyn ObjectStore> {
         Arc::clone(&self.cached_store)
     }
@@ -220,15 +239,18 @@ impl Bucket {
         !self.is_local
     }
 
+    /// The full path of an object, given its path relative to the cluster's prefix.
     pub(crate) fn path(&self, relative: &str) -> Path {
         relative.split('/').fold(self.prefix.clone(), Path::join)
     }
 
-    /// The content of [`RESTORING`], if it exists.
+    /// Reads the identity of the backup that is being restored. Returns `None` if no restore is in
+    /// progress.
     pub(crate) async fn restoring(&self) -> Result<Option<Bytes>, object_store::Error> {
         read(&*self.store, &self.path(RESTORING)).await
     }
 
+    /// The path of the database that holds a shard's log.
     pub(crate) fn shard_path(&self, shard: ShardId) -> Path {
         self.path(&format!("shards/{}/log", shard.0))
     }
@@ -251,7 +273,8 @@ pub(crate) async fn read(
     }
 }
 
-/// Connects to the store at `url`.
+/// Creates a client for the store at `url`, with credentials from the environment. Returns it with
+/// the URL's path prefix. For a `file://` URL, creates the directory.
 fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     let bad = |what: String| Error::Url { url: url.to_owned(), what };
     let kinds = "use s3://, gs://, az://, or file:// with an absolute directory path";
@@ -266,12 +289,14 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     if !matches!(parsed.scheme(), "s3" | "gs" | "az") {
         return Err(bad(kinds.to_owned()));
     }
-    // Fails if a provider is already installed.
+
+    // This fails only if a crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let is_ours = |name: &str| VARIABLES.iter().any(|prefix| name.starts_with(prefix));
     let variables = std::env::vars().filter(|(name, _)| is_ours(name));
     let mut options: Vec<_> =
         variables.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+
     // An http:// endpoint opts out of TLS.
     let is_plain = |(name, value): &(String, String)| {
         name.starts_with("aws_endpoint") && value.starts_with("http://")
@@ -284,6 +309,8 @@ fn connect(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
     Ok((Arc::from(store), prefix))
 }
 
+/// Fails if there is any object under `prefix`, other than the leftovers of a self-test or the
+/// entries that a new volume has.
 async fn ensure_empty(
     store: &dyn ObjectStore,
     prefix: &Path,
@@ -317,7 +344,8 @@ async fn ensure_empty(
     Ok(())
 }
 
-/// Creates the cluster ID, or returns the one that another broker created concurrently.
+/// Creates `cluster.json` at `path` with a new random cluster ID. Returns the object's content,
+/// which is another broker's if that one created it first.
 async fn create_cluster(
     store: &dyn ObjectStore,
     path: &Path,
@@ -335,6 +363,7 @@ async fn create_cluster(
     let json = serde_json::to_vec(&cluster).expect("it has only plain fields");
     let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
     let created = store.put_opts(path, PutPayload::from(json), options).await;
+
     // Read back to find the winner, even if the response was lost.
     let found = read(store, path).await.map_err(|error| Error::store(url, error))?;
     match (found, created) {

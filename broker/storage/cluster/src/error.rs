@@ -14,7 +14,7 @@ pub enum Error {
         "{url} is not a valid cluster location: {what}; use an empty prefix or this cluster's prefix"
     )]
     Foreign { url: String, what: String },
-    /// The bucket or the data directory has another format.
+    /// The bucket or the data directory has a storage format that this version does not support.
     #[error("cannot use {place}: {mismatch}")]
     Format { place: String, mismatch: logmill_log::FormatMismatch },
     /// The data directory is unusable.
@@ -23,7 +23,8 @@ pub enum Error {
     /// Another process has locked the data directory.
     #[error("another broker is using {path}; stop it, or choose another data directory")]
     Locked { path: String },
-    /// The data directory contains a local log, which would be ignored.
+    /// The data directory contains the log of a standalone broker, which a cluster's broker would
+    /// ignore.
     #[error(
         "{path} contains a standalone broker's log; use an empty data directory, and --restore-from with a backup to move records into the store"
     )]
@@ -41,12 +42,13 @@ pub enum Error {
     /// Copying a log into the store failed.
     #[error("cannot restore {path}: {cause}")]
     Restore { path: String, cause: String },
-    /// The store has only a part of a cluster's backup.
+    /// The store has only a part of a cluster's backup, because a restore is running or was
+    /// interrupted.
     #[error(
         "the restore of a cluster into {url} is running or was interrupted; wait for it, run `logmill serve --restore-from DIR` with the same backup again, or use an empty prefix"
     )]
     PartlyRestored { url: String },
-    /// A backup can only be restored into an empty location.
+    /// The store already has a log, but a backup can only be restored into an empty location.
     #[error("{url} already contains a cluster's log; use an empty bucket or another prefix")]
     HasLog { url: String },
     /// The store has a log that does not stem from the backup that should be restored.
@@ -54,7 +56,7 @@ pub enum Error {
         "cannot restore {path}: {url} already contains a cluster's log that was not restored from it, perhaps because another broker started first; stop all brokers and restore into an empty prefix, or omit --restore-from to serve the existing log"
     )]
     OtherLog { url: String, path: String },
-    /// The store failed the self-test.
+    /// The store failed the self-test of its conditional writes and its consistency.
     #[error(
         "{url} cannot hold a log: {what}; use a store that supports conditional writes (If-None-Match)"
     )]
@@ -62,7 +64,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether a retry may succeed.
+    /// Whether the store could not be reached at all, so that a retry may succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Self::Store { cause, .. } if reasons(cause).contains("error sending request"))
     }
@@ -86,6 +88,8 @@ fn reasons(error: &object_store::Error) -> String {
     text
 }
 
+/// Returns a suggestion to append to the message of a store error, or an empty string if there is
+/// none.
 fn advice(cause: &object_store::Error) -> &'static str {
     use object_store::Error as E;
     match cause {

@@ -2,8 +2,8 @@
 //!
 //! Heartbeats prove only that a process runs. A broker may run and still be useless, because its
 //! requests to the store are slow, its disk is full, or its port is blocked. Each sign of such a
-//! fault is a *symptom*. A broker whose symptoms last is *impaired*, and hands the affected shards
-//! to a healthy one.
+//! fault is a *symptom*, and a series of symptoms is an *episode*. A broker whose symptoms last is
+//! *impaired*, and hands the affected shards to a healthy one.
 //!
 //! A fault may affect all brokers, and a broker that has given its shard away no longer notices
 //! faults of that shard. So that shards do not move back and forth, an impaired broker stays on
@@ -20,13 +20,14 @@ use logmill_model::ShardId;
 const IMPAIRED_AFTER: Duration = Duration::from_secs(6);
 /// The time without a symptom that ends an episode.
 const RECOVERED_AFTER: Duration = Duration::from_secs(5);
-/// The length of the first probation, the second, and so on. The last one repeats.
+/// The length of the first probation, the second, and so on, in seconds. The last length repeats.
 const PROBATION_SECONDS: [u64; 5] = [15, 60, 240, 900, 3600];
-/// The longest probation of a broker that would notice if the fault persisted.
+/// The longest probation for a fault that the broker would notice if it persisted: one of the whole
+/// broker, or of a shard that it still owns.
 const OBSERVED_PROBATION_MAX: Duration = Duration::from_secs(60);
-/// The length of any probation for a shard while that does not work elsewhere either. The fault probably affects all
-/// brokers, so trying again soon would only move the shard. But this broker may have recovered, and then
-/// this is how long the shard waits for it.
+/// How long a broker's probation for a shard lasts while no other broker serves that shard either.
+/// The fault probably affects all brokers, so trying again soon would only move the shard. But this
+/// broker may have recovered, and the shard then waits this long for it.
 const SHARED_FAULT_PROBATION: Duration = Duration::from_secs(600);
 /// The time without an impairment after which the next probation counts as the first.
 const FORGET_AFTER: Duration = Duration::from_secs(3 * 3600);
@@ -39,12 +40,13 @@ pub(crate) enum Scope {
     Shard(ShardId),
 }
 
-/// How a shard fares now, which tells whether an earlier fault with it was this broker's own.
+/// Who serves a shard now, which shows whether an earlier fault with that shard was this broker's
+/// own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ShardStatus {
     OwnedHere,
     ServedElsewhere,
-    /// It has no owner, or an impaired one.
+    /// The shard has no live owner, or an impaired one.
     NotServed,
 }
 
@@ -56,17 +58,19 @@ pub(crate) struct Health {
     advanced_at: Duration,
 }
 
-/// The faults of one scope.
+/// The symptoms and the probation of one [`Scope`]: the whole broker, or one shard.
 #[derive(Debug, Default)]
 struct History {
+    /// The current series of symptoms; `None` if there were none recently.
     episode: Option<Episode>,
-    /// The time that remains of the probation. It does not pass during an episode.
+    /// The time that remains of the probation; zero if there is none. It does not count down during
+    /// an episode.
     probation: Duration,
     /// The full length of the current probation.
     probation_length: Duration,
-    /// For how long during the current probation no broker has served the shard.
+    /// The total time during the current probation in which no broker has served the shard.
     unserved: Duration,
-    /// The number of recent impairments.
+    /// The number of recent impairments, which selects the length of the next probation.
     impairments: usize,
     /// When the latest impairment began.
     impaired_at: Duration,
@@ -77,7 +81,7 @@ struct History {
 struct Episode {
     first_symptom: Duration,
     last_symptom: Duration,
-    /// Set once the symptoms have lasted long enough.
+    /// The cause of the impairment; `None` until the symptoms have lasted long enough to be one.
     impairment: Option<Impairment>,
 }
 
@@ -90,6 +94,7 @@ impl History {
         self.episode?.impairment
     }
 
+    /// Starts the probation for a new impairment. It is longer if there were other recent ones.
     fn begin_probation(&mut self, now: Duration) {
         if now >= self.impaired_at + FORGET_AFTER {
             self.impairments = 0;
@@ -104,7 +109,8 @@ impl History {
 }
 
 impl Health {
-    /// Records a symptom of `cause`.
+    /// Records a symptom of the fault `cause` in `scope`. The broker becomes impaired if symptoms
+    /// have recurred for [`IMPAIRED_AFTER`], or at once if a shard failed to open.
     pub(crate) fn record(&mut self, scope: Scope, cause: Impairment, now: Duration) {
         let history = self.histories.entry(scope).or_default();
         history.end_episode_if_quiet(now);
@@ -121,7 +127,8 @@ impl Health {
         }
     }
 
-    /// Ends the episodes without recent symptoms, and counts down the probations.
+    /// Advances time to `now`: ends the episodes without recent symptoms, and counts down the
+    /// probations. `status_of` tells who serves each shard.
     pub(crate) fn advance(&mut self, now: Duration, status_of: impl Fn(ShardId) -> ShardStatus) {
         let elapsed = now.saturating_sub(self.advanced_at);
         self.advanced_at = now;
@@ -130,6 +137,7 @@ impl Health {
                 history.end_episode_if_quiet(now);
                 continue;
             }
+
             let status = match scope {
                 Scope::Broker => ShardStatus::OwnedHere,
                 Scope::Shard(shard) => status_of(*shard),
@@ -153,7 +161,8 @@ impl Health {
         }
     }
 
-    /// The cause of an impairment in any scope.
+    /// The cause of a current impairment of the broker or of any of its shards; `None` if there is
+    /// none.
     pub(crate) fn impairment(&self) -> Option<Impairment> {
         self.histories.values().find_map(History::impairment)
     }
@@ -168,14 +177,15 @@ impl Health {
         self.affecting(shard).any(|history| !history.probation.is_zero())
     }
 
+    /// The histories that apply to a shard: the whole broker's, and the shard's own.
     fn affecting(&self, shard: ShardId) -> impl Iterator<Item = &History> {
         [Scope::Broker, Scope::Shard(shard)]
             .into_iter()
             .filter_map(|scope| self.histories.get(&scope))
     }
 
-    /// Whether the broker as a whole has had recent symptoms. If a peer then misses heartbeats, it
-    /// probably has the same problem, and is not dead.
+    /// Whether the broker as a whole has had recent symptoms, or is still on probation for them. A
+    /// peer that then misses heartbeats probably has the same problem, and is not dead.
     pub(crate) fn is_unsteady(&self) -> bool {
         let history = self.histories.get(&Scope::Broker);
         history.is_some_and(|history| history.episode.is_some() || !history.probation.is_zero())

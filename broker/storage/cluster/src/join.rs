@@ -1,7 +1,7 @@
-//! Joins a cluster using a local data directory.
+//! Joins a broker to a cluster at startup.
 //!
-//! The directory holds only data that can be rebuilt, plus the broker ID, so that a restarted
-//! broker keeps its identity.
+//! In a cluster, the broker's local data directory holds only data that can be rebuilt, plus the
+//! broker ID, so that a restarted broker keeps its identity.
 
 use std::fs;
 use std::io;
@@ -21,20 +21,24 @@ use crate::{Bucket, Error, Members};
 
 /// The directory of the disk cache, in the data directory.
 const CACHE: &str = "cache/store";
+/// The time between attempts to reach the store at startup.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of attempts between repeated warnings.
+/// The number of attempts between repeated warnings that the store is unreachable.
 const WARN_EVERY: u32 = 15;
 
-/// The identity persisted in a data directory.
+/// The content of `cluster.json` in a broker's data directory.
 #[derive(Serialize, Deserialize)]
 struct Identity {
     format: u8,
+    /// The ID of the cluster that the directory belongs to.
     cluster: String,
+    /// The broker's random ID.
     broker: u32,
 }
 
 impl Identity {
-    /// A new identity is written atomically, so that a crash leaves all of it or none.
+    /// Reads the identity in the directory `data`, or creates one with a random broker ID for this
+    /// `cluster`. The file is written atomically, so that a crash leaves all of it or none.
     fn read_or_create(data: &Path, cluster: &str) -> io::Result<Self> {
         let path = data.join(CLUSTER_FILE);
         match fs::read(&path) {
@@ -70,12 +74,16 @@ async fn with_retry<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
-/// Joins the cluster at `url`. If it has no log yet, restores `restore_from` (a backup or a stopped
-/// broker's directory). An existing log must stem from that restore; with `is_backup`, there must
-/// be none. Locks `data` until the process exits.
-/// For `write_interval`, see [`Bucket::with_write_interval`]; for `shard_count`, [`Bucket::open`].
-/// A backup with fewer shards is split, which needs `list_imports`.
-/// `data` must have passed [`logmill_log::require_format`].
+/// Opens or creates the cluster at `url`, and returns this broker's membership. Locks the data
+/// directory `data` until the process exits.
+///
+/// - `data` must have passed [`logmill_log::require_format`].
+/// - `restore_from` is a backup, or a stopped broker's directory, that is restored if the cluster
+///   has no log yet. If the cluster has one, it must stem from that same restore.
+/// - With `is_backup`, the cluster must not have a log at all.
+/// - `write_interval` and `shard_count` are as for [`Bucket::with_write_interval`] and
+///   [`Bucket::open`].
+/// - `list_imports` is needed to split a backup that has fewer shards than the cluster.
 ///
 /// # Errors
 /// If the store or the directory is unusable.
@@ -97,16 +105,18 @@ pub async fn join(
     if has_journal(&storage) {
         return Err(Error::OwnLog { path: data.display().to_string() });
     }
+
     let mut restore =
         restore_from.map(|from| Restore::new(from, data, list_imports)).transpose()?;
     let mut shard_count = shard_count;
     if let Some(restore) = &mut restore
         && !with_retry(|| Bucket::exists(url)).await?
     {
-        // First, so that a rejection leaves the store empty.
+        // The backup is checked before the cluster is created, so that a rejection leaves the store empty.
         let count = *shard_count.get_or_insert_with(|| restore.shard_count());
         Box::pin(restore.prepare(count)).await?;
     }
+
     let mut bucket = with_retry(|| Bucket::open(url, shard_count)).await?;
     if let Some(interval) = write_interval {
         bucket = bucket.with_write_interval(interval);
@@ -118,6 +128,7 @@ pub async fn join(
         let url = url.to_owned();
         return Err(Error::OtherCluster { path, url, known: known.cluster, found: cluster });
     }
+
     let bucket = Arc::new(bucket.with_disk_cache(&data.join(CACHE)).await.map_err(failed)?);
     if let Some(mut restore) = restore
         && !Box::pin(restore.run(&bucket)).await?

@@ -1,8 +1,16 @@
-//! Brokers that share a log on object storage.
+//! Clusters: brokers that share their logs on object storage.
 //!
-//! A commit is durable once it is in the store, so it survives the loss of any broker.
-//! [SlateDB](https://slatedb.io) stores each shard's log and fences former owners. This crate
-//! defines the storage layout and assigns shards to brokers.
+//! A cluster's data is divided into *shards*. Each shard is one log, which one broker *owns* at a
+//! time. A commit is durable once it is in the object store, so it survives the loss of any broker.
+//! [SlateDB](https://slatedb.io), a key-value database on object storage, stores each shard's log
+//! and *fences* former owners: it rejects their writes once another broker has opened the log. The
+//! brokers therefore need no consensus protocol.
+//!
+//! - `join.rs` and `bucket.rs` open a cluster, and `restore.rs` fills it from a backup.
+//! - `members.rs` exchanges heartbeats, from which `assignment.rs` decides who owns each shard.
+//! - `ownership.rs` has the lease that keeps a former owner from serving stale reads.
+//! - `health.rs` and `stalls.rs` detect a broker that runs but cannot serve its shards.
+//! - `log.rs` implements a shard's log on SlateDB.
 #![forbid(unsafe_code)]
 
 mod assignment;

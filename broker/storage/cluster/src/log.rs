@@ -1,8 +1,15 @@
-//! A shard's log in a database on an object store.
+//! A shard's log in a SlateDB database on an object store.
 //!
-//! SlateDB writes, fences and compacts. This module defines the row format (`rows.rs`), row
-//! retention (`maintenance.rs`) and the in-memory index and tail cache (`partitions.rs`). The
-//! logs of a broker share their caches and memory budgets (`caches.rs`).
+//! SlateDB is an LSM tree. It writes *rows* to a write-ahead log (WAL) and to a *memtable*, flushes
+//! the memtable to *tables*, compacts those, and fences former owners. This module adds:
+//!
+//! - The row format (`rows.rs`). Each batch is a row. Rows are grouped into *slices*, which the
+//!   database stores separately and deletes as a whole. A *chunk* is a run of one partition's
+//!   batches in one slice.
+//! - The in-memory index of all chunks, and the *tail cache* of the newest batches
+//!   (`partitions.rs`).
+//! - The removal of rows (`maintenance.rs`).
+//! - The caches and memory budgets that the logs of a broker share (`caches.rs`).
 
 mod caches;
 mod checkpoint;
@@ -35,12 +42,14 @@ use crate::ownership::Ownership;
 use partitions::Partitions;
 use rows::Slice;
 
-/// Memory overhead per batch: its slots in collections and its buffer header.
+/// The memory in bytes that a batch takes besides its data: its slots in collections, and its
+/// buffer's header.
 const OVERHEAD_BYTES: usize = 256;
-/// Maximum size of the tables that memtables are flushed to.
+/// The size in bytes at which a memtable is flushed to a table, unless the memory budget requires
+/// that earlier.
 const MEMTABLE_BYTES: u64 = 64 << 20;
 
-/// The memory that a batch takes in a cache or a memtable.
+/// The memory in bytes that a batch takes in a cache or a memtable.
 fn memory_bytes(stored: &StoredBatch) -> usize {
     stored.bytes() + OVERHEAD_BYTES
 }
@@ -48,11 +57,13 @@ fn memory_bytes(stored: &StoredBatch) -> usize {
 /// Size parameters of a log. The defaults suit production; tests use small values.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
-    /// Maximum size of the in-memory cache for tail reads.
+    /// The maximum size in bytes of the in-memory cache of the newest batches.
     pub tail_bytes: usize,
-    /// Chunk size: the granularity of timestamp lookups and retention.
+    /// The size in bytes at which a new chunk begins. Chunks are the granularity of timestamp
+    /// lookups and of retention.
     pub chunk_bytes: u64,
-    /// Slice size: the unit in which the store deletes data.
+    /// The size in bytes at which a new slice begins. Slices are the unit in which the store
+    /// deletes data.
     pub slice_bytes: u64,
 }
 
@@ -62,6 +73,15 @@ impl Default for Sizes {
     }
 }
 
+/// The progress of a log's writes.
+#[derive(Clone, Copy)]
+struct Written {
+    /// The sequence number of the newest durable commit.
+    csn: Csn,
+    /// The counters of all writes since the log was opened.
+    stats: Stats,
+}
+
 /// State shared by a log's reader, writer and maintenance task.
 struct Shared {
     db: Db,
@@ -69,9 +89,9 @@ struct Shared {
     place: String,
     sizes: Sizes,
     caches: Arc<Caches>,
-    /// Identifies this log in `caches`.
+    /// The ID that distinguishes this log's entries in the shared `caches`.
     cache_id: u64,
-    /// The memory of all rows that were written since the log was opened.
+    /// The total memory in bytes of all rows that were written since the log was opened.
     written_bytes: AtomicU64,
     /// The value of `written_bytes` at the start of the latest memtable flush.
     frozen_bytes: AtomicU64,
@@ -80,25 +100,27 @@ struct Shared {
     partitions: Partitions,
     times: TimeCorrections,
     ownership: Arc<Ownership>,
-    newest: Mutex<(Csn, Stats)>,
-    /// The slice that new batches go to.
+    written: Mutex<Written>,
+    /// The number of the slice that new batches of uncompacted partitions go to.
     slice: AtomicU32,
     /// The modules stored alongside the log.
     objects: Arc<dyn Objects>,
-    /// Whether a backup is in progress.
+    /// Whether a backup of the log is in progress, during which compaction by key is paused.
     is_copying: AtomicBool,
-    /// Reports which topics are compacted. Weak because the host owns the log.
+    /// The engine that uses the log, which knows which topics are compacted. The reference is weak
+    /// because the engine owns the log.
     host: OnceLock<Weak<dyn LogHost>>,
 }
 
 impl Shared {
-    fn newest(&self) -> (Csn, Stats) {
-        *self.newest.lock()
+    fn written(&self) -> Written {
+        *self.written.lock()
     }
 
-    /// Records a group of entries that became durable together.
+    /// Records a group of commits that became durable together: the `newest` one, their number and
+    /// their total size.
     fn count(&self, newest: Csn, entries: u64, bytes: u64) {
-        let (csn, stats) = &mut *self.newest.lock();
+        let Written { csn, stats } = &mut *self.written.lock();
         *csn = newest;
         self.ownership.set_newest(newest);
         self.ownership.add_work(entries, bytes);
@@ -107,8 +129,8 @@ impl Shared {
         stats.bytes += bytes;
     }
 
-    /// Flushes the memtable, which frees its memory and its WAL objects. A failover replays the
-    /// remaining ones one by one.
+    /// Flushes the memtable to a table, which frees its memory and its WAL objects. That also
+    /// shortens a failover, which replays the remaining WAL objects one by one.
     async fn flush_memtable(&self) -> Result<(), slatedb::Error> {
         let written = self.written_bytes.load(Ordering::Relaxed);
         self.frozen_bytes.fetch_max(written, Ordering::Relaxed);
@@ -117,6 +139,7 @@ impl Shared {
         Ok(())
     }
 
+    /// Starts a flush of the memtable, without waiting for it.
     fn flush_in_background(self: &Arc<Self>) {
         // Set before the task runs, so that the next write does not start another flush.
         self.frozen_bytes.fetch_max(self.written_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -125,12 +148,14 @@ impl Shared {
         tokio::spawn(async move { log.flush_memtable().await });
     }
 
-    /// The memory of the rows that were written after a mark.
-    fn bytes_since(&self, mark: &AtomicU64) -> u64 {
-        self.written_bytes.load(Ordering::Relaxed).saturating_sub(mark.load(Ordering::Relaxed))
+    /// The memory in bytes of the rows that were written since `baseline`, which is either
+    /// `frozen_bytes` or `flushed_bytes`.
+    fn bytes_since(&self, baseline: &AtomicU64) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed).saturating_sub(baseline.load(Ordering::Relaxed))
     }
 
-    /// Evicts from the tail cache and starts a flush, as this log's share of the budgets requires.
+    /// Keeps this log within its part of the broker's memory budgets: evicts from the tail cache,
+    /// and starts a flush if the memtable is too large.
     fn fit_budgets(self: &Arc<Self>) {
         self.partitions.shrink_tail(self.sizes.tail_bytes.min(self.caches.tail_bytes()));
         let memtable_bytes = MEMTABLE_BYTES.min(self.caches.unflushed_bytes() / 4);
@@ -149,17 +174,16 @@ impl Shared {
 
     /// Whether the partition retains only the latest value of each key.
     fn is_compacted(&self, partition: PartitionId) -> bool {
-        match partition.topic.is_internal() {
-            true => partition.topic.is_compacted(),
-            false => {
-                let host = self.host.get().and_then(Weak::upgrade);
-                host.is_some_and(|host| host.compacted()(partition))
-            }
+        if partition.topic.is_internal() {
+            return partition.topic.is_compacted();
         }
+        let host = self.host.get().and_then(Weak::upgrade);
+        host.is_some_and(|host| host.compacted()(partition))
     }
 }
 
-/// Converts a SlateDB error.
+/// Converts a SlateDB error into the log's error for a failed `action` on the log at `place`:
+/// [`Error::Fenced`] if another broker has taken over, and otherwise [`Error::Io`].
 fn failed(action: &'static str, place: &str, error: &slatedb::Error) -> Error {
     if matches!(error.kind(), ErrorKind::Closed(CloseReason::Fenced)) {
         return Error::Fenced { place: place.to_owned() };
@@ -167,6 +191,7 @@ fn failed(action: &'static str, place: &str, error: &slatedb::Error) -> Error {
     io_error(action, place, error)
 }
 
+/// Builds the log's I/O error for a failed `action` on `place`, with the text of `error`.
 pub(crate) fn io_error(action: &'static str, place: &str, error: &impl ToString) -> Error {
     let source = Arc::new(std::io::Error::other(error.to_string()));
     Error::Io { action, path: place.to_owned(), source }

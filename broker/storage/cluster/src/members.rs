@@ -1,11 +1,18 @@
-//! Cluster membership: each broker overwrites its heartbeat object and polls those of its peers.
+//! Cluster membership: each broker overwrites its heartbeat object in the store, and polls those of
+//! its peers.
 //!
-//! `brokers/ID-REVISION.json` holds a broker's state. Its body changes on every heartbeat, its name
-//! only with the state, so one list request per second suffices and few reads are needed.
+//! `brokers/ID-REVISION.json` holds a broker's state. Its body changes on every heartbeat, but its
+//! *revision*, and so its name, changes only with the state. One list request per second therefore
+//! shows who is alive, and few reads are needed.
+//!
+//! In each *round*, a broker writes its heartbeat, polls its peers, and decides which shards to own
+//! (`assignment.rs`). A successful round also renews its *read lease*, the right to serve reads for
+//! its shards. A *handoff* passes a shard to another live broker, and an *impaired* broker is one
+//! that runs but cannot serve its shards.
 //!
 //! A broker whose rounds keep failing cannot serve reads, and cannot arrange a handoff. Its writes
-//! may still arrive, though, and make it look alive. It therefore stops its heartbeats until a trial
-//! round succeeds, so that its peers take over as if it had crashed.
+//! may still arrive, though, and make it look alive. It therefore stops its heartbeats until a
+//! trial round succeeds, so that its peers take over as if it had crashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -39,21 +46,24 @@ use state::{State, Wanted};
 
 pub(crate) use state::last_published_csn;
 
+/// The directory in the bucket that holds the heartbeat objects.
 const DIRECTORY: &str = "brokers";
-/// Poll interval while a shard changes its owner.
+/// The time between rounds while a shard is changing its owner.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the store may be unresponsive before it is reported as unreachable.
 const REACHABLE: Duration = Duration::from_secs(5);
-/// Number of heartbeats between repeated warnings.
+/// The number of rounds between repeated warnings that the store is unreachable.
 const WARN_EVERY: u64 = 15;
-/// Timeout of a request of a heartbeat round, after which a fresh round is more useful.
+/// The timeout of one store request in a round, after which a fresh round is more useful.
 const REQUEST_MAX: Duration = Duration::from_secs(2);
-/// If rounds take longer than this, the read lease expires before the next round renews it.
+/// The longest acceptable duration of a round. If rounds take longer, the read lease expires before
+/// the next round renews it.
 const TIMELY_ROUND: Duration = READ_LEASE.checked_div(2).expect("the divisor is not zero");
 /// The number of consecutive failed rounds after which a broker stops its heartbeats.
 const FAILED_ROUNDS_MAX: u32 = 3;
-/// How long an impaired broker stops its heartbeats after one has failed: until healthy peers consider
-/// it dead. A handoff takes several rounds, which an erratic connection may not complete for minutes.
+/// How long an impaired broker stops its heartbeats after one has failed: long enough for healthy
+/// peers to consider it dead and take over. That is more reliable than a handoff, whose several
+/// rounds an erratic connection may not complete for minutes.
 const STEP_DOWN_SILENCE: Duration = Duration::from_secs(6);
 
 /// This broker's cluster membership.
@@ -62,38 +72,53 @@ pub struct Members {
     bucket: Arc<Bucket>,
     id: u32,
     state: Mutex<State>,
+    /// The live brokers, including this one.
     brokers: watch::Sender<Vec<BrokerView>>,
+    /// The shards that this broker should have open.
     assigned: watch::Sender<BTreeSet<ShardId>>,
-    /// The latest revision visible to peers.
+    /// The latest revision of this broker's state that peers can see.
     published: watch::Sender<u64>,
-    /// Signals that there is new state to publish.
+    /// Wakes the heartbeat task early, because there is new state to publish.
     changed: Notify,
+    /// The latest known contents of each shard, such as its tokens and end offsets.
     contents: Arc<Known>,
-    /// Guarantees exclusive use of this broker's ID.
+    /// The lock on the data directory, which guarantees that no other process uses this broker's
+    /// ID.
     _lock: Option<Box<dyn StorageLock>>,
 }
 
 /// A broker's heartbeat object.
 #[derive(Serialize, Deserialize)]
 struct Heartbeat {
-    /// Incremented on every heartbeat.
+    /// The number of the round, which makes each heartbeat differ from the previous one.
     beat: u64,
-    /// The newest entry of each shard that it owns.
+    /// The highest commit sequence number that the broker knows for each shard that it, or a
+    /// retired broker, has owned. A new owner uses it to detect that the store has lost commits.
     newest: BTreeMap<ShardId, u64>,
     member: Member,
 }
 
-/// The latest heartbeat object of each peer, with its state if the revision is new.
-type Found = BTreeMap<u32, (ObjectMeta, Option<Member>)>;
+/// The latest heartbeat of each peer, by broker ID.
+type Found = BTreeMap<u32, PolledHeartbeat>;
 
-/// The objects in [`DIRECTORY`].
+/// The latest heartbeat of one peer, as a poll has found it.
+struct PolledHeartbeat {
+    /// The object's name and metadata, which change with every heartbeat.
+    object: ObjectMeta,
+    /// The peer's state. `None` if its revision was already known, so that the object was not read.
+    member: Option<Member>,
+}
+
+/// The result of listing the directory of heartbeat objects.
 #[derive(Default)]
 struct Listing {
-    /// The newest heartbeat object of each broker, with its revision.
+    /// The highest revision of each broker's heartbeat object, and that object, by broker ID.
     newest: BTreeMap<u32, (u64, ObjectMeta)>,
+    /// The IDs of the brokers that an operator has drained.
     drained: BTreeSet<u32>,
 }
 
+/// The time since this machine booted, which is the clock for all membership decisions.
 fn now() -> Duration {
     Duration::from_millis(boot_ms())
 }
@@ -104,7 +129,8 @@ fn decode_name(path: &Path) -> Option<(u32, u64)> {
     Some((id.parse().ok()?, revision.parse().ok()?))
 }
 
-/// Parses the broker ID from the name of the object that marks it as drained.
+/// Parses the broker ID from the name of an object that flags a broker as drained. Returns `None`
+/// for other objects.
 fn decode_drained(path: &Path) -> Option<u32> {
     path.filename()?.strip_suffix(".drained")?.parse().ok()
 }
@@ -117,7 +143,7 @@ async fn delete(bucket: &Bucket, path: &Path) -> Result<(), object_store::Error>
     }
 }
 
-/// Fails a request after [`REQUEST_MAX`].
+/// Runs a store request, and fails it if it takes longer than [`REQUEST_MAX`].
 async fn limited<T>(
     request: impl Future<Output = Result<T, object_store::Error>>,
 ) -> Result<T, object_store::Error> {
@@ -127,10 +153,12 @@ async fn limited<T>(
 }
 
 impl Members {
-    /// Creates the membership of broker `id`. `lock` guarantees exclusive use of the ID.
+    /// Creates the membership of the broker `id`, continuing from the last heartbeat of an earlier
+    /// process with that ID. Sends no heartbeat until [`Cluster::join`] is called. `lock`
+    /// guarantees exclusive use of the ID.
     ///
     /// # Errors
-    /// If the store can't be read.
+    /// If the store cannot be read.
     pub async fn new(
         bucket: Arc<Bucket>,
         id: u32,
@@ -147,6 +175,7 @@ impl Members {
             contents: Arc::default(),
             _lock: lock,
         };
+
         let failed = |error| Error::store(members.bucket.url(), error);
         let last = members.objects().await.map_err(failed)?.newest.remove(&id);
         let retired = members.list_retired().await.map_err(failed)?;
@@ -165,6 +194,7 @@ impl Members {
         Ok(Arc::new(members))
     }
 
+    /// The path of this broker's heartbeat object with the given revision.
     fn path(&self, revision: u64) -> Path {
         self.bucket.path(&format!("{DIRECTORY}/{}-{revision}.json", self.id))
     }
@@ -173,6 +203,7 @@ impl Members {
         self.bucket.path(&format!("{DIRECTORY}/{id}.drained"))
     }
 
+    /// The path of the object that a broker writes in a [trial round](Self::trial_round).
     fn probe_path(&self, id: u32) -> Path {
         self.bucket.path(&format!("{DIRECTORY}/{id}.probe"))
     }
@@ -182,6 +213,7 @@ impl Members {
         self.bucket.store().list(Some(&dir)).try_collect().await
     }
 
+    /// Lists the heartbeat objects and the drained brokers, without reading any object.
     async fn objects(&self) -> Result<Listing, object_store::Error> {
         let mut listing = Listing::default();
         for object in self.list(DIRECTORY).await? {
@@ -195,6 +227,7 @@ impl Members {
         Ok(listing)
     }
 
+    /// Reads and decodes a heartbeat object. Returns `None` if it no longer exists.
     async fn read(&self, path: &Path) -> Result<Option<Heartbeat>, object_store::Error> {
         let json = read(&*self.bucket.store(), path).await?;
         let beat = json.map(|json| serde_json::from_slice(&json)).transpose();
@@ -204,14 +237,14 @@ impl Members {
         })
     }
 
-    /// Sends heartbeats until `members` is dropped.
+    /// The heartbeat task: runs one round after another, until `members` is dropped.
     async fn run(members: Weak<Self>) {
         let mut beat = 0;
         let mut written = None;
         let mut failed_rounds = 0;
         let mut last_attempt = Instant::now();
         if let Some(members) = members.upgrade() {
-            // The object of an earlier process.
+            // An earlier process may have left an object with the previous revision.
             written = members.state.lock().revision.checked_sub(1);
         }
         while let Some(members) = members.upgrade() {
@@ -249,8 +282,9 @@ impl Members {
         }
     }
 
-    /// Runs one heartbeat round: publishes this broker's state, polls peers and updates the plan.
-    /// `written` is the revision of this broker's previous heartbeat object.
+    /// Runs one heartbeat round: publishes this broker's state, polls its peers and updates the
+    /// plan. `written` is the revision of this broker's previous heartbeat object, which is deleted
+    /// once a newer revision replaces it.
     async fn round(&self, beat: u64, written: &mut Option<u64>) -> Result<(), object_store::Error> {
         let begin = now();
         let (member, revision) = {
@@ -260,7 +294,9 @@ impl Members {
         let writing = limited(self.write(beat, &member, revision));
         let ((), (found, drained)) = tokio::try_join!(writing, self.poll_peers())?;
 
-        if let Some(old) = written.replace(revision).filter(|old| *old != revision) {
+        if let Some(old) = written.replace(revision)
+            && old != revision
+        {
             self.delete_in_background(self.path(old));
         }
         self.state.lock().drained = drained;
@@ -268,7 +304,8 @@ impl Members {
         Ok(())
     }
 
-    /// Sends no heartbeat until `end`, and remains impaired meanwhile.
+    /// Waits until `end` without sending a heartbeat. Keeps recording symptoms, so that the broker
+    /// remains impaired meanwhile.
     async fn stay_silent(&self, end: Instant) {
         while Instant::now() < end {
             self.state.lock().health.record(Scope::Broker, Impairment::Store, now());
@@ -276,7 +313,8 @@ impl Members {
         }
     }
 
-    /// Makes the requests of a round, but writes an object that peers ignore.
+    /// Tests whether the store responds in time again: makes the requests of a round, but writes an
+    /// object that peers ignore.
     async fn trial_round(&self) -> Result<(), object_store::Error> {
         let store = self.bucket.store();
         let path = self.probe_path(self.id);
@@ -286,7 +324,7 @@ impl Members {
         Ok(())
     }
 
-    /// Deletes an object that peers no longer use, so a failure has no consequence.
+    /// Deletes an object that peers no longer use, in a background task. A failure is only logged.
     fn delete_in_background(&self, path: Path) {
         let bucket = Arc::clone(&self.bucket);
         spawn_logged("removal of a heartbeat object", async move {
@@ -304,6 +342,8 @@ impl Members {
         }
     }
 
+    /// Writes this broker's heartbeat object for round number `beat`, with the state `member` under
+    /// its `revision`.
     async fn write(
         &self,
         beat: u64,
@@ -316,7 +356,8 @@ impl Members {
         self.bucket.store().put(&self.path(revision), PutPayload::from(json)).await.map(drop)
     }
 
-    /// Returns the heartbeats of the peers, and the brokers that are drained.
+    /// Returns the latest heartbeats of the peers, and the IDs of the drained brokers. Retries for
+    /// up to [`REQUEST_MAX`] if objects are replaced while it reads them.
     async fn poll_peers(&self) -> Result<(Found, BTreeSet<u32>), object_store::Error> {
         let deadline = Instant::now() + REQUEST_MAX;
         while Instant::now() < deadline {
@@ -329,7 +370,8 @@ impl Members {
         Err(object_store::Error::Generic { store: DIRECTORY, source })
     }
 
-    /// Returns `None` if an object was replaced between listing and reading it.
+    /// Lists the peers' heartbeats, and reads those with a new revision. Returns `None` if an
+    /// object was replaced between listing and reading it.
     async fn try_poll_peers(&self) -> Result<Option<(Found, BTreeSet<u32>)>, object_store::Error> {
         let Listing { mut newest, drained } = limited(self.objects()).await?;
         newest.remove(&self.id);
@@ -343,7 +385,7 @@ impl Members {
                 .get(&id)
                 .is_some_and(|seen| seen.location == object.location);
             if is_known {
-                found.insert(id, (object, None));
+                found.insert(id, PolledHeartbeat { object, member: None });
             } else {
                 reads.push(async move {
                     let beat = self.read(&object.location).await;
@@ -353,12 +395,14 @@ impl Members {
         }
         for (id, object, beat) in limited(try_join_all(reads)).await? {
             let Some(beat) = beat else { return Ok(None) };
-            found.insert(id, (object, Some(beat.member)));
+            found.insert(id, PolledHeartbeat { object, member: Some(beat.member) });
         }
         Ok(Some((found, drained)))
     }
 
-    /// Updates the plan after a round that started at `begin` and published `revision`.
+    /// Acts on a successful round: records the peers' heartbeats, renews the read leases, and
+    /// computes and applies a new plan. The round started at `begin`, and wrote the state
+    /// `published` under `revision`.
     fn decide(&self, begin: Duration, published: &Member, revision: u64, found: Found) {
         let state = &mut *self.state.lock();
         let now = now();
@@ -366,20 +410,24 @@ impl Members {
         if now > begin + TIMELY_ROUND {
             state.health.record(Scope::Broker, Impairment::Store, now);
         }
-        let has_changes = found.values().any(|(_, member)| member.is_some());
+
+        let has_changes = found.values().any(|heartbeat| heartbeat.member.is_some());
         state.see(found, now);
         if has_changes {
             self.contents.changed.notify_one();
         }
+
         state.confirm(self.id, begin, published, now);
         state.measure(now);
         state.assess_health(self.id, &self.bucket.stalls().take_stalled(), now);
+
         let view = state.view(self.id, now);
         let plan = assignment::plan(view, &state.movable(now), state.move_wanted_since);
         state.follow(plan, &self.bucket, now);
         if state.revision != revision || state.is_announcing() {
             self.changed.notify_one();
         }
+
         self.update_watchers(state, now);
         self.published.send_replace(revision);
     }
@@ -399,15 +447,20 @@ impl Members {
         };
         let mut brokers: Vec<BrokerView> = alive.map(view).collect();
         brokers.sort_unstable_by_key(|broker| broker.id);
-        let is_assigned = |wanted: &Wanted| wanted.is_announced && !wanted.is_moving;
-        let assigned = state.shards.iter().filter(|(_, wanted)| is_assigned(wanted));
-        let assigned: BTreeSet<ShardId> = assigned.map(|(shard, _)| *shard).collect();
+
+        let assigned: BTreeSet<ShardId> = state
+            .shards
+            .iter()
+            .filter(|(_, wanted)| wanted.is_announced && !wanted.is_moving)
+            .map(|(shard, _)| *shard)
+            .collect();
+
         replace(&self.brokers, brokers);
         replace(&self.assigned, assigned);
     }
 
-    /// Stops serving all shards. A broker that is cut off from the store cannot see that peers have
-    /// taken them, and would keep its clients waiting.
+    /// Stops serving all shards. This is for a broker that is cut off from the store: it cannot see
+    /// that peers have taken its shards, and would keep its clients waiting.
     fn abandon_shards(&self) {
         for wanted in self.state.lock().shards.values_mut().filter(|wanted| wanted.is_announced) {
             wanted.ownership.lose();
@@ -432,14 +485,15 @@ impl Members {
         let _ = rounds.wait_for(|published| *published >= revision).await;
     }
 
-    /// Waits one heartbeat interval for peers to observe this broker's state.
+    /// Waits one heartbeat interval, so that peers observe this broker's latest state. Returns at
+    /// once if there are no peers.
     async fn wait_for_others(&self) {
         if self.brokers.borrow().len() > 1 {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
-    /// Applies a state change and waits until it is published.
+    /// Applies `change` to this broker's state, and waits until a heartbeat has published it.
     async fn announce(&self, change: impl FnOnce(&mut State)) {
         let revision = {
             let mut state = self.state.lock();

@@ -1,5 +1,5 @@
-//! Counts the requests to the object store and their bytes, which determine its bill. It also
-//! reports the reads and writes of shards to [`Stalls`].
+//! Counts the requests to the object store and their bytes, which determine its bill. Also reports
+//! the reads and writes of shards to [`Stalls`], which notices those that are slow or fail.
 //!
 //! The retries of the store's HTTP client happen below this layer, and are not counted.
 
@@ -23,16 +23,16 @@ const BYTES: &str = "logmill_store_bytes_total";
 /// The number of objects that S3 lists per request.
 const PAGE_OBJECTS: usize = 1000;
 
-/// An object store that records metrics.
+/// A wrapper around an object store that records metrics for each request.
 #[derive(Debug)]
 pub(crate) struct MeteredStore {
     inner: Arc<dyn ObjectStore>,
-    /// The cluster's prefix.
+    /// The path prefix under which all of the cluster's objects are.
     prefix: Path,
     stalls: Arc<Stalls>,
 }
 
-/// The value of the label `kind`.
+/// The kind of object that a request is for, as the value of the metric label `kind`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Kind(&'static str);
 
@@ -72,7 +72,8 @@ impl MeteredStore {
         Self { inner, prefix, stalls }
     }
 
-    /// Starts to watch a request, if its object belongs to a shard.
+    /// Starts to watch a request for stalls. Returns `None` if the object at `path` does not belong
+    /// to a shard.
     fn watch(&self, path: &Path, operation: &'static str) -> Option<WatchedRequest> {
         let mut parts = path.prefix_match(&self.prefix)?;
         if parts.next()?.as_ref() != "shards" {
@@ -86,6 +87,8 @@ impl MeteredStore {
         Kind::from_path(&self.prefix, path)
     }
 
+    /// Wraps a listing of `dir` so that it counts one request, plus one for each further page of
+    /// [`PAGE_OBJECTS`].
     fn count_pages(
         &self,
         dir: Option<&Path>,
@@ -125,7 +128,8 @@ impl ObjectStore for MeteredStore {
         if let Some(watched) = watched {
             watched.finish(result.as_ref().err());
         }
-        // That was no request: a directory rejects the attributes with which SlateDB tries each write first.
+        // SlateDB first tries each write with attributes, which a local directory rejects. That
+        // does not count as a request.
         if !matches!(result, Err(object_store::Error::NotImplemented { .. })) {
             self.kind(path).count_put(&payload);
         }
@@ -217,7 +221,7 @@ fn watch_body(found: GetResult, watched: WatchedRequest) -> GetResult {
     GetResult { payload: GetResultPayload::Stream(body.boxed()), ..found }
 }
 
-/// Each step of a multipart upload is billed like a PUT.
+/// A multipart upload that records metrics. Each of its steps is billed like a PUT.
 #[derive(Debug)]
 struct MeteredUpload {
     inner: Box<dyn MultipartUpload>,

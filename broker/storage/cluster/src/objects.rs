@@ -1,4 +1,5 @@
-//! A shard's modules, stored alongside its log.
+//! The *objects* of a shard in a cluster: files such as WebAssembly modules, which are stored in
+//! the bucket next to its log.
 
 use std::sync::Arc;
 
@@ -12,9 +13,11 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 use crate::bucket::{Bucket, read};
 use crate::log::io_error;
 
+/// The prefix of the names of the objects that are modules.
 const MODULES: &str = "modules/";
 
-/// The store guarantees that object writes are atomic.
+/// The [`Objects`] of one shard in the cluster's bucket. Writes are atomic, because the object
+/// store guarantees that.
 #[derive(Debug, Clone)]
 pub(crate) struct BucketObjects {
     bucket: Arc<Bucket>,
@@ -31,6 +34,8 @@ impl BucketObjects {
     }
 }
 
+/// Returns a function that converts a store error into the log's error for a failed `action` on
+/// `path`.
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(object_store::Error) -> Error {
     move |error| io_error(action, path.as_ref(), &error)
 }
@@ -55,9 +60,11 @@ impl Objects for BucketObjects {
             if found.is_some() || self.shard == ShardId::CONTROLLER || !name.starts_with(MODULES) {
                 return Ok(found);
             }
-            // Clients upload modules to the controller shard, before it is known which one runs them.
-            let uploaded =
-                read(Self { shard: ShardId::CONTROLLER, ..self.clone() }.path(&name)).await?;
+
+            // Clients upload modules to the controller shard, before it is known which shard runs
+            // them. Another shard copies a module from there when it first needs it.
+            let controller = Self::new(Arc::clone(&self.bucket), ShardId::CONTROLLER);
+            let uploaded = read(controller.path(&name)).await?;
             if let Some(module) = &uploaded {
                 self.put(&name, module.clone()).await?;
             }

@@ -1,8 +1,10 @@
-//! The read lease of a shard.
+//! The *read lease* of a shard: its owner's right to serve reads.
 //!
-//! The store fences a former owner's writes, but not its reads. A broker therefore serves reads
-//! only for a limited time after a heartbeat round in which no peer disputed the shard. After a
-//! pause, it also checks the store for fencing.
+//! Once another broker opens a shard, the store *fences* the former owner: it rejects its writes,
+//! but not its reads, which would be stale. A broker therefore serves reads only for a limited time
+//! after a heartbeat round in which no peer disputed the shard. If the lease has run out or was
+//! disputed, it is *doubtful*, and the broker must check the store for fencing before the lease can
+//! be renewed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,7 +14,8 @@ use logmill_model::{Csn, as_ms};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The work of a commit apart from its size, in bytes.
+/// The fixed cost of a commit in a shard's load, expressed in bytes. The commit's actual size is
+/// added to it.
 const ENTRY_WORK: u64 = 1024;
 
 /// Milliseconds since boot, including time spent suspended.
@@ -21,7 +24,8 @@ pub(crate) fn boot_ms() -> u64 {
     as_ms(logmill_platform::current().since_boot())
 }
 
-/// Follows Tokio's clock, which the simulation of the brokers advances.
+/// Milliseconds since a simulated boot. In tests, this follows Tokio's clock, which the simulation
+/// of the brokers advances.
 #[cfg(test)]
 pub(crate) fn boot_ms() -> u64 {
     static BOOT: std::sync::LazyLock<std::time::Instant> =
@@ -29,39 +33,44 @@ pub(crate) fn boot_ms() -> u64 {
     as_ms(tokio::time::Instant::now().into_std() - *BOOT)
 }
 
-/// A broker's lease to serve reads for a shard.
+/// A broker's read lease for one shard, together with the other state that the shard's log shares
+/// with the heartbeat task.
 #[derive(Debug)]
 pub struct Ownership {
+    /// A description of the shard's location, for error messages.
     place: String,
     lease: Mutex<Lease>,
-    /// Counts the changes of `lease`.
+    /// A counter of the changes of `lease`, by which tasks wait for one.
     changes: watch::Sender<u64>,
-    /// The latest durable CSN, published in heartbeats.
+    /// The sequence number of the shard's newest durable commit, which heartbeats publish.
     newest: AtomicU64,
-    /// The work done for the shard, in bytes, from which its load is computed.
+    /// The total work done for the shard, in bytes, from which its load is computed.
     work: AtomicU64,
-    /// Signals an upcoming handoff.
+    /// Notifies the shard's log that it is about to be handed off to another broker.
     leaving: Notify,
 }
 
+/// The state of a read lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lease {
-    /// Valid until this time, by [`boot_ms`].
+    /// The lease is valid until this time, by [`boot_ms`]. With 0, it awaits its confirmation by
+    /// the next heartbeat round.
     Until(u64),
-    /// Must be verified against the store, after a pause or a dispute.
+    /// The lease has run out or was disputed, so the store must be checked for fencing.
     Doubtful,
     /// Another broker owns the shard.
     Lost,
 }
 
 impl Ownership {
-    /// Permanent ownership, for use without peers.
+    /// Creates a lease that never expires, for a log that has no competing brokers. `place`
+    /// describes the log in error messages.
     #[must_use]
     pub fn alone(place: &str) -> Self {
         Self::with(place, Lease::Until(u64::MAX))
     }
 
-    /// Ownership that is not yet confirmed.
+    /// Creates a lease that is not valid until a heartbeat round confirms it.
     pub(crate) fn unconfirmed(place: &str) -> Self {
         Self::with(place, Lease::Until(0))
     }
@@ -80,6 +89,7 @@ impl Ownership {
         self.leaving.notify_one();
     }
 
+    /// Waits until [`prepare_to_leave`](Self::prepare_to_leave) has been called.
     pub(crate) async fn is_leaving(&self) {
         self.leaving.notified().await;
     }
@@ -96,7 +106,8 @@ impl Ownership {
         self.work.load(Ordering::Relaxed)
     }
 
-    /// Counts durable entries toward the shard's load.
+    /// Adds commits that became durable to the shard's load: their number, `entries`, and their
+    /// total size, `bytes`.
     pub(crate) fn add_work(&self, entries: u64, bytes: u64) {
         self.work.fetch_add(entries * ENTRY_WORK + bytes, Ordering::Relaxed);
     }
@@ -105,6 +116,8 @@ impl Ownership {
         *self.lease.lock()
     }
 
+    /// Replaces the lease with the result of `change`, and wakes all waiters. A lost lease never
+    /// changes.
     fn change(&self, change: impl FnOnce(Lease) -> Lease) {
         let mut lease = self.lease.lock();
         if *lease != Lease::Lost {
@@ -113,7 +126,9 @@ impl Ownership {
         }
     }
 
-    /// Extends the lease to `valid` after `begin`, a time since boot.
+    /// Extends the lease to last for `valid` after `begin`, the time since boot at which an
+    /// undisputed heartbeat round began. If the lease has already run out, it becomes doubtful
+    /// instead.
     pub(crate) fn confirm(&self, begin: Duration, valid: Duration) {
         let until = as_ms(begin + valid);
         self.change(|lease| match lease {
@@ -123,12 +138,13 @@ impl Ownership {
         });
     }
 
-    /// Records that another broker wants the shard.
+    /// Records that another broker wants the shard, which makes the lease doubtful.
     pub(crate) fn dispute(&self) {
         self.change(|_| Lease::Doubtful);
     }
 
-    /// Records that the store has confirmed the log is not fenced.
+    /// Records that the store has shown that the log is not fenced. The next heartbeat round can
+    /// then renew a doubtful lease.
     pub(crate) fn verified(&self) {
         self.change(|lease| if lease == Lease::Doubtful { Lease::Until(0) } else { lease });
     }
@@ -138,14 +154,15 @@ impl Ownership {
         self.change(|_| Lease::Lost);
     }
 
+    /// Whether the lease is valid now, so that reads may be served.
     pub(crate) fn is_confirmed(&self) -> bool {
         matches!(self.lease(), Lease::Until(until) if boot_ms() < until)
     }
 
-    /// Waits until ownership is confirmed.
+    /// Waits until the lease is valid, so that reads may be served.
     ///
     /// # Errors
-    /// [`Error::Fenced`] when another broker owns the shard.
+    /// [`Error::Fenced`] if another broker owns the shard.
     pub(crate) async fn confirmed(&self) -> Result<(), Error> {
         let mut changes = self.changes.subscribe();
         loop {
@@ -158,7 +175,8 @@ impl Ownership {
         }
     }
 
-    /// Waits until ownership must be verified against the store. Returns false if it is lost.
+    /// Waits until the lease is doubtful, so that the store must be checked for fencing. Returns
+    /// `false` if the lease is lost instead.
     pub(crate) async fn is_doubtful(&self) -> bool {
         let mut changes = self.changes.subscribe();
         loop {

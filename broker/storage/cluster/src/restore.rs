@@ -1,4 +1,11 @@
-//! Restores a standalone broker's log, or the backup of a cluster, into a bucket with as many shards or a multiple.
+//! Restores a backup into the empty bucket of a cluster.
+//!
+//! The backup is either a *single log*, from a standalone broker, or the backup of a whole cluster,
+//! which has a manifest and one log per shard. The new cluster has as many shards as the backup, or
+//! a multiple; in that case, each log is *split* among several shards.
+//!
+//! While a restore runs, the object `restoring` names its backup and keeps all brokers from opening
+//! a shard. An interrupted restore can be continued, but only with the same backup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,36 +24,43 @@ use object_store::{ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 use crate::bucket::{RESTORED, RESTORING, read};
 use crate::{Bucket, Error, Ownership, SlateStore};
 
+/// Builds the error for a backup at `from` that cannot be restored.
 fn rejected(from: &Path, cause: &dyn std::fmt::Display) -> Error {
     Error::Restore { path: from.display().to_string(), cause: cause.to_string() }
 }
 
 /// The restore of a backup, or of a stopped broker's data directory. It reads temporary copies, so the original is unchanged.
 pub(crate) struct Restore<'a> {
+    /// The directory of the backup.
     from: &'a Path,
-    /// None if it is a single log.
+    /// The manifest of a cluster's backup; `None` if the backup is a single log.
     manifest: Option<ClusterBackup>,
-    /// The directory for the copies.
+    /// The directory for the temporary copies of the backup's logs.
     scratch: &'a Path,
+    /// The function with which a split finds out which interfaces a module imports.
     list_imports: ListImports,
+    /// The locks on the backup's log directories, so that no broker uses them meanwhile.
     locks: Vec<Box<dyn StorageLock>>,
-    /// Tells this backup from any other, so that only it can continue its restore. For a single log,
-    /// it is empty until that log has been opened.
+    /// The identity of the backup, which ensures that only the same backup can continue an
+    /// interrupted restore. For a single log, it is empty until that log has been opened.
     name: String,
     logs: Logs,
     copies: Vec<TemporaryCopy>,
 }
 
-/// What is open of a backup.
+/// The logs of a backup that are currently open.
 enum Logs {
-    /// Unless they are split, the shards of a cluster are opened one at a time, which needs less space.
+    /// No log is open. Unless they are split, the shards of a cluster's backup are opened one at a
+    /// time, which needs less disk space.
     Closed,
+    /// The single log, for a cluster of one shard.
     Single(Source),
+    /// All logs, with the plan for dividing them among more shards.
     Split(Box<Split>),
 }
 
 impl<'a> Restore<'a> {
-    /// Checks that `from` is complete, and has this broker's format.
+    /// Checks that the backup in `from` is complete and has this broker's format, and locks it.
     pub(crate) fn new(
         from: &'a Path,
         scratch: &'a Path,
@@ -57,10 +71,14 @@ impl<'a> Restore<'a> {
             require_format(&storage).map_err(|error| rejected(dir, &error))
         };
         check_format(from)?;
-        let manifest = ClusterBackup::is_in(from).then(|| ClusterBackup::read(from));
-        let manifest = manifest.transpose().map_err(|cause| rejected(from, &cause))?;
+        let manifest = if ClusterBackup::is_in(from) {
+            Some(ClusterBackup::read(from).map_err(|cause| rejected(from, &cause))?)
+        } else {
+            None
+        };
         let name =
             manifest.as_ref().map(|manifest| manifest.created.to_string()).unwrap_or_default();
+
         let locks = Vec::new();
         let copies = Vec::new();
         let mut restore =
@@ -78,6 +96,7 @@ impl<'a> Restore<'a> {
         self.manifest.as_ref().map_or(1, |manifest| manifest.shard_count)
     }
 
+    /// The directory of a shard's log in the backup.
     fn directory(&self, shard: ShardId) -> PathBuf {
         match self.manifest {
             Some(_) => ClusterBackup::shard_directory(self.from, shard),
@@ -85,9 +104,11 @@ impl<'a> Restore<'a> {
         }
     }
 
-    /// Checks that the backup can become this many shards, and plans its split if it has fewer.
+    /// Checks that the backup can become `shard_count` shards, and plans its split if it has fewer.
+    /// Writes nothing to the bucket, and does nothing more if it is called again.
     pub(crate) async fn prepare(&mut self, shard_count: u16) -> Result<(), Error> {
-        let (from, found) = (self.from, self.shard_count());
+        let from = self.from;
+        let found = self.shard_count();
         if shard_count < found || !shard_count.is_multiple_of(found) {
             let cause = format!(
                 "it has a shard count of {found}, which cannot be changed to {shard_count}; choose a multiple of {found}"
@@ -97,6 +118,7 @@ impl<'a> Restore<'a> {
         if !matches!(self.logs, Logs::Closed) || (self.manifest.is_some() && shard_count == found) {
             return Ok(());
         }
+
         tracing::info!(from = found, to = shard_count, "checking the backup's shards");
         let mut sources = Vec::new();
         for shard in (0..found).map(ShardId) {
@@ -112,6 +134,7 @@ impl<'a> Restore<'a> {
             }
             self.name = name_of_log(&sources[0]);
         }
+
         if shard_count == found {
             self.logs = Logs::Single(sources.remove(0));
             return Ok(());
@@ -125,7 +148,8 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// Fills the bucket. Returns false, and changes nothing, if a log already exists.
+    /// Restores the backup into the bucket. Returns `false`, and changes nothing, if the bucket
+    /// already has a log.
     pub(crate) async fn run(&mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
         let is_restored = Box::pin(self.restore_all(bucket)).await?;
         if is_restored {
@@ -153,10 +177,13 @@ impl<'a> Restore<'a> {
         Err(Error::OtherLog { url: bucket.url().to_owned(), path: from })
     }
 
-    /// Restores all shards. None can be opened until the last one is complete.
+    /// Restores all shards, or continues an interrupted restore of the same backup. No broker can
+    /// open a shard until the last one is complete. Returns `false` if the bucket already has a
+    /// log.
     async fn restore_all(&mut self, bucket: &Arc<Bucket>) -> Result<bool, Error> {
         let failed = |error: object_store::Error| Error::store(bucket.url(), error);
-        let (store, mark) = (bucket.store(), bucket.path(RESTORING));
+        let store = bucket.store();
+        let restoring_path = bucket.path(RESTORING);
         let partly_restored = || Error::PartlyRestored { url: bucket.url().to_owned() };
         let begun = bucket.restoring().await.map_err(failed)?;
         let shards = bucket.path("shards");
@@ -166,6 +193,7 @@ impl<'a> Restore<'a> {
         if begun.is_none() && has_log().await? {
             return Ok(false);
         }
+
         self.prepare(bucket.shard_count()).await?;
         let name = self.name.clone();
         match begun {
@@ -176,30 +204,33 @@ impl<'a> Restore<'a> {
             None => {
                 // Of concurrent restores, only one begins, so that no shards of two backups are mixed.
                 let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-                let marked =
-                    store.put_opts(&mark, PutPayload::from(name.into_bytes()), options).await;
-                marked.map_err(|error| match error {
+                let payload = PutPayload::from(name.into_bytes());
+                let created = store.put_opts(&restoring_path, payload, options).await;
+                created.map_err(|error| match error {
                     object_store::Error::AlreadyExists { .. } => partly_restored(),
                     error => failed(error),
                 })?;
             }
         }
+
         for shard in (0..bucket.shard_count()).map(ShardId) {
-            // The marker stays, because the cluster lacks this shard of the backup.
+            // On failure, the `restoring` object stays, because the cluster lacks this shard.
             if !Box::pin(self.restore_shard(bucket, shard)).await? {
                 return Err(Error::HasLog { url: bucket.url().to_owned() });
             }
             tracing::info!(shard = shard.0, "restored a shard");
         }
+
         store
             .put(&bucket.path(RESTORED), PutPayload::from(self.name.clone()))
             .await
             .map_err(failed)?;
-        store.delete(&mark).await.map_err(failed)?;
+        store.delete(&restoring_path).await.map_err(failed)?;
         Ok(true)
     }
 
-    /// See [`SlateStore::fill`].
+    /// Copies one shard's part of the backup into the bucket. Returns `false` if a broker has
+    /// already opened that shard.
     async fn restore_shard(&self, bucket: &Arc<Bucket>, shard: ShardId) -> Result<bool, Error> {
         let ownership = Arc::new(Ownership::alone(&bucket.shard_location(shard)));
         let store = SlateStore::new(Arc::clone(bucket), shard, ownership);
@@ -216,13 +247,13 @@ impl<'a> Restore<'a> {
     }
 }
 
-/// Identifies a single log by its cluster and its last commit.
+/// Builds the identity of a single log from its cluster ID and its last commit.
 fn name_of_log(source: &Source) -> String {
     let Recovered { cluster, last_csn, last_time, .. } = source.recovered;
     format!("{cluster}/{last_csn}/{last_time}")
 }
 
-/// Fails if the bucket has only a part of a cluster's backup.
+/// Fails if a restore into the bucket is running or was interrupted.
 pub(crate) async fn require_whole(bucket: &Bucket) -> Result<(), Error> {
     match bucket.restoring().await.map_err(|error| Error::store(bucket.url(), error))? {
         Some(_) => Err(Error::PartlyRestored { url: bucket.url().to_owned() }),
@@ -230,7 +261,8 @@ pub(crate) async fn require_whole(bucket: &Bucket) -> Result<(), Error> {
     }
 }
 
-/// Whether a log has topics that are laid out for several shards.
+/// Whether a log has topics whose partitions are laid out for several shards, so that it cannot be
+/// restored alone.
 async fn needs_other_shards(source: &Source) -> Result<bool, split::Error> {
     let mut is_shared = BTreeMap::new();
     source
@@ -246,7 +278,8 @@ async fn needs_other_shards(source: &Source) -> Result<bool, split::Error> {
     Ok(is_shared.into_values().any(|is_shared| is_shared))
 }
 
-/// Locks a directory that has a log.
+/// Locks the directory of a log in the backup. Fails if it has no log, or if another process has
+/// locked it.
 fn lock(from: &Path) -> Result<Box<dyn StorageLock>, Error> {
     let storage = DiskStorage::open(from).map_err(|error| rejected(from, &error))?;
     if !has_journal(&storage) {
@@ -260,10 +293,12 @@ fn lock(from: &Path) -> Result<Box<dyn StorageLock>, Error> {
     })
 }
 
-/// The copy of one log of a backup. Dropping it removes it.
+/// The path of a temporary copy of one log of a backup. Dropping the value removes the copy.
 struct TemporaryCopy(PathBuf);
 
 impl TemporaryCopy {
+    /// Copies the log directory `from` into `scratch`, and opens the copy. Opening a log modifies
+    /// it, so the original is never opened.
     async fn open(from: &Path, scratch: &Path, shard: ShardId) -> Result<(Self, Source), Error> {
         let failed = |cause: io::Error| rejected(from, &cause);
         let copy = Self(scratch.join(format!("restoring-{}", shard.0)));

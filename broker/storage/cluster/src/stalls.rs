@@ -1,8 +1,9 @@
-//! Notices the shards whose reads or writes in the store are slow or fail.
+//! Notices the shards whose reads or writes in the object store are slow or fail.
 //!
 //! Heartbeats are small and have their own prefix, so they may succeed while a log cannot be
-//! written. Requests are compared within their [`Class`]: one slow request is no symptom if a later
-//! one of its class has succeeded in time.
+//! written. Each request therefore has a deadline, after which it is *overdue*. Requests are
+//! compared within their [`Class`]: one slow request does not count if a later one of its class has
+//! succeeded in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +15,17 @@ use tokio::time::Instant;
 
 /// The time after which a request without a payload is overdue.
 const LATENCY_MAX: Duration = Duration::from_secs(2);
-/// The lowest transfer rate of a request that is not overdue.
+/// The lowest acceptable transfer rate. A request with a payload gets the additional time that this
+/// rate needs.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// Requests that do the same work, such as the writes to the write-ahead log of shard 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Class {
     pub(crate) shard: ShardId,
-    /// The kind of object, as in the metrics.
+    /// The kind of object, as in the store's metrics, such as `wal` or `table`.
     pub(crate) kind: &'static str,
+    /// The kind of request: `get`, `head` or `put`.
     pub(crate) operation: &'static str,
 }
 
@@ -30,17 +33,19 @@ pub(crate) struct Class {
 #[derive(Debug, Default)]
 pub(crate) struct Stalls(Mutex<BTreeMap<Class, Requests>>);
 
-/// The requests of one class.
+/// The recent requests of one [`Class`].
 #[derive(Debug, Default)]
 struct Requests {
     next_number: u64,
-    /// When each request in flight becomes overdue, by number. A timely success removes the earlier ones.
+    /// When each request in flight becomes overdue, by its sequential number. A timely success
+    /// removes all earlier requests.
     deadlines: BTreeMap<u64, Instant>,
     /// Whether the request that finished last was late or failed, and this was not yet reported.
     has_failure: bool,
 }
 
-/// A request in flight. Dropping it without a result counts as a cancellation, which is no symptom.
+/// The handle of a request in flight. Dropping it without a result counts as a cancellation, and
+/// not as a failure.
 #[derive(Debug)]
 pub(crate) struct WatchedRequest {
     stalls: Arc<Stalls>,
@@ -78,7 +83,7 @@ impl WatchedRequest {
         change(self.stalls.0.lock().entry(self.class).or_default());
     }
 
-    /// Gives the request the time to transfer this many bytes.
+    /// Extends the request's deadline by the time that it may take to transfer `bytes`.
     pub(crate) fn allow_transfer(&self, bytes: u64) {
         self.update(|requests| {
             if let Some(deadline) = requests.deadlines.get_mut(&self.number) {

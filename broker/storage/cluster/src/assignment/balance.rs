@@ -1,4 +1,7 @@
-//! Measures the load of shards, and chooses the moves that even it out.
+//! Measures the load of shards, and chooses the moves between brokers that balance it.
+//!
+//! A shard's *load* is its write rate in KiB per second, and its *weight* is its load plus a
+//! constant. The *takers* are the brokers that may be given more shards.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,12 +12,13 @@ use logmill_model::{ShardId, as_ms};
 
 use super::{Brokers, Member};
 
-/// Added to the load of every shard, so that idle shards are balanced by count.
+/// The weight of a shard without load. It is added to every load, so that idle shards are balanced
+/// by count.
 pub(super) const IDLE_WEIGHT: u64 = 64;
-/// The time constant of the moving average of a load.
+/// The time constant of the moving average of a shard's load, in milliseconds.
 const AVERAGED_MS: u64 = 30_000;
 
-/// A shard that should change its owner.
+/// A proposal to move a shard from one broker to another, by their IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Move {
     pub(super) shard: ShardId,
@@ -25,60 +29,73 @@ pub(super) struct Move {
 /// The moving average of a shard's load.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// In KiB per second.
+    /// The average load, in KiB per second.
     average: u64,
+    /// The value of the shard's work counter at the last sample, in bytes.
     work: u64,
+    /// The time of the last sample.
     sampled: Duration,
 }
 
 impl Meter {
-    /// Starts at `load`, which the former owner measured.
+    /// Starts the average at `load`, which the shard's former owner measured.
     pub(crate) fn new(load: u64, now: Duration) -> Self {
         Self { average: load, work: 0, sampled: now }
     }
 
-    /// Updates the average from `work`, a counter of bytes. Returns the load to publish: `published`,
-    /// unless that is off by more than a tenth.
+    /// Updates the average from `work`, the total bytes of work done for the shard so far. Returns
+    /// the load to publish: the new average if it differs from the `published` load by more than a
+    /// tenth of the shard's weight, and otherwise `published`.
     pub(crate) fn sample(&mut self, work: u64, published: u64, now: Duration) -> u64 {
-        let elapsed = as_ms(now.saturating_sub(self.sampled)).max(1);
-        let rate = work.saturating_sub(self.work) / 1024 * 1000 / elapsed;
-        let part = elapsed.min(AVERAGED_MS);
-        let average = (self.average * (AVERAGED_MS - part) + rate * part) / AVERAGED_MS;
+        let elapsed_ms = as_ms(now.saturating_sub(self.sampled)).max(1);
+        let rate = work.saturating_sub(self.work) / 1024 * 1000 / elapsed_ms;
+        let sample_ms = elapsed_ms.min(AVERAGED_MS);
+        let average = (self.average * (AVERAGED_MS - sample_ms) + rate * sample_ms) / AVERAGED_MS;
         *self = Self { average, work, sampled: now };
-        if average.abs_diff(published) * 10 > IDLE_WEIGHT + published { average } else { published }
+
+        let has_changed = average.abs_diff(published) * 10 > IDLE_WEIGHT + published;
+        if has_changed { average } else { published }
     }
 }
 
+/// The weight of a shard, according to the load that this broker has published for it.
 fn weight(member: &Member, shard: ShardId) -> u64 {
     IDLE_WEIGHT + member.loads.get(&shard).copied().unwrap_or_default()
 }
 
+/// The total weight of the shards that a broker owns.
 fn total(member: &Member) -> u64 {
     member.owns.iter().map(|shard| weight(member, *shard)).sum()
 }
 
-/// The best move from the busiest broker that has one to the least busy broker.
+/// Finds the best move of a shard to the least busy broker, from the busiest broker that has a
+/// worthwhile one. Returns `None` if the load is balanced well enough.
 ///
-/// What the giver keeps must exceed what the taker has by a quarter. The move is then an improvement
-/// even if every load is off by a tenth, so noise never reverses it.
+/// A move is worthwhile if the weight that the giving broker keeps exceeds the receiving broker's
+/// by more than a quarter. It is then an improvement even if every load is off by a tenth, so noise
+/// never reverses it.
 pub(super) fn next_move(takers: &Brokers<'_>) -> Option<Move> {
-    let (least, to) = takers.iter().map(|(id, member)| (total(member), *id)).min()?;
+    let (to_weight, to) = takers.iter().map(|(id, member)| (total(member), *id)).min()?;
     let mut moves = Vec::new();
     for (from, member) in takers {
-        let all = total(member);
+        let from_weight = total(member);
         for shard in &member.owns {
             let moved = weight(member, *shard);
-            let is_negligible = moved * 2 * u64::from(SHARDS_MAX) < all;
-            if (all - moved) * 4 > least * 5 && !is_negligible {
-                // Among equals, the controller shard moves last because it hosts the groups.
-                moves.push((all, Reverse((all - moved).max(least + moved)), *shard, *from));
+            let kept = from_weight - moved;
+            let is_negligible = moved * 2 * u64::from(SHARDS_MAX) < from_weight;
+            if kept * 4 > to_weight * 5 && !is_negligible {
+                // Prefer the busiest broker, and then the lowest peak after the move. Among equals,
+                // the highest shard moves, so shard 0, which hosts the consumer groups, moves last.
+                let peak = kept.max(to_weight + moved);
+                moves.push((from_weight, Reverse(peak), *shard, *from));
             }
         }
     }
     moves.into_iter().max().map(|(_, _, shard, from)| Move { shard, from, to })
 }
 
-/// Names a next owner for those of `shards` that have none in `handoffs`, the busiest shard first.
+/// Adds a handoff for each of the `shards` of the broker `me` that has none yet. The busiest shard
+/// goes first, and each goes to the taker that is least busy after the handoffs so far.
 pub(super) fn give_away(
     me: &Member,
     shards: impl Iterator<Item = ShardId>,

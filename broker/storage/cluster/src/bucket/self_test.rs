@@ -14,9 +14,11 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPay
 use super::read;
 use crate::Error;
 
+/// The directory under the cluster's prefix that holds the test's objects.
 const DIRECTORY: &str = "self-test";
 /// Number of clients that race to create the same object.
 const RACERS: usize = 8;
+/// The number of objects for which the race is run.
 const RACES: usize = 4;
 
 /// Whether this object is left over from an interrupted self-test.
@@ -35,27 +37,35 @@ pub(crate) async fn run(
 ) -> Result<(), Error> {
     tracing::info!(url, "testing the store");
     // Other brokers may be testing concurrently.
-    let own = getrandom::u64().unwrap_or_default();
-    let dir = prefix.clone().join(DIRECTORY).join(format!("{own:016x}"));
+    let run_id = getrandom::u64().unwrap_or_default();
+    let dir = prefix.clone().join(DIRECTORY).join(format!("{run_id:016x}"));
+
     let races = (0..RACES)
         .map(|race| check_exclusive_create(store, dir.clone().join(format!("race-{race}"))));
-    let mut broken = join_all(races).await.into_iter().find_map(Result::transpose);
-    if broken.is_none() {
-        broken = check_consistency(&**store, &dir).await.transpose();
+    let mut outcome = Ok(None);
+    for result in join_all(races).await {
+        if matches!(outcome, Ok(None)) {
+            outcome = result;
+        }
     }
-    let left: Result<Vec<_>, _> = store.list(Some(&dir)).try_collect().await;
-    for object in left.map_err(|error| Error::store(url, error))? {
+    if matches!(outcome, Ok(None)) {
+        outcome = check_consistency(&**store, &dir).await;
+    }
+
+    let objects: Result<Vec<_>, _> = store.list(Some(&dir)).try_collect().await;
+    for object in objects.map_err(|error| Error::store(url, error))? {
         // Leftovers are harmless.
         let _ = store.delete(&object.location).await;
     }
-    match broken {
-        None => Ok(()),
-        Some(Ok(what)) => Err(Error::Unreliable { url: url.to_owned(), what: what.to_owned() }),
-        Some(Err(error)) => Err(Error::store(url, error)),
+    match outcome {
+        Ok(None) => Ok(()),
+        Ok(Some(what)) => Err(Error::Unreliable { url: url.to_owned(), what: what.to_owned() }),
+        Err(error) => Err(Error::store(url, error)),
     }
 }
 
-/// Races several clients to create one object. Returns the violation, if any.
+/// Races several clients to create the object at `path`, of which only one may succeed. Returns a
+/// description of the violated guarantee, or `None` if the store behaved correctly.
 async fn check_exclusive_create(
     store: &Arc<dyn ObjectStore>,
     path: Path,
@@ -71,10 +81,10 @@ async fn check_exclusive_create(
     let results = join_all((0..RACERS).map(create)).await;
     let Some(found) = read(&**store, &path).await? else {
         // No client won, so report the first error.
-        return results
-            .into_iter()
-            .collect::<Result<Vec<_>, _>>()
-            .map(|_| Some("an object that was created cannot be read"));
+        for result in results {
+            result?;
+        }
+        return Ok(Some("an object that was created cannot be read"));
     };
     let winners = results.iter().enumerate().filter(|(_, result)| result.is_ok());
     let winners: Vec<_> = winners.map(|(rival, _)| format!("rival {rival}")).collect();
@@ -82,7 +92,8 @@ async fn check_exclusive_create(
     Ok((!is_right).then_some("several clients could create the same object"))
 }
 
-/// Writes, lists and deletes one object. Returns the violation, if any.
+/// Writes, reads, lists and deletes one object, and checks that each change is visible at once.
+/// Returns a description of the violated guarantee, or `None` if the store behaved correctly.
 async fn check_consistency(
     store: &dyn ObjectStore,
     dir: &Path,

@@ -1,4 +1,7 @@
-//! The caches and memory budgets that all logs of a broker share.
+//! The caches and memory budgets that the logs of all shards on a broker share.
+//!
+//! Each log is a SlateDB database. Its rows are first in a write-ahead log (WAL) and in memory, and
+//! are later flushed to immutable files, the *tables*, which consist of *blocks*.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,24 +18,26 @@ use slatedb::db_cache::{CachedEntry, CachedKey, DbCache};
 use super::Shared;
 use super::read_ahead::ReadAhead;
 
-/// Disk space for parts of tables.
+/// The size in bytes of the disk cache for tables.
 const DISK_BYTES: usize = 1 << 30;
-/// The unit in which tables are fetched and cached on disk. Larger parts need fewer requests, but
-/// contain more rows of other partitions.
+/// The unit in bytes in which tables are fetched and cached on disk. Larger parts need fewer
+/// requests, but contain more rows of other partitions.
 pub(super) const PART_BYTES: usize = 256 << 10;
 const OPEN_FILES_MAX: usize = 64;
-/// Memory overhead of an entry of the block cache.
+/// The memory in bytes that an entry of the block cache takes besides its data.
 const ENTRY_BYTES: u64 = 256;
 
 /// The in-memory caches of a broker.
 #[derive(derive_more::Debug)]
 #[debug("Caches")]
 pub(crate) struct Caches {
+    /// The cache of decoded blocks, indexes and filters of tables.
     pub(super) blocks: Arc<dyn DbCache>,
     pub(super) read_ahead: ReadAhead,
-    /// Memory for the newest batches, divided equally among the logs.
+    /// The memory in bytes for caching the newest batches, which is divided equally among the logs.
     tails_bytes: usize,
-    /// Memory for rows that are only in the WAL, divided equally among the logs.
+    /// The memory in bytes for rows that are not yet flushed to a table, which is divided equally
+    /// among the logs.
     unflushed_bytes: usize,
     logs: Mutex<Vec<Weak<Shared>>>,
     /// The number of logs among which the budgets are divided; at least 1.
@@ -62,7 +67,8 @@ impl Caches {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Gives a log its share of the budgets, which the other logs release.
+    /// Adds a log to those that share the budgets, and makes all of them shrink to their new,
+    /// smaller part.
     pub(super) fn add(&self, log: &Arc<Shared>) {
         self.logs.lock().push(Arc::downgrade(log));
         for log in self.count_logs().iter().filter_map(Weak::upgrade) {
@@ -70,7 +76,7 @@ impl Caches {
         }
     }
 
-    /// Divides the budgets among the logs that still exist, and returns them.
+    /// Recounts the logs that still exist, among which the budgets are divided, and returns them.
     pub(super) fn count_logs(&self) -> Vec<Weak<Shared>> {
         let mut logs = self.logs.lock();
         logs.retain(|log| log.strong_count() > 0);
@@ -78,12 +84,12 @@ impl Caches {
         logs.clone()
     }
 
-    /// The size of the tail cache of each log.
+    /// The memory in bytes that each log may use to cache its newest batches.
     pub(super) fn tail_bytes(&self) -> usize {
         self.tails_bytes / self.shares.load(Ordering::Relaxed)
     }
 
-    /// The size of the unflushed rows of each log.
+    /// The memory in bytes that each log may use for rows that are not yet flushed to a table.
     pub(super) fn unflushed_bytes(&self) -> u64 {
         (self.unflushed_bytes / self.shares.load(Ordering::Relaxed)) as u64
     }
@@ -112,6 +118,7 @@ pub(crate) async fn cache_on_disk(
 /// SlateDB's block cache, backed by `quick_cache`, which the broker already depends on.
 struct BlockCache(Cache<CachedKey, CachedEntry, BySize>);
 
+/// Weighs an entry of the block cache by the memory that it takes.
 #[derive(Clone)]
 struct BySize;
 

@@ -1,4 +1,7 @@
-//! Reads a checkpoint of a shard's log from the store, without fencing its owner.
+//! Creates and reads *checkpoints* of a shard's log: read-only snapshots of its database, from
+//! which a cluster's backup is copied.
+//!
+//! Any broker can read a checkpoint from the store without fencing the shard's owner.
 
 use std::time::Duration;
 
@@ -12,10 +15,11 @@ use super::caches::PART_BYTES;
 use super::partitions::Partitions;
 use super::{Shared, failed, io_error, rows};
 
-/// How long a checkpoint is kept if its backup never deletes it. The copy must end before.
+/// How long a checkpoint is kept if its backup never deletes it. The backup must finish within this
+/// time.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// Creates a checkpoint with all entries that are written.
+/// Creates a checkpoint with all commits that have been written to the log.
 pub(super) async fn create(log: &Shared) -> Result<Checkpoint, Error> {
     let options = CheckpointOptions { lifetime: Some(LIFETIME), ..CheckpointOptions::default() };
     let created = log.db.create_checkpoint(CheckpointScope::All, &options).await;
@@ -23,37 +27,45 @@ pub(super) async fn create(log: &Shared) -> Result<Checkpoint, Error> {
     Ok(Checkpoint { id: created.id.to_string(), corrections: log.times.to_vec() })
 }
 
-/// A log as of a checkpoint.
+/// A read-only view of a shard's log as of a checkpoint.
 pub(super) struct FixedLog<'a> {
     db: &'a DbReader,
+    /// A description of the shard's location, for error messages.
     place: &'a str,
     times: TimeCorrections,
     pub(super) partitions: Partitions,
+    /// The sequence number of the newest commit in the checkpoint.
     pub(super) newest: Csn,
 }
 
 impl<'a> FixedLog<'a> {
-    /// Loads the chunk index.
+    /// Loads the newest commit and the index of partitions from `db`, a reader of the `checkpoint`.
     pub(super) async fn load(
         db: &'a DbReader,
         place: &'a str,
         checkpoint: &Checkpoint,
     ) -> Result<Self, Error> {
-        let unread = |error: slatedb::Error| failed("read", place, &error);
-        let bad = |error: logmill_model::Error| io_error("read", place, &error);
-        let newest = db.get(rows::NEWEST).await.map_err(unread)?;
-        let newest = newest.map(|value| rows::decode_newest(&value)).transpose().map_err(bad)?;
-        let found = scan(db, rows::CHUNKS, rows::CHUNKS_END, usize::MAX).await.map_err(unread)?;
+        let read_failed = |error: slatedb::Error| failed("read", place, &error);
+        let invalid = |error: logmill_model::Error| io_error("read", place, &error);
+        let newest = match db.get(rows::NEWEST).await.map_err(read_failed)? {
+            Some(value) => rows::decode_newest(&value).map_err(invalid)?.0,
+            None => Csn::ZERO,
+        };
+
+        let found =
+            scan(db, rows::CHUNKS, rows::CHUNKS_END, usize::MAX).await.map_err(read_failed)?;
         let chunks = found.iter().map(|row| rows::decode_chunk(&row.key, &row.value));
-        let partitions = Partitions::new(chunks.collect::<Result<Vec<_>, _>>().map_err(bad)?);
+        let partitions = Partitions::new(chunks.collect::<Result<Vec<_>, _>>().map_err(invalid)?);
+
         let times = TimeCorrections::default();
         for (csn, time) in &checkpoint.corrections {
             times.add(*csn, *time);
         }
-        Ok(Self { db, place, times, partitions, newest: newest.unwrap_or_default().0 })
+        Ok(Self { db, place, times, partitions, newest })
     }
 
-    /// Reads about `bytes_max` from an offset on. Returns at least one batch if any exists.
+    /// Reads about `bytes_max` of a partition's batches, from the offset `from` on. Returns at
+    /// least one batch if any exists.
     pub(super) async fn read(
         &self,
         id: PartitionId,
@@ -77,7 +89,7 @@ impl<'a> FixedLog<'a> {
     }
 }
 
-/// Scans rows until their values exceed `bytes_max`.
+/// Reads the rows with keys in `start..end`, until their values exceed `bytes_max` in total.
 async fn scan(
     db: &DbReader,
     start: &[u8],

@@ -1,7 +1,7 @@
-//! The clock of a database.
+//! The clock of a shard's SlateDB database.
 //!
 //! SlateDB rejects writes that are older than its latest write. If the previous owner's clock was
-//! ahead, this clock holds at that time until the system clock catches up.
+//! ahead, this clock stands still at the time of that write until the system clock catches up.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use slatedb_common::clock::{DefaultSystemClock, SystemClock, SystemClockTicker};
 #[derive(Debug)]
 pub(super) struct DatabaseClock {
     machine: DefaultSystemClock,
+    /// The lower bound, before which the clock never is.
     from: DateTime<Utc>,
 }
 
@@ -38,7 +39,8 @@ impl SystemClock for DatabaseClock {
     }
 }
 
-/// Extracts the time of the latest write from an error caused by clock skew.
+/// Extracts the time of the database's latest write from the text of SlateDB's error for a clock
+/// that went backward. Returns `None` for any other error.
 pub(super) fn last_write_time(error: &impl ToString) -> Option<Timestamp> {
     let text = error.to_string();
     let (_, after) = text.split_once("last_tick=`")?;

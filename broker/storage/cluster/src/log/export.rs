@@ -1,8 +1,10 @@
-//! Exports the log to a data directory from which a standalone broker can start.
+//! Exports a shard's log as a backup: a data directory from which a standalone broker can start.
 //!
-//! Entries are rewritten in order with new CSNs, because many are gone and a journal has no gaps.
-//! Offsets and timestamps are preserved. Two kinds of records refer to CSNs and are omitted: the
-//! journal's segment metadata, and the producer checkpoint, which recovery can do without.
+//! The database stores batches by partition, so the export merges all partitions by commit sequence
+//! number (CSN) to rebuild the commits. They get new CSNs, because many commits are gone and a
+//! journal has no gaps. Offsets and timestamps are preserved. Two kinds of records refer to CSNs
+//! and are omitted: the journal's segment metadata, and the producer checkpoint, which recovery can
+//! do without.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -26,17 +28,17 @@ use super::checkpoint::FixedLog;
 use super::partitions::Partitions;
 use super::reader::SlateLog;
 
-/// Total read buffer size, shared by all partitions.
+/// The total size in bytes of the read buffers of all partitions.
 const BUFFER_BYTES: usize = 256 << 20;
-/// Number of entries to append before waiting for durability.
+/// The number of commits after which the export waits for durability and reports its progress.
 const IN_FLIGHT: u64 = 4096;
 
-/// The log that is copied.
+/// The log that an export reads.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     /// A log that this broker owns, up to the entry that is durable when the copy begins.
     Owned(&'a SlateLog),
-    /// A checkpoint.
+    /// A read-only checkpoint of a log, which another broker may own.
     Fixed(&'a FixedLog<'a>),
 }
 
@@ -61,21 +63,24 @@ impl<'a> Source<'a> {
     }
 }
 
-/// A partition that is being copied.
+/// The read position in one partition that is being exported.
 struct Part {
+    /// The offset at which the next read begins.
     next: Offset,
+    /// The batches that were read but not yet exported.
     batches: VecDeque<StoredBatch>,
 }
 
-/// Pauses key compaction, so that no record is dropped in favor of one that is not copied.
+/// A guard that pauses key compaction during an export, so that no record is dropped in favor of a
+/// newer one that the export does not include. It also prevents concurrent exports.
 struct Copying<'a>(&'a SlateLog);
 
 impl<'a> Copying<'a> {
     fn begin(log: &'a SlateLog) -> Result<Self, Error> {
-        match log.0.is_copying.swap(true, Ordering::AcqRel) {
-            true => Err(rejected("another backup is running; try again later")),
-            false => Ok(Self(log)),
+        if log.0.is_copying.swap(true, Ordering::AcqRel) {
+            return Err(rejected("another backup is running; try again later"));
         }
+        Ok(Self(log))
     }
 }
 
@@ -89,7 +94,8 @@ fn rejected(what: impl ToString) -> Error {
     Error::BackupRejected(what.to_string())
 }
 
-/// Copies a log and its objects.
+/// Copies a log and the requested `objects` to the backup directory `request.to`, which must be
+/// empty.
 pub(super) async fn export(
     log: Source<'_>,
     objects: &dyn Objects,
@@ -101,6 +107,7 @@ pub(super) async fn export(
         Source::Fixed(_) => None,
     };
     let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
+
     let place = to.display().to_string();
     let opened = spawn_blocking(move || {
         std::fs::create_dir_all(&to).map_err(rejected)?;
@@ -115,6 +122,7 @@ pub(super) async fn export(
     });
     let (storage, opened) = opened.await.map_err(|_| Error::Interrupted)??;
     let Opened { mut journal, log: copy, .. } = opened;
+
     let newest = match log {
         Source::Owned(log) => log.durable_csn(),
         Source::Fixed(log) => log.newest,
@@ -122,6 +130,7 @@ pub(super) async fn export(
     let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
     drop(copy);
+
     let copies = ObjectFiles::new(storage);
     let mut files = 0;
     for name in objects.list(dir).await? {
@@ -144,6 +153,9 @@ pub(super) async fn export(
     })
 }
 
+/// Merges the batches of all partitions up to the commit `newest` into renumbered commits, and
+/// appends them to `journal`. Returns the bytes copied. `on_progress` receives the copied and total
+/// bytes, and returns `false` to cancel.
 async fn copy_entries(
     log: Source<'_>,
     newest: Csn,
@@ -153,7 +165,7 @@ async fn copy_entries(
     let partitions = log.index().all();
     let buffer = (BUFFER_BYTES / partitions.len().max(1)).clamp(64 << 10, 8 << 20);
     let mut parts = BTreeMap::new();
-    // The next entry of each partition, oldest first.
+    // The CSN of each partition's next batch, oldest first.
     let mut order = BTreeSet::new();
     for (id, ends) in partitions {
         let mut part = Part { next: ends.start, batches: VecDeque::new() };
@@ -162,13 +174,15 @@ async fn copy_entries(
             parts.insert(id, part);
         }
     }
+
     let mut csn = Csn::ZERO;
     let mut time = Timestamp::default();
     let mut bytes = 0;
-    while let Some(&(old, _)) = order.first() {
+    while let Some(&(original_csn, _)) = order.first() {
+        // Collect the remaining batches of the oldest commit.
         let mut appends = Vec::new();
         while let Some(&(next, id)) = order.first()
-            && next == old
+            && next == original_csn
         {
             order.remove(&(next, id));
             let part = parts.get_mut(&id).expect("every partition in `order` has a part");
@@ -180,28 +194,31 @@ async fn copy_entries(
         if appends.is_empty() {
             continue;
         }
+
         csn = csn.next();
         time = appends.iter().map(|stored| stored.envelope.append_ts).fold(time, Timestamp::max);
         for StoredBatch { envelope, .. } in &mut appends {
             *envelope = renumber(*envelope, csn, time);
         }
         bytes += appends.iter().map(|stored| stored.bytes() as u64).sum::<u64>();
-        let (durable, is_durable) = oneshot::channel();
-        // Sending fails if the result is not awaited.
-        let done = Box::new(move |durability| durable.send(durability).unwrap_or(()));
+
+        let (sender, outcome) = oneshot::channel();
+        // Sending fails if the outcome is not awaited.
+        let done = Box::new(move |durability| sender.send(durability).unwrap_or(()));
         journal.append(NewEntry { csn, time, appends }, done).map_err(|_| Error::Interrupted)?;
-        if csn.0.is_multiple_of(IN_FLIGHT)
-            && (is_durable.await != Ok(Durability::Durable)
-                || !on_progress(bytes, log.index().total_bytes()))
-        {
-            return Err(Error::Interrupted);
+        if csn.0.is_multiple_of(IN_FLIGHT) {
+            let is_durable = outcome.await == Ok(Durability::Durable);
+            if !is_durable || !on_progress(bytes, log.index().total_bytes()) {
+                return Err(Error::Interrupted);
+            }
         }
     }
     Ok(bytes)
 }
 
-/// The envelope in the copy. The copies of other shards are renumbered too, so the commit that has
-/// forwarded a batch is unknown: its former number would lead a trace to an unrelated one.
+/// Returns the envelope that a batch has in the backup, with its new `csn` and time. For a batch
+/// that another shard has forwarded, the CSN of its origin is cleared: that shard's backup is
+/// renumbered too, so the old number would lead a trace to an unrelated commit.
 fn renumber(envelope: Envelope, csn: Csn, append_ts: Timestamp) -> Envelope {
     let origin = envelope.origin().map(|origin| BatchOrigin { csn: Csn::ZERO, ..origin });
     let producer = origin.map(Into::into).or(envelope.producer);
@@ -209,7 +226,8 @@ fn renumber(envelope: Envelope, csn: Csn, append_ts: Timestamp) -> Envelope {
 }
 
 impl Part {
-    /// The CSN of the next batch, unless it is after `newest`. Refills the buffer if needed.
+    /// Returns the CSN of the partition's next batch, and first reads up to `buffer` bytes if none
+    /// is buffered. Returns `None` if there is no further batch up to the commit `newest`.
     async fn peek(
         &mut self,
         log: Source<'_>,
@@ -236,7 +254,9 @@ impl Part {
     }
 }
 
-/// Strips the records that are invalid in another log.
+/// Removes the records that would be invalid in a renumbered log: the producer checkpoint, and all
+/// records of `_segments` but the partitions' start offsets. Returns `None` if no record of the
+/// batch remains.
 fn strip_local_records(stored: StoredBatch) -> Option<StoredBatch> {
     let is_kept: fn(&[u8]) -> bool = match stored.partition {
         PartitionId::SEGMENTS => |key| key.starts_with(b"start/"),

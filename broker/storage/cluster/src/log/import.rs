@@ -1,7 +1,8 @@
-//! Copies the log of a broker's data directory into an empty database.
+//! Copies a log from a backup's directory into the empty database of a shard, during a restore.
 //!
-//! Partitions are copied sequentially, preserving offsets, timestamps and CSNs. An interrupted copy
-//! is resumed.
+//! Partitions are copied one after another, and keep their offsets, timestamps and commit sequence
+//! numbers (CSNs). An interrupted copy is resumed. With a *split*, the backup is divided among more
+//! shards than it had.
 
 use std::sync::Arc;
 
@@ -14,10 +15,12 @@ use super::rows;
 use super::writer::{Chunks, CurrentSlice};
 use super::{Shared, failed};
 
-/// A producer idle for more than this many entries must register again, unless it is checkpointed.
+/// The number of newest commits whose producer envelopes are copied. A producer that has been idle
+/// for longer must register again, unless a checkpoint has its state.
 const PRODUCERS_ENTRIES: u64 = 1_000_000;
 
-/// Copies all of `source`, or with a split, the part of one of its new shards.
+/// Durably copies the log `source` into the database of `shared`, with new batches going to
+/// `slice`. With `part`, copies only what that split assigns to that shard.
 pub(super) async fn import(
     shared: &Arc<Shared>,
     slice: CurrentSlice,
@@ -35,6 +38,7 @@ pub(super) async fn import(
             source.copy(partition, &mut sink).await?;
         }
     }
+
     let write = |error| failed("write to", &shared.place, &error);
     let mut batch = WriteBatch::new();
     batch.put(rows::NEWEST, rows::encode_newest(last_csn, source.recovered.last_time));
@@ -42,6 +46,7 @@ pub(super) async fn import(
     Ok(shared.db.flush().await.map_err(write)?)
 }
 
+/// The destination of an import, which writes batches to the shard's database.
 struct Import<'a> {
     shared: &'a Arc<Shared>,
     slice: CurrentSlice,
@@ -57,6 +62,7 @@ impl Sink for Import<'_> {
     }
 }
 
+/// Writes batches and their chunks to the database, without waiting until they are durable.
 async fn append(
     shared: &Arc<Shared>,
     slice: &mut CurrentSlice,
@@ -69,24 +75,25 @@ async fn append(
         chunks.append(shared, slice, stored, &mut batch);
     }
     let chunks = chunks.finish(&mut batch);
-    // Flushing the last write also flushes this one.
+    // The flush at the end of the import also makes this write durable.
     let written = shared.db.write(batch).await;
     written.map_err(|error| failed("write to", &shared.place, &error))?;
     shared.partitions.publish(Vec::new(), chunks);
     Ok(())
 }
 
-/// Copies the newest envelopes of producers, so that batches in flight are not stored twice.
+/// Copies the envelopes of the producers' batches in the latest commits up to `newest`, so that a
+/// batch that a producer retries after the restore is not stored twice.
 async fn import_producers(shared: &Arc<Shared>, log: &dyn Log, newest: Csn) -> Result<(), Error> {
     let mut next = Csn(newest.0.saturating_sub(PRODUCERS_ENTRIES));
     while next < newest {
         let page = log.envelopes_after(next).await?;
         let mut batch = WriteBatch::new();
-        for entry in page.envelopes.chunk_by(|a, b| a.1.csn == b.1.csn) {
-            if let Some(envelopes) =
-                rows::encode_envelopes(entry.iter().map(|(id, envelope)| (*id, envelope)))
-            {
-                batch.put_bytes(rows::envelopes_key(entry[0].1.csn), envelopes);
+        for entry in page.envelopes.chunk_by(|(_, left), (_, right)| left.csn == right.csn) {
+            let (_, first) = &entry[0];
+            let envelopes = entry.iter().map(|(id, envelope)| (*id, envelope));
+            if let Some(envelopes) = rows::encode_envelopes(envelopes) {
+                batch.put_bytes(rows::envelopes_key(first.csn), envelopes);
             }
         }
         if !batch.is_empty() {

@@ -1,7 +1,15 @@
-//! Background maintenance of a log on an object store.
+//! Background maintenance of a shard's log on an object store.
 //!
-//! SlateDB compacts and deletes objects. This module decides which slices are unused, which are
-//! worth rewriting, and which rows survive a compaction.
+//! SlateDB merges its table files and deletes obsolete objects. This module decides which *slices*
+//! (separately stored parts of the database) are unused, which are worth rewriting, and which rows
+//! survive a rewrite.
+//!
+//! *Key compaction* removes superseded records from compacted topics, which all share one slice.
+//! The maintenance task first reads their keys. It then asks the scheduler (`scheduler.rs`) to
+//! rewrite that slice, and the filter (`filter.rs`) drops the superseded records.
+//!
+//! A *producer checkpoint* saves the state of all producers, so that a failover need not rebuild it
+//! from earlier commits.
 
 mod filter;
 mod scheduler;
@@ -29,39 +37,51 @@ use super::reader::SlateLog;
 use super::rows::{self, Slice};
 use super::{Shared, failed};
 
+/// The time between two runs of the maintenance task.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Number of entries between producer checkpoints. A failover replays the later entries.
+/// The number of commits after which a new producer checkpoint is written. A failover replays the
+/// commits since the last one.
 const CHECKPOINT_ENTRIES: u64 = 50_000;
 /// Minimum interval between key compactions.
 const COMPACT_KEYS_EVERY: Duration = Duration::from_secs(60);
-/// Less new data than this in compacted partitions waits for [`COMPACT_LITTLE_EVERY`].
+/// The least new data in compacted partitions, in bytes, that is compacted soon. Less waits for
+/// [`COMPACT_LITTLE_EVERY`].
 const NEW_BYTES_MIN: u64 = 64 << 10;
+/// The minimum interval between key compactions while there is less new data than
+/// [`NEW_BYTES_MIN`].
 const COMPACT_LITTLE_EVERY: Duration = Duration::from_secs(3600);
-/// The average rate at which compacted partitions are rewritten while they grow slowly, per second.
+/// The highest average rate at which compacted partitions are rewritten while they grow slowly.
 const REWRITE_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The same limit for rewrites that a topic's maximum compaction lag requires.
+/// The highest average rate at which compacted partitions are rewritten to meet a topic's maximum
+/// compaction lag.
 const OVERDUE_BYTES_PER_SECOND: u64 = 4 << 20;
-/// Interval between flushes of the memtable, which let the garbage collector proceed.
+/// The time between checks whether to flush the memtable, which lets SlateDB's garbage collector
+/// delete objects.
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// A smaller memtable is not worth the requests of a flush.
+/// The smallest memtable, in bytes, that is worth the requests of a periodic flush.
 const FLUSH_BYTES_MIN: u64 = 1 << 20;
 /// How long tombstones are retained by default, so that readers see them.
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// The size in bytes of each read with which key compaction collects keys.
 const READ_BYTES: usize = 4 << 20;
 
-/// State consulted by the compactor. Created before the log is open.
+/// The state that the maintenance task shares with SlateDB's compactor. It is created before the
+/// log is open, since opening the database starts the compactor.
 #[derive(Default)]
 pub(super) struct Compactions {
+    /// The log; unset until it is open.
     log: OnceLock<Weak<Shared>>,
+    /// The keys that the latest key compaction has read; `None` before the first one.
     keys: RwLock<Option<Arc<KeyCompaction>>>,
-    /// Set when `keys` is new, until a rewrite of the compacted partitions is scheduled.
+    /// Whether `keys` has changed since the last rewrite of the compacted partitions was scheduled.
     has_new_keys: AtomicBool,
-    /// Set when tables are about to be replaced, until the next memtable flush for that reason.
+    /// Whether tables are being replaced, so that the memtable must be flushed before SlateDB can
+    /// delete the old ones.
     has_garbage: AtomicBool,
 }
 
 impl Compactions {
-    /// Attaches the opened log.
+    /// Gives the compactor access to the log, once it is open.
     pub(super) fn attach(&self, log: &Arc<Shared>) {
         // The former owner may have left garbage, and its WAL was replayed into the memtable.
         self.has_garbage.store(true, Ordering::Release);
@@ -78,6 +98,7 @@ impl Compactions {
     }
 }
 
+/// The [`LogMaintenance`] of a shard's log.
 #[derive(derive_more::Debug)]
 #[debug("SlateMaintenance({log:?})")]
 pub(super) struct SlateMaintenance {
@@ -101,20 +122,24 @@ impl LogMaintenance for SlateMaintenance {
 
 /// The state of the maintenance task.
 struct Progress {
-    /// When keys were last read.
+    /// When key compaction last read the keys.
     keys_read: Instant,
-    /// The bytes that had been appended to compacted partitions by then.
+    /// The total bytes that had been appended to compacted partitions when the keys were last read.
     keys_read_at: u64,
-    /// Whether a minimum lag or an open transaction kept some keys from being read.
+    /// Whether a minimum compaction lag or an open transaction kept some keys from being read the
+    /// last time.
     has_unread_keys: bool,
-    /// One in this many keys fit in memory then.
+    /// How much of the keys fit in memory the last time: one in this many.
     sample_interval: u64,
+    /// Tracks when each partition reaches the maximum compaction lag of its topic.
     lags: LagTracker,
-    /// When a flush was last considered.
+    /// When a periodic flush of the memtable was last considered.
     flush_checked: Instant,
 }
 
 impl SlateMaintenance {
+    /// Runs the maintenance every [`INTERVAL`], until `stop` is canceled or another broker takes
+    /// over the shard.
     async fn run(self: Arc<Self>, host: Arc<dyn LogHost>, stop: CancellationToken) {
         let now = Instant::now();
         let mut progress = Progress {
@@ -137,14 +162,17 @@ impl SlateMaintenance {
         }
     }
 
+    /// Performs whichever is due of a producer checkpoint, a key compaction and a flush of the
+    /// memtable.
     async fn run_once(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
         let shared = &self.log.0;
         shared.caches.count_logs();
         shared.caches.read_ahead.remove_expired();
+
         let compacts_keys = self.is_key_compaction_due(host, progress);
-        // Only entries that are in the checkpoint are compacted.
+        // Only checkpointed commits are compacted, so key compaction needs a current checkpoint.
         let entries_max = if compacts_keys { 0 } else { CHECKPOINT_ENTRIES };
-        if shared.newest().0.0 > host.checkpointed_csn().0 + entries_max {
+        if shared.written().csn.0 > host.checkpointed_csn().0 + entries_max {
             match host.checkpoint().await {
                 Ok(()) => {}
                 Err(NotCommitted::Rejected(why)) => {
@@ -156,6 +184,7 @@ impl SlateMaintenance {
         if compacts_keys {
             self.compact_keys(host, progress).await?;
         }
+
         if progress.flush_checked.elapsed() >= FLUSH_EVERY {
             progress.flush_checked = Instant::now();
             let flushed = self.release_garbage().await;
@@ -164,56 +193,67 @@ impl SlateMaintenance {
         Ok(())
     }
 
-    /// Key compaction reads and rewrites all compacted partitions, so it runs when they have grown
-    /// by half, or after a time that is proportional to their size. A maximum lag shortens that.
-    /// If only a part of the keys fits in memory, it runs that much more often.
+    /// Whether it is time for a key compaction.
+    ///
+    /// It reads and rewrites all compacted partitions, so it runs when they have grown by half, or
+    /// after a time that is proportional to their size. A topic's maximum compaction lag shortens
+    /// that time. If only a part of the keys fits in memory, correspondingly less growth suffices.
     fn is_key_compaction_due(&self, host: &dyn LogHost, progress: &Progress) -> bool {
         let shared = &self.log.0;
-        let new = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
+        let new_bytes = shared.partitions.appended_bytes(Slice::COMPACTED) - progress.keys_read_at;
         let manifest = shared.db.manifest();
         let stored = manifest.segment(&Slice::COMPACTED.0.to_be_bytes()).map_or(0, stored_bytes);
-        let pause = Duration::from_secs(stored / OVERDUE_BYTES_PER_SECOND).max(COMPACT_KEYS_EVERY);
-        if progress.keys_read.elapsed() >= pause && self.is_overdue(host, &progress.lags) {
+
+        let overdue_interval =
+            Duration::from_secs(stored / OVERDUE_BYTES_PER_SECOND).max(COMPACT_KEYS_EVERY);
+        if progress.keys_read.elapsed() >= overdue_interval && self.is_overdue(host, &progress.lags)
+        {
             return true;
         }
-        if new == 0 && !progress.has_unread_keys {
+        if new_bytes == 0 && !progress.has_unread_keys {
             return false;
         }
-        let paced = Duration::from_secs(stored / REWRITE_BYTES_PER_SECOND);
-        let interval = if new < NEW_BYTES_MIN {
-            paced.max(COMPACT_LITTLE_EVERY)
-        } else if new < stored / 3 / progress.sample_interval {
-            paced.max(COMPACT_KEYS_EVERY)
+
+        let paced_interval = Duration::from_secs(stored / REWRITE_BYTES_PER_SECOND);
+        let interval = if new_bytes < NEW_BYTES_MIN {
+            paced_interval.max(COMPACT_LITTLE_EVERY)
+        } else if new_bytes < stored / 3 / progress.sample_interval {
+            paced_interval.max(COMPACT_KEYS_EVERY)
         } else {
             COMPACT_KEYS_EVERY
         };
         progress.keys_read.elapsed() >= interval
     }
 
-    /// Whether a partition has reached the maximum lag of its topic.
+    /// Whether any compacted partition has reached the maximum compaction lag of its topic.
     fn is_overdue(&self, host: &dyn LogHost, lags: &LagTracker) -> bool {
-        let (rules, now) = (host.compaction_rules(), host.confirmed_now());
+        let rules = host.compaction_rules();
+        let now = host.confirmed_now();
         self.log.partitions().iter().any(|(id, ends)| {
             lags.is_overdue(*id, ends, &rules, now, TOMBSTONES_KEPT) && self.log.0.is_compacted(*id)
         })
     }
 
-    /// Reads the keys of compacted partitions, and requests a rewrite.
+    /// Starts a key compaction: reads the keys of all compacted partitions, and requests a rewrite
+    /// of their slice. Is skipped while a backup is running.
     async fn compact_keys(&self, host: &dyn LogHost, progress: &mut Progress) -> Result<(), Error> {
         let shared = &self.log.0;
         let appended = shared.partitions.appended_bytes(Slice::COMPACTED);
-        // A broker may own several shards.
+        // A broker may own several shards, so each uses only a part of the budget.
         let all_shards = MemoryUse::Compaction.default_bytes();
         let bytes_max = (all_shards / 4).max(64 << 20).min(all_shards);
         let mut keys = KeyCompaction::new(host, &shared.times, bytes_max as usize, TOMBSTONES_KEPT);
+
         // A backup that starts after this check includes all entries that `keys` accepts.
         if shared.is_copying.load(Ordering::Acquire) {
             progress.keys_read = Instant::now();
             return Ok(());
         }
+
         let ends = self.read_keys(&mut keys).await?;
-        // Only tables are rewritten.
+        // A rewrite covers only tables, so the memtable must become one.
         shared.flush_memtable().await.map_err(|error| failed("write to", &shared.place, &error))?;
+
         progress.lags = keys.lags(&ends);
         progress.sample_interval = keys.sample_interval();
         progress.has_unread_keys =
@@ -238,7 +278,8 @@ impl SlateMaintenance {
         shared.flush_memtable().await
     }
 
-    /// Reads all keys of compacted partitions. Returns how far each partition was read.
+    /// Adds the keys of all compacted partitions to `keys`. Returns the offset up to which each
+    /// partition was read, which is before its end if newer batches may not be compacted yet.
     async fn read_keys(
         &self,
         keys: &mut KeyCompaction,
@@ -265,13 +306,14 @@ impl SlateMaintenance {
     }
 }
 
-/// The size of a slice's tables.
+/// The estimated size in bytes of a slice's tables. SlateDB calls a slice a segment.
 fn stored_bytes(segment: &Segment) -> u64 {
     let new: u64 = segment.l0().iter().map(SsTableView::estimate_size).sum();
     new + segment.compacted().iter().map(SortedRun::estimate_size).sum::<u64>()
 }
 
-/// The newest entry whose producers are in a checkpoint.
+/// The sequence number of the newest commit that the producer checkpoint covers; 0 if the log has
+/// no host yet.
 fn checkpointed(shared: &Shared) -> Csn {
     let host = shared.host.get().and_then(Weak::upgrade);
     host.map_or(Csn::ZERO, |host| host.checkpointed_csn())

@@ -1,4 +1,4 @@
-//! Limits the rate of small writes, because the store bills each request.
+//! Limits the rate of small writes to a shard's log, because the object store bills each request.
 //!
 //! Without a limit, a fast store receives one PUT per commit. With it, a log makes one write per
 //! interval, unless its queue is [urgent](Queue::wait_until_urgent) or it has a *lone client*: one
@@ -10,24 +10,26 @@ use tokio::time::{Instant, timeout_at};
 
 use super::queue::{Queue, Waiting};
 
-/// Writes that may follow each other at once, such as the steps of a pipeline for one record.
+/// The number of writes that may follow each other without a delay, such as the steps of a pipeline
+/// for one record.
 const BURST: u32 = 10;
-/// Writes that do not wait after two waits in a row found a lone client.
+/// The number of writes that skip the delay once two delays in a row have found a lone client.
 const EXEMPT_WRITES: u32 = 200;
-/// How long after a commit of a lane or a forwarder no client counts as alone.
+/// How long after a commit of a lane or a forwarder no client counts as a lone client.
 const SHARED_FOR: Duration = Duration::from_secs(5);
 
-/// A token bucket for writes.
+/// A token bucket for writes, which gains one token per `interval` and holds at most [`BURST`].
 #[derive(Debug)]
 pub(super) struct Pacer {
     pub(super) interval: Duration,
-    /// When the bucket is full again.
+    /// When the bucket has all its tokens again.
     full_at: Instant,
-    /// Until when no client counts as alone.
+    /// The time until which no client counts as a lone client, because background commits share the
+    /// log.
     shared_until: Instant,
-    /// Whether the latest wait found a lone client.
+    /// Whether the latest delay ended with only a lone client's entry in the queue.
     was_alone: bool,
-    /// The remaining writes that do not wait.
+    /// The number of further writes that skip the delay, for a lone client.
     exempt: u32,
 }
 
@@ -37,12 +39,14 @@ impl Pacer {
         Self { interval, full_at: now, shared_until: now, was_alone: false, exempt: 0 }
     }
 
-    /// Waits until a write is due, and takes its entries; none once the queue is closed and empty.
+    /// Waits until a write is due, and takes its entries from the queue. Returns no entries once
+    /// the queue is closed and empty.
     pub(super) async fn next_group(&mut self, queue: &Queue) -> Vec<Waiting> {
         queue.wait_for_entry().await;
         let has_waited = self.exempt == 0 && self.take_token(queue).await;
         self.exempt = self.exempt.saturating_sub(1);
         let group = queue.take_group();
+
         let now = Instant::now();
         if group.iter().any(Waiting::is_background) {
             self.shared_until = now + SHARED_FOR;
@@ -58,7 +62,8 @@ impl Pacer {
         group
     }
 
-    /// Takes a token, unless the queue becomes urgent first. Returns whether it waited for one.
+    /// Waits for a token and takes it, unless the queue becomes urgent first. Returns whether it
+    /// had to wait the full time for the token.
     async fn take_token(&mut self, queue: &Queue) -> bool {
         let now = Instant::now();
         let debt = self.full_at.saturating_duration_since(now);

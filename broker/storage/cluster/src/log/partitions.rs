@@ -1,4 +1,9 @@
-//! In-memory index of a shard's partitions: offset ranges, batch locations and the tail cache.
+//! The in-memory index of a shard's partitions: their offset ranges, the locations of their
+//! batches, and the *tail cache* of the newest batches.
+//!
+//! A *slice* is a part of the shard's database that is stored and deleted separately. A *chunk*
+//! describes a run of one partition's batches in one slice. A chunk is *live* until retention has
+//! trimmed all of it. Sizes of chunks are as of the append, and do not reflect compaction.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -10,7 +15,7 @@ use parking_lot::RwLock;
 use super::memory_bytes;
 use super::rows::{Chunk, Slice};
 
-/// All partitions. The writer updates them after each group of entries.
+/// The index of all partitions of a log. The writer updates it after each durable write.
 #[derive(Debug)]
 pub(crate) struct Partitions {
     state: RwLock<State>,
@@ -19,40 +24,47 @@ pub(crate) struct Partitions {
 #[derive(Debug, Default)]
 struct State {
     partitions: BTreeMap<PartitionId, Partition>,
-    /// Live bytes per slice.
+    /// The total size in bytes of the live chunks in each slice.
     live_bytes: HashMap<Slice, u64>,
-    /// Bytes appended to each slice since the log was opened.
+    /// The bytes that were appended to each slice since the log was opened, plus its live bytes at
+    /// that time.
     appended_bytes: HashMap<Slice, u64>,
-    /// Insertion order of the cached batches, for FIFO eviction.
+    /// The partition and memory size of each batch in the tail cache, oldest first, for eviction.
     order: VecDeque<(PartitionId, usize)>,
+    /// The total memory of the batches in the tail cache.
     tail_bytes: usize,
-    /// Chunks whose rows can be deleted.
+    /// The partition and first offset of each chunk that is no longer live, and whose row is yet to
+    /// be deleted.
     unused: Vec<(PartitionId, Offset)>,
 }
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// Earlier offsets are not served.
+    /// The offset that the partition was trimmed to. Earlier offsets are not served.
     trimmed_to: Offset,
     end: Offset,
-    /// Sorted by offset.
+    /// The partition's live chunks, sorted by offset.
     chunks: VecDeque<Chunk>,
+    /// The partition's batches in the tail cache, oldest first.
     tail: VecDeque<StoredBatch>,
-    /// Earlier offsets are not served from `tail`, because compaction may have removed them.
+    /// The lowest offset that `tail` may serve. Cached batches before it may have records that
+    /// compaction has removed.
     tail_from: Offset,
 }
 
 impl Partition {
+    /// The first offset that the partition serves.
     fn start(&self) -> Offset {
         self.chunks.front().map_or(self.end, |chunk| chunk.first).max(self.trimmed_to)
     }
 
-    /// The position of the chunk that contains an offset, or of the next one.
+    /// The index in `chunks` of the chunk that contains `offset`, or else of the next one.
     fn chunk_at(&self, offset: Offset) -> usize {
         self.chunks.partition_point(|chunk| chunk.end <= offset)
     }
 
-    /// Reads cached batches, starting with the one that contains `from`. Returns `None` if evicted.
+    /// Reads cached batches up to `bytes_max`, starting with the one that contains the offset
+    /// `from`. Returns `None` if the tail cache cannot serve that offset.
     fn read_tail(&self, from: Offset, bytes_max: usize) -> Option<Vec<StoredBatch>> {
         if from >= self.end {
             return Some(Vec::new());
@@ -61,20 +73,17 @@ impl Partition {
         {
             return None;
         }
+
         let first = self.tail.partition_point(|stored| stored.envelope.end_offset() <= from);
         let mut limit = ByteLimit::new(bytes_max);
-        Some(
-            self.tail
-                .range(first..)
-                .take_while(|stored| limit.admit(stored.bytes()))
-                .cloned()
-                .collect(),
-        )
+        let batches = self.tail.range(first..).take_while(|stored| limit.admit(stored.bytes()));
+        Some(batches.cloned().collect())
     }
 }
 
 impl State {
-    /// Removes the chunks of a partition that end before its start.
+    /// Removes the chunks of a partition that are entirely trimmed, and queues their rows for
+    /// deletion.
     fn drop_chunks(&mut self, id: PartitionId) {
         let Some(partition) = self.partitions.get_mut(&id) else { return };
         while let Some(chunk) =
@@ -103,11 +112,12 @@ impl Partitions {
         Self { state: RwLock::new(state) }
     }
 
-    /// Calls `f` on a partition. Returns `None` if it is unknown.
+    /// Calls `f` on a partition, under the read lock. Returns `None` if the partition is unknown.
     fn with<T>(&self, id: PartitionId, f: impl FnOnce(&Partition) -> T) -> Option<T> {
         self.state.read().partitions.get(&id).map(f)
     }
 
+    /// Lists all partitions in order, each with the offsets that it serves.
     pub(crate) fn all(&self) -> Vec<(PartitionId, Range<Offset>)> {
         self.state
             .read()
@@ -121,12 +131,14 @@ impl Partitions {
         self.with(id, |partition| partition.start()..partition.end).unwrap_or_default()
     }
 
+    /// The total size of a partition's live chunks.
     pub(crate) fn bytes(&self, id: PartitionId) -> u64 {
         self.with(id, |partition| partition.chunks.iter().map(|chunk| chunk.bytes).sum())
             .unwrap_or_default()
     }
 
-    /// See [`Log::read_tail`](logmill_log::Log::read_tail).
+    /// Reads a partition's batches from the tail cache; see
+    /// [`Log::read_tail`](logmill_log::Log::read_tail).
     pub(crate) fn read_tail(
         &self,
         id: PartitionId,
@@ -142,8 +154,9 @@ impl Partitions {
         self.with(id, |partition| partition.chunks.back().copied()).flatten()
     }
 
-    /// The next offset range, starting at `from`, that is stored in a single slice and had about
-    /// `bytes` when it was appended. It is never empty.
+    /// Plans a scan of a partition from the offset `from` on. Returns a slice, and a non-empty
+    /// range of offsets in it that had about `bytes` when it was appended. Returns `None` if the
+    /// partition has no chunk at or after `from`.
     pub(crate) fn run_from(
         &self,
         id: PartitionId,
@@ -156,6 +169,7 @@ impl Partitions {
             let start = first.first.max(from);
             let mut end = start;
             for chunk in chunks.take_while(|chunk| chunk.slice == first.slice) {
+                // The records of a chunk are assumed to have equal sizes.
                 let record_bytes = chunk.bytes.div_ceil(chunk.end.0 - chunk.first.0).max(1);
                 let begin = chunk.first.max(from).0;
                 let records = (chunk.end.0 - begin).min(bytes.div_ceil(record_bytes).max(1));
@@ -169,7 +183,8 @@ impl Partitions {
         })?
     }
 
-    /// The served offset range of the first chunk that matches `predicate`.
+    /// Returns the offsets of the partition's first chunk that matches `predicate`, without those
+    /// that are trimmed.
     pub(crate) fn find_chunk(
         &self,
         id: PartitionId,
@@ -181,7 +196,8 @@ impl Partitions {
         })?
     }
 
-    /// Like [`Log::retained_from`](logmill_log::Log::retained_from), at chunk granularity.
+    /// Returns the highest chunk boundary from which a partition still has `bytes` bytes, or else
+    /// its start. See [`Log::retained_from`](logmill_log::Log::retained_from).
     pub(crate) fn retained_from(&self, id: PartitionId, bytes: u64) -> Offset {
         let find = |partition: &Partition| {
             let mut from = partition.end;
@@ -190,14 +206,16 @@ impl Partitions {
                 if retained >= bytes {
                     return from;
                 }
-                (from, retained) = (chunk.first, retained + chunk.bytes);
+                from = chunk.first;
+                retained += chunk.bytes;
             }
             partition.start()
         };
         self.with(id, find).unwrap_or_default()
     }
 
-    /// Whether a batch with this last offset is served from a slice.
+    /// Whether the row in `slice` of the partition's batch with the offset `last` is still needed:
+    /// it is not trimmed, and a live chunk refers to it.
     pub(crate) fn serves(&self, slice: Slice, id: PartitionId, last: Offset) -> bool {
         let serves = |partition: &Partition| {
             let chunk = partition.chunks.get(partition.chunk_at(last));
@@ -207,28 +225,30 @@ impl Partitions {
         self.with(id, serves).unwrap_or(false)
     }
 
-    /// Whether a slice has all batches of a partition.
+    /// Whether all live chunks of a partition are in this slice.
     pub(crate) fn is_only_in(&self, slice: Slice, id: PartitionId) -> bool {
         self.with(id, |partition| partition.chunks.iter().all(|chunk| chunk.slice == slice))
             .unwrap_or(false)
     }
 
-    /// Live bytes in a slice.
+    /// The total size of the live chunks in a slice.
     pub(crate) fn live_bytes(&self, slice: Slice) -> u64 {
         self.state.read().live_bytes.get(&slice).copied().unwrap_or_default()
     }
 
-    /// Live bytes in all slices.
+    /// The total size of the live chunks in all slices.
     pub(crate) fn total_bytes(&self) -> u64 {
         self.state.read().live_bytes.values().sum()
     }
 
-    /// Bytes appended to a slice, including its size when the log was opened.
+    /// The bytes that were appended to a slice since the log was opened, plus its live bytes at
+    /// that time.
     pub(crate) fn appended_bytes(&self, slice: Slice) -> u64 {
         self.state.read().appended_bytes.get(&slice).copied().unwrap_or_default()
     }
 
-    /// Makes durable batches readable, with the chunks that now contain them.
+    /// Makes a durable write readable: adds the `chunks` that it created or extended, and puts its
+    /// batches, `appends`, into the tail cache.
     pub(crate) fn publish(&self, appends: Vec<StoredBatch>, chunks: Vec<(PartitionId, Chunk)>) {
         let state = &mut *self.state.write();
         for (id, chunk) in chunks {
@@ -240,6 +260,7 @@ impl Partitions {
             partition.chunks.push_back(chunk);
             partition.end = partition.end.max(chunk.end);
         }
+
         for stored in appends {
             let bytes = memory_bytes(&stored);
             state.order.push_back((stored.partition, bytes));
@@ -248,7 +269,7 @@ impl Partitions {
         }
     }
 
-    /// Evicts the oldest batches from the tail cache until it has at most this size.
+    /// Evicts the oldest batches from the tail cache until it takes at most `bytes_max` of memory.
     pub(crate) fn shrink_tail(&self, bytes_max: usize) {
         let state = &mut *self.state.write();
         while state.tail_bytes > bytes_max
@@ -268,11 +289,13 @@ impl Partitions {
         }
     }
 
+    /// Adds an empty partition, unless it is already known.
     pub(crate) fn ensure(&self, id: PartitionId) {
         self.state.write().partitions.entry(id).or_default();
     }
 
-    /// Advances the start offset, and the end offset if it is lower.
+    /// Raises a partition's start offset to `start`, and its end offset too if that is lower. Drops
+    /// the chunks that are then entirely trimmed.
     pub(crate) fn trim(&self, id: PartitionId, start: Offset) {
         let state = &mut *self.state.write();
         let partition = state.partitions.entry(id).or_default();
@@ -281,6 +304,8 @@ impl Partitions {
         state.drop_chunks(id);
     }
 
+    /// Removes a partition whose topic was deleted, and queues the rows of all its chunks for
+    /// deletion.
     pub(crate) fn forget(&self, id: PartitionId) {
         let state = &mut *self.state.write();
         if let Some(partition) = state.partitions.get_mut(&id) {
@@ -293,24 +318,28 @@ impl Partitions {
         }
     }
 
-    /// Takes the chunks whose rows can be deleted, with the end offset of partitions left empty.
+    /// Takes the chunks whose rows can be deleted from the database.
     pub(crate) fn take_unused(&self) -> Vec<UnusedChunk> {
         let state = &mut *self.state.write();
-        let unused = std::mem::take(&mut state.unused);
-        let partitions = &state.partitions;
-        let with_end = |(partition, first)| {
-            let rest = partitions.get(&partition).filter(|rest| rest.chunks.is_empty());
-            UnusedChunk { partition, first, end: rest.map(|rest| rest.end) }
-        };
-        unused.into_iter().map(with_end).collect()
+        let mut chunks = Vec::new();
+        for (id, first) in std::mem::take(&mut state.unused) {
+            let end = match state.partitions.get(&id) {
+                Some(partition) if partition.chunks.is_empty() => Some(partition.end),
+                _ => None,
+            };
+            chunks.push(UnusedChunk { partition: id, first, end });
+        }
+        chunks
     }
 }
 
-/// A chunk whose row can be removed.
+/// A chunk that is no longer live, so that its row can be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct UnusedChunk {
     pub(crate) partition: PartitionId,
+    /// The chunk's first offset, which is part of its key.
     pub(crate) first: Offset,
-    /// The partition's end offset, if no other row records it.
+    /// The partition's end offset if it still exists but has no chunk left. A new row must then
+    /// record that offset.
     pub(crate) end: Option<Offset>,
 }

@@ -1,4 +1,9 @@
-//! Queue of entries waiting to be written. The sequencer bounds their total size.
+//! The queue of entries (commits) that wait to be written to a shard's log. The sequencer bounds
+//! their total size.
+//!
+//! Small writes are delayed so that they can share a request (`pacer.rs`). The queue is *urgent*,
+//! and is written at once, if it is large, holds an administrative change, or was *hurried* for a
+//! caller with a backlog.
 
 use std::collections::VecDeque;
 
@@ -7,17 +12,22 @@ use logmill_model::TopicId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Maximum size of one write. Memory use is three times this.
+/// The maximum size in bytes of the entries in one write. The write takes three times as much
+/// memory.
 const GROUP_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of entries in one write.
+/// The maximum number of entries in one write.
 const GROUP_ENTRIES_MAX: usize = 16 * 1024;
-/// A write with this many bytes, or batches of users' topics, is worth its request. A forwarder with
-/// a backlog sends at least that much at once.
+/// The size in bytes at which the queued entries are worth a request of their own. A forwarder with
+/// a backlog sends at least that much, or [`LARGE_BATCHES`], at once.
 const LARGE_BYTES: usize = 1 << 20;
+/// The number of queued batches for user topics at which the entries are worth a request of their
+/// own.
 const LARGE_BATCHES: usize = 1000;
 
-/// A pending entry. Its completion runs exactly once.
+/// An entry that is queued or being written. Its completion callback runs exactly once: if the
+/// entry is dropped first, with [`Durability::Unknown`].
 pub(super) struct Waiting {
+    /// The entry; `None` once the writer has taken it.
     pub(super) entry: Option<NewEntry>,
     done: Option<Completion>,
 }
@@ -33,16 +43,19 @@ impl Waiting {
         }
     }
 
+    /// The topic of each batch in the entry.
     fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.entry.iter().flat_map(|entry| &entry.appends).map(|stored| stored.partition.topic)
     }
 
-    /// Whether it moves a cursor or the start of a partition, as lanes and forwarders do.
+    /// Whether the entry moves a cursor or the start of a partition, as the commits of lanes and
+    /// forwarders do.
     pub(super) fn is_background(&self) -> bool {
         self.topics().any(|topic| [TopicId::CURSORS, TopicId::SEGMENTS].contains(&topic))
     }
 
-    /// Whether it is a step of an administrative change, which takes several commits in a row.
+    /// Whether the entry is a step of an administrative change, such as creating a topic, which
+    /// takes several commits in a row.
     fn is_administrative(&self) -> bool {
         self.topics()
             .any(|topic| [TopicId::CATALOG, TopicId::TOKENS, TopicId::AUDIT].contains(&topic))
@@ -52,7 +65,7 @@ impl Waiting {
         self.topics().filter(|topic| !topic.is_internal()).count()
     }
 
-    /// At least 1.
+    /// The total size of the entry's batches in bytes, but at least 1.
     fn bytes(&self) -> usize {
         let appends = self.entry.iter().flat_map(|entry| &entry.appends);
         appends.map(StoredBatch::bytes).sum::<usize>().max(1)
@@ -75,18 +88,19 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Waiting>,
-    /// The size of `waiting`.
+    /// The total size of the queued entries, in bytes.
     bytes: usize,
-    /// Its batches of users' topics.
+    /// The number of queued batches for user topics.
     batches: usize,
-    /// Whether it is to be written at once, whatever its size.
+    /// Whether the queued entries must be written at once, whatever their size.
     is_hurried: bool,
-    /// Set on shutdown or after a write failure.
+    /// Whether the queue accepts no more entries, after a shutdown or a failed write.
     is_closed: bool,
 }
 
 impl Queue {
-    /// Adds an entry. Returns false if the queue is closed.
+    /// Queues an entry. Returns `false` if the queue is closed; the entry then completes with an
+    /// unknown outcome.
     pub(super) fn push(&self, waiting: Waiting) -> bool {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -103,22 +117,23 @@ impl Queue {
         true
     }
 
-    /// Stops accepting entries.
+    /// Stops accepting entries. Those that are already queued are still written.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
         self.changed.notify_one();
     }
 
-    /// Closes the queue and fails the pending entries.
+    /// Closes the queue, and completes the queued entries with an unknown outcome.
     pub(super) fn abort(&self) {
         let waiting = {
             let mut state = self.state.lock();
             std::mem::replace(&mut *state, State { is_closed: true, ..State::default() }).waiting
         };
+        // This runs the completion callbacks, so it happens outside the lock.
         drop(waiting);
     }
 
-    /// Makes the pending entries urgent.
+    /// Makes the queued entries urgent, so that they are written without delay.
     pub(super) fn hurry(&self) {
         let mut state = self.state.lock();
         state.is_hurried = !state.waiting.is_empty();
@@ -131,7 +146,7 @@ impl Queue {
         self.wait_until(|state| !state.waiting.is_empty()).await;
     }
 
-    /// Waits until the pending entries are large, administrative or hurried, or the queue is closed.
+    /// Waits until the queue is urgent or closed.
     pub(super) async fn wait_until_urgent(&self) {
         self.wait_until(|state| {
             state.is_hurried || state.bytes >= LARGE_BYTES || state.batches >= LARGE_BATCHES
@@ -139,6 +154,7 @@ impl Queue {
         .await;
     }
 
+    /// Waits until `is_met` holds for the queue's state, or the queue is closed.
     async fn wait_until(&self, is_met: fn(&State) -> bool) {
         loop {
             let changed = self.changed.notified();
@@ -152,7 +168,8 @@ impl Queue {
         }
     }
 
-    /// Takes as many entries as fit in one write.
+    /// Takes the oldest entries, as many as fit in one write. The first one is taken whatever its
+    /// size.
     pub(super) fn take_group(&self) -> Vec<Waiting> {
         let mut state = self.state.lock();
         let mut bytes = 0;

@@ -1,8 +1,9 @@
-//! Batches that were read from the database ahead of consumers.
+//! A cache of the batches that were read from a shard's database ahead of consumers.
 //!
-//! A read that misses scans a *window* of offsets. Windows start small, and double while a consumer
-//! reads sequentially and the budget has room. They hold only durable batches, which never change,
-//! except that compaction removes superseded records.
+//! A read that misses the cache scans a *window*: a range of one partition's offsets. Windows start
+//! small, and double while a consumer reads sequentially and the memory budget has room. They hold
+//! only durable batches, which never change, except that compaction removes superseded records. A
+//! partition's windows can be *invalidated* for that reason.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,33 +19,38 @@ use super::memory_bytes;
 
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 pub(super) const WINDOW_BYTES_MAX: usize = 4 << 20;
-/// Windows expire, so that consumers that have left do not occupy the budget.
+/// How long a window stays cached, so that consumers that have left do not occupy the budget.
 const LIFETIME: Duration = Duration::from_secs(30);
-/// The minimum charge for a window, which bounds their number.
+/// The fewest bytes that a window counts for in the budget, which bounds the number of windows.
 const CHARGE_MIN: usize = 16 << 10;
-/// Maximum growth of the scanned range from one window to the next.
+/// The largest factor by which the scanned range of a compacted partition grows from one window to
+/// the next.
 const GROWTH_MAX: u64 = 16;
 
-/// A partition of the log with this cache ID.
+/// Identifies a partition among all logs of a broker: the cache ID of its log, and the partition's
+/// ID.
 pub(super) type Source = (u64, PartitionId);
 
-/// The size of a window.
+/// The planned size of a window.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Extent {
-    /// The intended size of its batches.
+    /// The intended total size of the window's batches.
     pub(super) bytes: usize,
-    /// The size that its range had when it was appended; larger than `bytes` after compaction.
+    /// The size that the window's range of offsets had when it was appended. This exceeds `bytes`
+    /// if compaction has removed records.
     pub(super) appended_bytes: u64,
-    /// The number of invalidations before it was planned.
+    /// The cache's count of invalidations when the window was planned. If it has changed since, the
+    /// window is not cached.
     invalidations: u64,
 }
 
-/// All batches of a partition that end in a range of offsets.
+/// All batches of a partition whose last offset is in a given range.
 #[derive(Debug)]
 pub(super) struct Window {
     pub(super) offsets: Range<Offset>,
     batches: Vec<StoredBatch>,
     extent: Extent,
+    /// The memory that the batches take.
     bytes: usize,
     created: Instant,
 }
@@ -55,17 +61,19 @@ impl Window {
         Self { offsets, batches, extent, bytes, created: Instant::now() }
     }
 
-    /// The batches, starting with the one that contains `from`.
+    /// The window's batches, starting with the one that contains the offset `from`, or else the
+    /// next one.
     pub(super) fn batches_from(&self, from: Offset) -> &[StoredBatch] {
         &self.batches[self.batches.partition_point(|stored| stored.envelope.end_offset() <= from)..]
     }
 
+    /// The bytes that the window counts for in the memory budget.
     fn charge(&self) -> usize {
         self.bytes.max(CHARGE_MIN)
     }
 }
 
-/// The windows of all logs of a broker.
+/// The cached windows of all logs of a broker, within one memory budget.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     state: Mutex<State>,
@@ -74,9 +82,11 @@ pub(super) struct ReadAhead {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By their end offsets.
+    /// The cached windows, by partition and end offset.
     windows: BTreeMap<(Source, Offset), Arc<Window>>,
+    /// The total that the cached windows count for in the budget.
     bytes: usize,
+    /// The number of invalidations so far, of any partition.
     invalidations: u64,
 }
 
@@ -97,7 +107,7 @@ impl ReadAhead {
         Self { state: Mutex::default(), bytes_max }
     }
 
-    /// The window that contains an offset.
+    /// Returns an unexpired window of the partition that contains `offset`, if one is cached.
     pub(super) fn get(&self, source: Source, offset: Offset) -> Option<Arc<Window>> {
         let state = self.state.lock();
         let mut later = state.windows.range((source, offset.next())..=(source, Offset(u64::MAX)));
@@ -105,7 +115,8 @@ impl ReadAhead {
         (window.created.elapsed() < LIFETIME).then(|| Arc::clone(window))
     }
 
-    /// Sizes the window that follows `previous`, for a read of `wanted` bytes.
+    /// Plans the size of a window for a read of `wanted` bytes. `previous` is the window that
+    /// directly precedes it, if the consumer reads sequentially.
     pub(super) fn plan(&self, previous: Option<&Window>, wanted: usize) -> Extent {
         let (free, invalidations) = {
             let state = self.state.lock();
@@ -113,6 +124,7 @@ impl ReadAhead {
         };
         let ahead = previous.map_or(0, |previous| (2 * previous.extent.bytes).min(free / 4));
         let bytes = wanted.max(ahead).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+
         // Expect compaction to have removed the same proportion as from the previous window.
         let sparse = previous.map_or(0, |previous| {
             let appended = previous.extent.appended_bytes;
@@ -122,12 +134,14 @@ impl ReadAhead {
         Extent { bytes, appended_bytes: sparse.max(bytes as u64), invalidations }
     }
 
-    /// The window that ends at an offset.
+    /// Returns the partition's cached window that ends at the offset `end`, if there is one.
     pub(super) fn ending_at(&self, source: Source, end: Offset) -> Option<Arc<Window>> {
         self.state.lock().windows.get(&(source, end)).cloned()
     }
 
-    /// Replaces the window that ends at `previous_end`, if the new one fits into the budget.
+    /// Removes the partition's window that ends at `previous_end`, and caches `window` in its
+    /// place. It is not cached if it exceeds the budget, or if there was an invalidation since it
+    /// was planned.
     pub(super) fn insert(&self, source: Source, previous_end: Offset, window: &Arc<Window>) {
         let state = &mut *self.state.lock();
         state.remove_expired();
@@ -140,11 +154,12 @@ impl ReadAhead {
         }
     }
 
-    /// Removes the windows of a partition. Those that are being scanned will not be inserted.
+    /// Removes all windows of a partition. No window that is being scanned at the moment will be
+    /// cached either.
     pub(super) fn invalidate(&self, source: Source) {
         let state = &mut *self.state.lock();
         state.invalidations += 1;
-        state.windows.retain(|(own, _), _| *own != source);
+        state.windows.retain(|(window_source, _), _| *window_source != source);
         state.remove_expired();
     }
 

@@ -1,4 +1,9 @@
-//! The log reader: serves from the tail cache, from read-ahead, or by scanning the database.
+//! The reader of a shard's log. It serves batches from the *tail cache* of the newest ones, from
+//! the read-ahead cache, or by scanning the database.
+//!
+//! A *window* is the range of a partition's offsets that one scan reads and caches. A *chunk* is an
+//! entry of the in-memory index, which describes a run of one partition's batches. Reads wait until
+//! the broker's read lease shows that it still owns the shard.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,13 +20,13 @@ use slatedb::{ErrorKind, KeyValue};
 use super::caches::PART_BYTES;
 use super::export::{Source, export};
 use super::read_ahead::{Extent, WINDOW_BYTES_MAX, Window};
-use super::rows::{self, Slice};
+use super::rows::{self, Chunk, Slice};
 use super::{Shared, checkpoint, failed, io_error};
 
-/// Maximum size of a page of envelopes.
+/// The size in bytes at which a page of producer envelopes ends.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// Handle to the log. Clones are cheap and can read concurrently.
+/// The [`Log`] of a shard in a cluster. Clones are cheap and can read concurrently.
 #[derive(Clone, derive_more::Debug)]
 #[debug("SlateLog({:?})", _0.place)]
 pub(super) struct SlateLog(pub(super) Arc<Shared>);
@@ -33,10 +38,10 @@ pub(super) struct Rows {
     is_complete: bool,
 }
 
-/// Scans durable rows until their values exceed `bytes_max`.
+/// Reads the durable rows in a range of `keys`, until their values exceed `bytes_max` in total.
 ///
-/// Each table in the range is fetched up to a window ahead, so the range should not be much larger
-/// than the rows that are needed.
+/// Each table in the range is prefetched by up to [`WINDOW_BYTES_MAX`], so the range should not be
+/// much larger than the rows that are needed.
 pub(super) async fn scan(
     db: &slatedb::Db,
     keys: Range<&[u8]>,
@@ -80,7 +85,8 @@ impl SlateLog {
         rows.map_err(|error| failed("read", &self.0.place, &error))
     }
 
-    /// Reads batches starting at `from`. Returns at least one if any exists.
+    /// Reads a partition's batches from the offset `from` on, up to `bytes_max`, from cached
+    /// windows or by scanning new ones. Returns at least one batch if any exists.
     async fn read_rows(
         &self,
         id: PartitionId,
@@ -95,6 +101,7 @@ impl SlateLog {
         let mut wanted = bytes_max;
         let mut next = from;
         let mut previous = read_ahead.ending_at(source, from);
+
         while next < end && (wanted > 0 || found.is_empty()) {
             let window = if let Some(window) = read_ahead.get(source, next) {
                 window
@@ -119,8 +126,9 @@ impl SlateLog {
         Ok(found)
     }
 
-    /// Scans a window at `from`, given that no batch ends between `start` and `from`. Returns
-    /// `None` if the partition has no later batches.
+    /// Scans a window of the size `extent` at the offset `from`. The window is recorded as
+    /// beginning at `start`, since no batch ends between the two offsets. Returns `None` if the
+    /// partition has no later batches.
     async fn read_window(
         &self,
         id: PartitionId,
@@ -135,6 +143,7 @@ impl SlateLog {
         let batches: Result<Vec<_>, _> =
             rows.iter().map(|row| rows::decode_batch(id, &row.value)).collect();
         let batches = batches.map_err(|error| io_error("read", &self.0.place, &error))?;
+
         let mut end = run.end;
         if !is_complete && let Some(last) = batches.last() {
             end = last.envelope.end_offset();
@@ -143,6 +152,7 @@ impl SlateLog {
         Ok(Some(Arc::new(Window::new(start..end, batches, extent))))
     }
 
+    /// Fails with [`Error::OutOfRange`] if the offset `from` is before the partition's start.
     fn check_start(&self, id: PartitionId, from: Offset) -> Result<(), Error> {
         let Range { start, end } = self.ends(id);
         if from < start {
@@ -151,7 +161,7 @@ impl SlateLog {
         Ok(())
     }
 
-    /// See [`Log::read`].
+    /// Reads a partition's batches from the offset `from` on; see [`Log::read`].
     pub(super) async fn read(
         &self,
         id: PartitionId,
@@ -169,10 +179,18 @@ impl SlateLog {
         Ok(self.0.times.correct_all(batches))
     }
 
+    /// The offsets of the partition's first chunk with a batch that was appended at `time` or later.
+    fn first_chunk_since(&self, id: PartitionId, time: Timestamp) -> Option<Range<Offset>> {
+        let reaches_time =
+            |chunk: &Chunk| self.0.times.time_of(chunk.last_csn, chunk.last_time) >= time;
+        self.0.partitions.find_chunk(id, reaches_time)
+    }
+
+    /// Finds the first offset that was appended at `time` or later; see [`Log::offset_at`].
     async fn find_time(&self, id: PartitionId, time: Timestamp) -> Result<Offset, Error> {
-        let is_late = |csn, written| self.0.times.time_of(csn, written) >= time;
-        let chunk = self.0.partitions.find_chunk(id, |chunk| is_late(chunk.last.0, chunk.last.1));
-        let Some(Range { start: mut from, end }) = chunk else { return Ok(self.end_offset(id)) };
+        let Some(Range { start: mut from, end }) = self.first_chunk_since(id, time) else {
+            return Ok(self.end_offset(id));
+        };
         while from < end {
             let batches = self.read(id, from, WINDOW_BYTES_MAX).await?;
             let Some(last) = batches.last() else { break };
@@ -184,13 +202,15 @@ impl SlateLog {
         Ok(end)
     }
 
-    /// The producer envelopes after `csn`.
+    /// Reads a page of the envelopes that have a producer, from the commits after `csn`.
     async fn envelopes(&self, csn: Csn) -> Result<EnvelopePage, Error> {
         let newest = self.durable_csn();
         let keys = rows::envelopes_of(csn.next()..newest.next());
         let Rows { rows, is_complete } = self.scan(keys, PAGE_BYTES_MAX).await?;
-        let last = rows.last().filter(|_| !is_complete);
-        let up_to = last.and_then(|row| rows::entry_of_envelopes(&row.key)).unwrap_or(newest);
+        let up_to = match rows.last() {
+            Some(last) if !is_complete => rows::entry_of_envelopes(&last.key).unwrap_or(newest),
+            _ => newest,
+        };
         let mut page = EnvelopePage { envelopes: Vec::new(), up_to, is_whole: true };
         for row in rows {
             let envelopes = rows::decode_envelopes(&row.value)
@@ -203,7 +223,7 @@ impl SlateLog {
 
 impl Log for SlateLog {
     fn durable_csn(&self) -> Csn {
-        self.0.newest().0
+        self.0.written().csn
     }
 
     fn partitions(&self) -> Vec<(PartitionId, Range<Offset>)> {
@@ -229,7 +249,7 @@ impl Log for SlateLog {
 
     fn stats(&self) -> Stats {
         let journal_bytes = self.0.partitions.total_bytes();
-        Stats { journal_bytes, ..self.0.newest().1 }
+        Stats { journal_bytes, ..self.0.written().stats }
     }
 
     fn read_tail(
@@ -264,15 +284,14 @@ impl Log for SlateLog {
     }
 
     fn retained_since(&self, partition: PartitionId, time: Timestamp) -> LogFuture<'_, Offset> {
-        let is_late = |csn, written| self.0.times.time_of(csn, written) >= time;
-        let chunk =
-            self.0.partitions.find_chunk(partition, |chunk| is_late(chunk.last.0, chunk.last.1));
+        let chunk = self.first_chunk_since(partition, time);
         let from = chunk.map_or_else(|| self.end_offset(partition), |chunk| chunk.start);
         Box::pin(std::future::ready(Ok(from)))
     }
 
-    /// Returns `None` for internal topics, because compaction may have removed any later record.
-    /// Snapshots are therefore neither written nor trusted.
+    /// Returns `None` for compacted partitions, which include most internal topics, because
+    /// compaction may have removed any later record. Snapshots are therefore neither written nor
+    /// trusted in a cluster.
     fn entry_of(&self, partition: PartitionId, offset: Offset) -> LogFuture<'_, Option<EntryId>> {
         Box::pin(async move {
             let run = self.0.partitions.run_from(partition, offset, 1);
@@ -294,7 +313,7 @@ impl Log for SlateLog {
 
     fn confirm(&self) -> Option<LogFuture<'_, ()>> {
         let ownership = &self.0.ownership;
-        (!ownership.is_confirmed()).then(|| Box::pin(ownership.confirmed()) as _)
+        if ownership.is_confirmed() { None } else { Some(Box::pin(ownership.confirmed())) }
     }
 
     fn back_up(&self, request: BackupRequest) -> LogFuture<'_, BackupReport> {

@@ -1,11 +1,13 @@
-//! Key and value encoding of a shard's database. Performs no I/O.
+//! The encoding of keys and values in a shard's database. Performs no I/O.
 //!
 //! Integers are big-endian, so that keys sort numerically. Each key starts with its 4-byte *slice*.
-//! The database stores each slice separately and deletes it as a whole once it is unused.
+//! The database stores each slice separately, and deletes it as a whole once it is unused. An
+//! *entry* is one commit, numbered by its commit sequence number (CSN). A *chunk* describes a run
+//! of one partition's batches in one slice.
 //!
 //! | slice | rest of the key | value |
 //! |---|---|---|
-//! | 0 | `e`, CSN (8) | the envelopes of an entry's producers: partition (12) and envelope of each |
+//! | 0 | `e`, CSN (8) | the envelopes of an entry's batches that have a producer: partition (12) and envelope of each |
 //! | 0 | `n` | the newest entry: CSN (8), time (8) |
 //! | 0 | `o` | number of times the log was opened (8) |
 //! | 0 | `p`, partition (12), first offset (8) | a chunk: end (8), slice (4), bytes (8), time of its first batch (8), CSN (8) and time (8) of its last one |
@@ -13,9 +15,9 @@
 //! | 1 | partition (12), last offset (8) | a batch of a partition that is compacted by key: envelope and batch |
 //! | 2 and up | partition (12), last offset (8) | the same for other partitions, in time order |
 //!
-//! A partition is its topic (8) and index (4). Batches are keyed by their *last* offset, so a seek
-//! finds the batch that contains an offset. A chunk is a sequence of batches of one partition.
-//! An [`Envelope`] has 64 bytes, or 72 with a watermark.
+//! A partition is its topic (8) and index (4). An [`Envelope`], the metadata of a batch, has 64
+//! bytes, or 72 with a watermark. Batches are keyed by their *last* offset, so a seek finds the
+//! batch that contains an offset.
 
 use std::ops::Range;
 
@@ -30,12 +32,13 @@ use logmill_model::{
 pub(crate) struct Slice(pub(crate) u32);
 
 impl Slice {
-    /// Positions and times, no records.
+    /// The slice for the log's metadata, such as its chunks. It has no records.
     pub(crate) const INDEX: Self = Self(0);
-    /// The partitions that are compacted by key.
+    /// The slice for the batches of all partitions that are compacted by key.
     pub(crate) const COMPACTED: Self = Self(1);
     /// The first slice for non-compacted partitions.
     pub(crate) const FIRST: Self = Self(2);
+    /// The length of the slice prefix of a key.
     pub(crate) const BYTES: usize = 4;
 
     pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
@@ -45,13 +48,13 @@ impl Slice {
 
 /// Key of the latest entry's CSN and time.
 pub(crate) const NEWEST: &[u8] = b"\0\0\0\0n";
-/// Key of the open counter.
+/// The key of the log's epoch: the number of times that it was opened.
 pub(crate) const OPENED: &[u8] = b"\0\0\0\0o";
 /// Key prefix of chunks.
 pub(crate) const CHUNKS: &[u8] = b"\0\0\0\0p";
 /// The first key after all chunks.
 pub(crate) const CHUNKS_END: &[u8] = b"\0\0\0\0q";
-/// Key of a row that is written only to create a table.
+/// The key of a dummy row, which is written so that the next flush of the memtable creates a table.
 pub(crate) const TOUCHED: &[u8] = b"\0\0\0\0t";
 /// Key prefix of producer envelopes.
 const ENVELOPES: &[u8] = b"\0\0\0\0e";
@@ -61,25 +64,35 @@ const CHUNK_BYTES: usize = 44;
 /// Consecutive batches of one partition in one slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Chunk {
-    /// The base offset of its first batch.
+    /// The base offset of the chunk's first batch.
     pub(crate) first: Offset,
-    /// The offset after its last batch.
+    /// The offset after the chunk's last batch.
     pub(crate) end: Offset,
     pub(crate) slice: Slice,
-    /// The size of its batches by [`StoredBatch::bytes`].
+    /// The size of the chunk's batches when they were appended, as counted by
+    /// [`StoredBatch::bytes`].
     pub(crate) bytes: u64,
-    /// When its first batch was appended.
+    /// When the chunk's first batch was appended.
     pub(crate) since: Timestamp,
-    /// The newest entry in it, and its time.
-    pub(crate) last: (Csn, Timestamp),
+    /// The CSN of the chunk's last batch.
+    pub(crate) last_csn: Csn,
+    /// When the chunk's last batch was appended.
+    pub(crate) last_time: Timestamp,
 }
 
 impl Chunk {
-    /// A marker that only records a partition's end offset.
+    /// A chunk without batches. It is stored to record the `end` offset of a partition that has no
+    /// other chunk.
     pub(crate) fn empty(end: Offset) -> Self {
-        let since = Timestamp::default();
-        let slice = Slice::INDEX;
-        Self { first: end, end, slice, bytes: 0, since, last: (Csn::ZERO, since) }
+        Self {
+            first: end,
+            end,
+            slice: Slice::INDEX,
+            bytes: 0,
+            since: Timestamp::ZERO,
+            last_csn: Csn::ZERO,
+            last_time: Timestamp::ZERO,
+        }
     }
 }
 
@@ -93,6 +106,7 @@ fn get_partition(bytes: &mut impl Buf) -> PartitionId {
     PartitionId::new(topic, bytes.get_u32())
 }
 
+/// Fails unless `bytes` has the `expected` length. `noun` names the value in the error.
 fn expect(noun: &'static str, bytes: &[u8], expected: usize) -> Result<(), Error> {
     if bytes.len() == expected {
         return Ok(());
@@ -100,7 +114,7 @@ fn expect(noun: &'static str, bytes: &[u8], expected: usize) -> Result<(), Error
     Err(Error::Layout { noun, what: format!("expected {expected} bytes, got {}", bytes.len()) })
 }
 
-/// The key of a batch by its last offset.
+/// The key of the batch whose last offset is `last`.
 pub(crate) fn batch_key(slice: Slice, partition: PartitionId, last: Offset) -> Bytes {
     let mut key = BytesMut::with_capacity(Slice::BYTES + PARTITION_BYTES + 8);
     key.put_u32(slice.0);
@@ -124,6 +138,7 @@ pub(crate) fn encode_batch(stored: &StoredBatch) -> Bytes {
     value.freeze()
 }
 
+/// Decodes only the envelope from the value of a batch's row.
 pub(crate) fn decode_envelope(value: &[u8]) -> Result<Envelope, Error> {
     if value.len() < ENVELOPE_BYTES {
         let what = format!("truncated to {} bytes", value.len());
@@ -132,6 +147,8 @@ pub(crate) fn decode_envelope(value: &[u8]) -> Result<Envelope, Error> {
     Envelope::decode(value)
 }
 
+/// Decodes the value of a batch's row, and verifies its checksum.
+///
 /// # Errors
 /// If the batch is corrupt.
 pub(crate) fn decode_batch(partition: PartitionId, value: &Bytes) -> Result<StoredBatch, Error> {
@@ -154,8 +171,8 @@ pub(crate) fn encode_chunk(chunk: &Chunk) -> Bytes {
     value.put_u32(chunk.slice.0);
     value.put_u64(chunk.bytes);
     value.put_u64(chunk.since.0);
-    value.put_u64(chunk.last.0.0);
-    value.put_u64(chunk.last.1.0);
+    value.put_u64(chunk.last_csn.0);
+    value.put_u64(chunk.last_time.0);
     value.freeze()
 }
 
@@ -169,8 +186,9 @@ pub(crate) fn decode_chunk(key: &[u8], mut value: &[u8]) -> Result<(PartitionId,
     let slice = Slice(value.get_u32());
     let bytes = value.get_u64();
     let since = Timestamp(value.get_u64());
-    let last = (Csn(value.get_u64()), Timestamp(value.get_u64()));
-    Ok((partition, Chunk { first, end, slice, bytes, since, last }))
+    let last_csn = Csn(value.get_u64());
+    let last_time = Timestamp(value.get_u64());
+    Ok((partition, Chunk { first, end, slice, bytes, since, last_csn, last_time }))
 }
 
 pub(crate) fn encode_newest(csn: Csn, time: Timestamp) -> Bytes {
@@ -185,7 +203,7 @@ pub(crate) fn decode_newest(mut value: &[u8]) -> Result<(Csn, Timestamp), Error>
     Ok((Csn(value.get_u64()), Timestamp(value.get_u64())))
 }
 
-/// The keys of the envelopes of these entries.
+/// The key range of the envelope rows of the `entries` with these CSNs.
 pub(crate) fn envelopes_of(entries: Range<Csn>) -> Range<Bytes> {
     envelopes_key(entries.start)..envelopes_key(entries.end)
 }
@@ -197,13 +215,14 @@ pub(crate) fn envelopes_key(csn: Csn) -> Bytes {
     key.freeze()
 }
 
-/// The entry whose envelopes have this key; `None` for other rows.
+/// The CSN in the key of an envelope row; `None` for the key of any other row.
 pub(crate) fn entry_of_envelopes(key: &[u8]) -> Option<Csn> {
     let csn = key.strip_prefix(ENVELOPES)?;
     Some(Csn(u64::from_be_bytes(csn.try_into().ok()?)))
 }
 
-/// Returns `None` if no append has a producer.
+/// Encodes the value of an entry's envelope row, from those of its `appends` that have a producer.
+/// Returns `None` if none has.
 pub(crate) fn encode_envelopes<'a>(
     appends: impl Iterator<Item = (PartitionId, &'a Envelope)>,
 ) -> Option<Bytes> {

@@ -1,4 +1,10 @@
-//! Opens a shard's log: fences the former owner and loads the chunk index.
+//! Opens a shard's log, which is a SlateDB database in the cluster's bucket.
+//!
+//! Opening the database *fences* its former owner, whose writes fail from then on. The new owner
+//! then loads the index of *chunks*, which locate each partition's batches, and increments the
+//! *epoch*, which counts the times that the log was opened. A *slice* is a part of the database
+//! that is stored and deleted separately. The *manifest* is SlateDB's list of its table files, and
+//! WAL stands for its write-ahead log.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
@@ -30,54 +36,66 @@ use super::partitions::Partitions;
 use super::reader::{SlateLog, scan};
 use super::rows::{self, Slice};
 use super::writer::{CurrentSlice, WriteTask};
-use super::{Shared, Sizes, failed, import, io_error};
+use super::{Shared, Sizes, Written, failed, import, io_error};
 use crate::bucket::Bucket;
 use crate::members::last_published_csn;
 use crate::objects::BucketObjects;
 use crate::ownership::Ownership;
 
-/// The size at which SlateDB flushes a memtable. The writer flushes earlier, so this applies only
-/// to replays and restores.
+/// The size in bytes at which SlateDB itself flushes a memtable. The log's writer flushes earlier,
+/// so this applies only to WAL replays and restores.
 const MEMTABLE_BYTES_MAX: usize = 128 << 20;
-/// Manifest poll interval. Each poll is a request to the store.
+/// The time between SlateDB's polls of the manifest. Each poll is a request to the store.
 const POLL_EVERY: Duration = Duration::from_secs(30);
+/// The time between the checks of SlateDB's compactor for work.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Interval between ownership checks against the store while ownership is in doubt.
+/// The minimum time between two checks of the store for fencing, while the read lease is doubtful.
 const VERIFY_EVERY: Duration = Duration::from_millis(500);
-/// How long replaced tables are retained for scans that use them. Must exceed [`POLL_EVERY`]. A
-/// scan covers a few megabytes, and is repeated if it outlasts a table.
+/// How long replaced tables are retained for the scans that still use them. Must exceed
+/// [`POLL_EVERY`]. A scan covers a few megabytes, and is repeated if it outlasts a table.
 const TABLES_KEPT: Duration = Duration::from_secs(90);
-/// Interval between deletions of unreferenced tables and WAL objects. Each lists both.
+/// The time between deletions of unreferenced tables and WAL objects. Each deletion lists both.
 const COLLECT_EVERY: Duration = Duration::from_secs(60);
-/// How long old manifests are retained. In a store without conditional updates, they are what
-/// stops a paused former owner from changing the manifest, so this must exceed any pause.
+/// How long old manifests are retained. In a store without conditional updates, only their
+/// existence stops a paused former owner from changing the manifest, so this must exceed any pause.
 const MANIFESTS_KEPT: Duration = Duration::from_secs(3600);
 
-/// The directory of the objects that belong to a log.
+/// The directory of a shard's modules, among the objects next to its log.
 const MODULES: &str = "modules";
 
-/// The newest entry and its time; `None` in a new database.
-type Newest = Option<(Csn, Timestamp)>;
+/// A database that this broker has opened, and whose former owner is fenced.
+struct TakenOver {
+    shared: Arc<Shared>,
+    compactions: Arc<Compactions>,
+    /// The slice that new batches go to.
+    slice: CurrentSlice,
+    /// The sequence number of the newest commit; 0 in a new database.
+    last_csn: Csn,
+    /// The time of the newest commit.
+    last_time: Timestamp,
+}
 
-/// The result of incrementing the epoch.
+/// The result of an attempt to increment a log's epoch.
 enum Start {
+    /// The log now has this epoch.
     Counted(Epoch),
-    /// The database has writes with this timestamp, which is ahead of the local clock.
+    /// The write was rejected, because the database has writes with this timestamp, which is ahead
+    /// of the local clock.
     Behind(Timestamp),
 }
 
-/// The storage of a shard's log.
+/// The [`LogStore`] of one shard of a cluster, backed by SlateDB.
 #[derive(Debug, Clone)]
 pub struct SlateStore {
     bucket: Arc<Bucket>,
     shard: ShardId,
     ownership: Arc<Ownership>,
     sizes: Sizes,
-    /// Lower bound of the database clock.
+    /// The lower bound of the database's clock, in case an earlier owner's clock was ahead.
     clock_from: Timestamp,
 }
 
-/// Extracts the slice prefix of a key.
+/// Tells SlateDB which slice a key belongs to: the one in its first four bytes.
 struct BySlice;
 
 impl PrefixExtractor for BySlice {
@@ -104,12 +122,14 @@ impl SlateStore {
         Self { sizes, ..self }
     }
 
-    /// Sets a lower bound for the clock, to allow for another machine's clock being ahead.
+    /// Sets a lower bound for the database's clock, to allow for another machine's clock being
+    /// ahead.
     #[must_use]
     pub fn with_clock_from(self, clock_from: Timestamp) -> Self {
         Self { clock_from, ..self }
     }
 
+    /// The settings of the SlateDB database.
     fn settings(&self) -> Settings {
         // A former owner's writes fail at the empty WAL object that fenced it, which is never
         // deleted. Other WAL objects and tables therefore need not outlive a pause.
@@ -142,6 +162,8 @@ impl SlateStore {
         }
     }
 
+    /// Opens the SlateDB database with the log's own compaction rules, which fences the former
+    /// owner. `cache_id` separates its blocks from those of other logs in the shared cache.
     async fn open_database(
         &self,
         compactions: &Arc<Compactions>,
@@ -154,12 +176,14 @@ impl SlateStore {
             checkpoint_lifetime: TABLES_KEPT,
             ..CompactorOptions::default()
         };
+
         let clock = Arc::new(DatabaseClock::starting(self.clock_from));
         let compactor = CompactorBuilder::new(path.clone(), Arc::clone(&store))
             .with_system_clock(Arc::clone(&clock) as _)
             .with_options(options)
             .with_scheduler_supplier(Arc::new(SliceScheduler(Arc::clone(compactions))))
             .with_compaction_filter_supplier(Arc::new(KeepLive(Arc::clone(compactions))));
+
         // The tail cache already has the newest batches.
         let on_read =
             BlockCachePolicy::default().with_flush_targets(&[]).with_compaction_output_targets(&[]);
@@ -174,23 +198,27 @@ impl SlateStore {
             .await
     }
 
-    /// Fences the former owner and loads the chunk index.
-    async fn take_over(
-        &self,
-    ) -> Result<(Arc<Shared>, Arc<Compactions>, CurrentSlice, Newest), Error> {
+    /// Opens the database, which fences the former owner, and loads the newest commit and the chunk
+    /// index.
+    async fn take_over(&self) -> Result<TakenOver, Error> {
         let place = self.bucket.shard_location(self.shard);
         let compactions = Arc::new(Compactions::default());
         let caches = self.bucket.caches();
         let cache_id = caches.next_id();
         let db = self.open_database(&compactions, cache_id).await;
         let db = db.map_err(|error| failed("open", &place, &error))?;
-        let unread = |error| failed("read", &place, &error);
-        let newest = db.get(rows::NEWEST).await.map_err(unread)?;
-        let bad = |error: logmill_model::Error| io_error("read", &place, &error);
-        let newest = newest.map(|value| rows::decode_newest(&value)).transpose().map_err(bad)?;
-        let found = scan(&db, rows::CHUNKS..rows::CHUNKS_END, usize::MAX).await.map_err(unread)?;
-        let chunks = found.rows.into_iter().map(|row| rows::decode_chunk(&row.key, &row.value));
-        let chunks = chunks.collect::<Result<Vec<_>, _>>().map_err(bad)?;
+
+        let read_failed = |error| failed("read", &place, &error);
+        let invalid = |error: logmill_model::Error| io_error("read", &place, &error);
+        let (last_csn, last_time) = match db.get(rows::NEWEST).await.map_err(read_failed)? {
+            Some(value) => rows::decode_newest(&value).map_err(invalid)?,
+            None => (Csn::ZERO, Timestamp::ZERO),
+        };
+        let found = scan(&db, rows::CHUNKS..rows::CHUNKS_END, usize::MAX).await;
+        let chunk_rows = found.map_err(read_failed)?.rows;
+        let chunks = chunk_rows.into_iter().map(|row| rows::decode_chunk(&row.key, &row.value));
+        let chunks = chunks.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+
         let slice = CurrentSlice::from_chunks(&chunks);
         let shared = Arc::new(Shared {
             db,
@@ -204,7 +232,7 @@ impl SlateStore {
             partitions: Partitions::new(chunks),
             times: TimeCorrections::default(),
             ownership: Arc::clone(&self.ownership),
-            newest: Mutex::new((newest.unwrap_or_default().0, Stats::default())),
+            written: Mutex::new(Written { csn: last_csn, stats: Stats::default() }),
             slice: AtomicU32::new(slice.slice.0),
             objects: self.objects(),
             is_copying: AtomicBool::new(false),
@@ -212,31 +240,33 @@ impl SlateStore {
         });
         compactions.attach(&shared);
         caches.add(&shared);
-        Ok((shared, compactions, slice, newest))
+        Ok(TakenOver { shared, compactions, slice, last_csn, last_time })
     }
 
-    /// Fails while the cluster is being restored.
+    /// Fails if a restore of the cluster is running or was interrupted.
     async fn require_whole(&self) -> Result<(), Error> {
-        let mark = self.bucket.restoring().await;
+        let restoring = self.bucket.restoring().await;
         let place = self.bucket.shard_location(self.shard);
-        if mark.map_err(|error| io_error("read", &place, &error))?.is_some() {
+        if restoring.map_err(|error| io_error("read", &place, &error))?.is_some() {
             let what = "restore was interrupted; start a broker with --restore-from again";
             return Err(io_error("open", &place, &what));
         }
         Ok(())
     }
 
+    /// Takes over the log, checks that the store has not lost any commit that a heartbeat has
+    /// published, and starts the log's background tasks.
     async fn open(self, on_fatal: OnFatal) -> Result<OpenLog, Error> {
         self.require_whole().await?;
         let place = self.bucket.shard_location(self.shard);
         let published = last_published_csn(&self.bucket, self.shard);
         let (taken, published) = tokio::join!(self.take_over(), published);
-        let (shared, compactions, slice, newest) = taken?;
-        let (last_csn, last_time) = newest.unwrap_or_default();
+        let TakenOver { shared, compactions, slice, last_csn, last_time } = taken?;
         let expected = published.map_err(|error| io_error("read", &place, &error))?;
         if expected > last_csn {
             return Err(Error::StoreLost { place, newest: last_csn, expected });
         }
+
         self.ownership.set_newest(last_csn);
         let epoch = match self.increment_epoch(&shared).await? {
             Start::Counted(epoch) => epoch,
@@ -247,6 +277,7 @@ impl SlateStore {
                 return Box::pin(self.with_clock_from(clock_from).open(on_fatal)).await;
             }
         };
+
         tokio::spawn(watch_ownership(Arc::downgrade(&shared), Arc::clone(&on_fatal)));
         spawn_logged("flush before a handoff", flush_before_handoff(Arc::downgrade(&shared)));
         let log = SlateLog(Arc::clone(&shared));
@@ -268,7 +299,8 @@ impl SlateStore {
         Ok(OpenLog { log: Arc::new(log), writer, maintenance, recovered })
     }
 
-    /// Increments the epoch. A successful write also proves ownership.
+    /// Durably increments the log's epoch. A successful write also proves that this broker owns the
+    /// log.
     async fn increment_epoch(&self, log: &Shared) -> Result<Start, Error> {
         let error = |error| failed("write to", &log.place, &error);
         let before = log.db.get(rows::OPENED).await.map_err(error)?;
@@ -293,15 +325,19 @@ impl SlateStore {
         }
     }
 
-    /// Copies a log with its modules, or with a `split`, this shard's part of it. The caller has closed all
-    /// shards with the bucket's marker. Returns false if a broker has opened this one; any other log is completed.
+    /// Copies the log `source` and its modules into this shard. With a `split`, copies only this
+    /// shard's part of it. An interrupted copy is continued.
+    ///
+    /// The caller must have created the bucket's `restoring` object, which keeps brokers from
+    /// opening any shard. Returns `false`, and copies nothing, if a broker has opened this shard
+    /// before.
     pub(crate) async fn fill(
         &self,
         source: &split::Source,
         split: Option<&Split>,
     ) -> Result<bool, split::Error> {
-        let (shared, _, slice, _) = self.take_over().await?;
-        // A broker may have opened the log before the marker was written.
+        let TakenOver { shared, slice, .. } = self.take_over().await?;
+        // A broker may have opened the log before the `restoring` object was created.
         let epoch = shared.db.get(rows::OPENED).await;
         let is_unused = epoch.map_err(|error| failed("read", &shared.place, &error))?.is_none();
         if is_unused {
@@ -321,7 +357,8 @@ impl SlateStore {
     }
 }
 
-/// Checks the store for fencing whenever ownership is in doubt.
+/// The task that checks the store for fencing whenever the shard's read lease is doubtful. Calls
+/// `on_fatal` if another broker has taken over.
 async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
     let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "ownership check" }));
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
@@ -340,7 +377,8 @@ async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
     }
 }
 
-/// Flushes the memtable before a handoff, so that the next owner has less WAL to replay.
+/// The task that flushes the memtable when a handoff is announced, so that the next owner has less
+/// WAL to replay.
 async fn flush_before_handoff(log: Weak<Shared>) {
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
     ownership.is_leaving().await;
@@ -387,7 +425,9 @@ impl LogStore for SlateStore {
                 Err(error) => Err(error),
             };
             let closed = db.close().await.map_err(|error| failed("close", &place, &error));
-            copied.and_then(|report| closed.map(|()| report))
+            let report = copied?;
+            closed?;
+            Ok(report)
         })
     }
 

@@ -1,5 +1,10 @@
-//! The log writer. Pending entries are group-committed with one write and one flush, then made
-//! readable, then acknowledged.
+//! The writer of a shard's log. It commits each *group* of pending entries with one database write
+//! and one flush of the write-ahead log, then makes them readable, and then acknowledges them.
+//!
+//! Each batch becomes a row in a *slice*, a part of the database that is stored and deleted
+//! separately. The writer also maintains a row for each *chunk*, which describes a run of one
+//! partition's batches in one slice. The [`Pacer`] delays small writes, because the store bills
+//! each request.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -24,28 +29,33 @@ use super::queue::{Queue, Waiting};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, failed, memory_bytes};
 
-/// Number of writes between memtable flushes.
+/// The number of writes after which the memtable is flushed, which bounds the objects that a
+/// failover must replay.
 const FLUSH_AFTER: u64 = 500;
-/// The write intervals after which a proposer with a backlog no longer waits for the pacer.
+/// The number of write intervals for which a caller may have a backlog before its entries no longer
+/// wait for the pacer.
 const BACKLOG_INTERVALS: u32 = 2;
-/// Writes slower than this log a warning.
+/// The duration of a write after which a warning is logged, and then repeated.
 const SLOW: Duration = Duration::from_secs(10);
-/// Maximum time span of a chunk. Retention removes whole chunks.
+/// The longest time that a chunk may span, in milliseconds. It is limited because retention removes
+/// only whole chunks.
 const CHUNK_MS: u64 = 3600 * 1000;
-/// Maximum time span of a slice.
+/// The longest time that a slice may span, in milliseconds.
 const SLICE_MS: u64 = 24 * 3600 * 1000;
 
-/// The slice that new batches go to.
+/// The slice that new batches of uncompacted partitions go to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CurrentSlice {
     pub(super) slice: Slice,
+    /// The total size of the slice's batches.
     pub(super) bytes: u64,
-    /// When its first batch was appended.
+    /// When the slice's first batch was appended.
     pub(super) since: Timestamp,
 }
 
 impl CurrentSlice {
-    /// The newest slice with records, or the first slice.
+    /// Finds the current slice of a log from all its chunks: the newest slice with records, or else
+    /// the first slice.
     pub(super) fn from_chunks(chunks: &[(PartitionId, Chunk)]) -> Self {
         let newest = chunks.iter().map(|(_, chunk)| chunk.slice).max();
         let slice = newest.map_or(Slice::FIRST, |newest| newest.max(Slice::FIRST));
@@ -54,23 +64,24 @@ impl CurrentSlice {
         Self { slice, bytes: here().map(|chunk| chunk.bytes).sum(), since }
     }
 
-    /// Rolls to a new slice if this one is full or too old.
+    /// Moves on to a new slice if the current one has reached `bytes_max` or is older than
+    /// [`SLICE_MS`]. Call this before appending at the time `now`.
     pub(super) fn roll_if_needed(&mut self, now: Timestamp, bytes_max: u64) {
-        let is_new = self.bytes == 0;
-        if !is_new && (self.bytes >= bytes_max || self.since.ms_until(now) >= SLICE_MS) {
-            *self = Self { slice: Slice(self.slice.0 + 1), bytes: 0, since: now };
-        } else if is_new {
+        if self.bytes == 0 {
             self.since = now;
+        } else if self.bytes >= bytes_max || self.since.ms_until(now) >= SLICE_MS {
+            *self = Self { slice: Slice(self.slice.0 + 1), bytes: 0, since: now };
         }
     }
 }
 
-/// The chunks that a group of entries changes.
+/// The chunks that one database write creates or extends, by partition.
 #[derive(Default)]
 pub(super) struct Chunks(HashMap<PartitionId, Vec<Chunk>>);
 
 impl Chunks {
-    /// Adds a batch to a write, in the slice where its partition belongs.
+    /// Adds the row of a batch to `write`, and updates its partition's chunks. The row goes to the
+    /// slice for compacted partitions, or else to the `current` one.
     pub(super) fn append(
         &mut self,
         shared: &Shared,
@@ -89,59 +100,60 @@ impl Chunks {
         self.add(shared, slice, stored);
     }
 
+    /// Extends the last chunk of the batch's partition by the batch. Begins a new chunk instead if
+    /// the last one is in another slice, is full, or is too old.
     fn add(&mut self, shared: &Shared, slice: Slice, stored: &StoredBatch) {
         let id = stored.partition;
         let changed = self.0.entry(id).or_default();
         let envelope = &stored.envelope;
-        let bytes = stored.bytes() as u64;
         let last = changed.last().copied().or_else(|| shared.partitions.last_chunk(id));
         let can_grow = |last: &Chunk| {
             last.slice == slice
                 && last.bytes < shared.sizes.chunk_bytes
                 && last.since.ms_until(envelope.append_ts) < CHUNK_MS
         };
-        let first = envelope.base_offset;
-        let since = envelope.append_ts;
-        let grown = last.filter(can_grow);
-        let old = grown.unwrap_or(Chunk {
-            first,
-            end: first,
-            slice,
-            bytes: 0,
-            since,
-            last: (Csn::ZERO, since),
-        });
-        let last = (envelope.csn, envelope.append_ts);
-        let chunk = Chunk { end: envelope.end_offset(), bytes: old.bytes + bytes, last, ..old };
-        match changed.last_mut().filter(|last| last.first == chunk.first) {
-            Some(last) => *last = chunk,
-            None => changed.push(chunk),
+
+        let mut chunk = match last {
+            Some(last) if can_grow(&last) => last,
+            _ => Chunk { slice, since: envelope.append_ts, ..Chunk::empty(envelope.base_offset) },
+        };
+        chunk.end = envelope.end_offset();
+        chunk.bytes += stored.bytes() as u64;
+        chunk.last_csn = envelope.csn;
+        chunk.last_time = envelope.append_ts;
+
+        match changed.last_mut() {
+            Some(last) if last.first == chunk.first => *last = chunk,
+            _ => changed.push(chunk),
         }
     }
 
-    /// Adds the chunks themselves to a write, and returns them.
+    /// Adds the rows of the changed chunks to `write`, and returns those chunks.
     pub(super) fn finish(self, write: &mut WriteBatch) -> Vec<(PartitionId, Chunk)> {
-        let all = self.0.into_iter();
-        let all = all.flat_map(|(id, chunks)| chunks.into_iter().map(move |chunk| (id, chunk)));
-        let put = |(id, chunk): &(PartitionId, Chunk)| {
-            write.put_bytes(rows::chunk_key(*id, chunk.first), rows::encode_chunk(chunk));
-        };
-        all.inspect(put).collect()
+        let mut changed = Vec::new();
+        for (id, chunks) in self.0 {
+            for chunk in chunks {
+                write.put_bytes(rows::chunk_key(id, chunk.first), rows::encode_chunk(&chunk));
+                changed.push((id, chunk));
+            }
+        }
+        changed
     }
 }
 
-/// The background write task.
+/// The background task that writes a log's queued entries to its database.
 pub(super) struct WriteTask {
     pub(super) shared: Arc<Shared>,
     pub(super) slice: CurrentSlice,
     pub(super) on_fatal: OnFatal,
     pub(super) pacer: Pacer,
-    /// Writes since the last memtable flush.
+    /// The number of writes since this task last started a periodic flush of the memtable.
     pub(super) writes: u64,
 }
 
 impl WriteTask {
-    /// Starts the task, after the entry `last`.
+    /// Spawns the task, and returns the handle that queues entries for it. `last` is the sequence
+    /// number of the log's newest commit.
     pub(super) fn start(self, last: Csn) -> Box<dyn LogWriter> {
         let db = self.shared.db.clone();
         let backlog_max = self.pacer.interval * BACKLOG_INTERVALS;
@@ -151,6 +163,8 @@ impl WriteTask {
         Box::new(SlateWriter { queue, task, runtime, db, last, backlog_max })
     }
 
+    /// Writes one group after another, until the queue is closed and empty. A failure fails all
+    /// queued entries, and is reported to `on_fatal`.
     async fn run(mut self, queue: Arc<Queue>) -> Result<(), Error> {
         let on_fatal = Arc::clone(&self.on_fatal);
         let fail = |error: &Error| {
@@ -170,20 +184,22 @@ impl WriteTask {
         }
     }
 
+    /// Makes a group of entries durable with one database write, then publishes them to readers,
+    /// and then acknowledges them.
     async fn write(&mut self, mut group: Vec<Waiting>) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         let mut chunks = Chunks::default();
         let mut newest = (Csn::ZERO, Timestamp::default());
         let mut appends = Vec::with_capacity(group.len());
-        for NewEntry { csn, time, appends: entry } in
-            group.iter_mut().filter_map(|waiting| waiting.entry.take())
-        {
+        for waiting in &mut group {
+            let Some(NewEntry { csn, time, appends: entry }) = waiting.entry.take() else {
+                continue;
+            };
             newest = (csn, time);
             self.slice.roll_if_needed(time, self.shared.sizes.slice_bytes);
             self.shared.set_current_slice(self.slice.slice);
-            if let Some(envelopes) = rows::encode_envelopes(
-                entry.iter().map(|stored| (stored.partition, &stored.envelope)),
-            ) {
+            let envelopes = entry.iter().map(|stored| (stored.partition, &stored.envelope));
+            if let Some(envelopes) = rows::encode_envelopes(envelopes) {
                 batch.put_bytes(rows::envelopes_key(csn), envelopes);
             }
             for stored in entry {
@@ -192,10 +208,11 @@ impl WriteTask {
             }
         }
         self.remove_unused(&mut batch);
-        // Must follow the deletes: an emptied partition may get a new chunk at the same offset.
+        // This must follow the deletes: an emptied partition may get a new chunk at the same offset.
         let chunks = chunks.finish(&mut batch);
         batch.put(rows::NEWEST, rows::encode_newest(newest.0, newest.1));
-        let write = |error| failed("write to", &self.shared.place, &error);
+
+        let write_failed = |error| failed("write to", &self.shared.place, &error);
         let written = async {
             let shared = &self.shared;
             if shared.bytes_since(&shared.flushed_bytes) >= shared.caches.unflushed_bytes() {
@@ -204,7 +221,8 @@ impl WriteTask {
             self.shared.db.write(batch).await?;
             self.shared.db.flush().await
         };
-        warn_if_slow(&self.shared.place, written).await.map_err(write)?;
+        warn_if_slow(&self.shared.place, written).await.map_err(write_failed)?;
+
         let memory = appends.iter().map(memory_bytes).sum::<usize>() as u64;
         self.shared.written_bytes.fetch_add(memory, Ordering::Relaxed);
         self.maybe_flush_memtable();
@@ -213,14 +231,18 @@ impl WriteTask {
         self.shared.partitions.publish(appends, chunks);
         self.shared.count(newest.0, entries, bytes);
         self.shared.fit_budgets();
-        group.iter_mut().for_each(|waiting| waiting.complete(Durability::Durable));
+
+        for waiting in &mut group {
+            waiting.complete(Durability::Durable);
+        }
         Ok(())
     }
-}
 
-impl WriteTask {
-    /// Deletes the rows of unused chunks. Only this task may do so, since only it knows the writes
-    /// in flight. If a failover finds the rows first, the engine trims them again.
+    /// Adds the deletion of the rows of trimmed chunks to `batch`. A partition that has no chunk
+    /// left gets a row that records its end offset.
+    ///
+    /// Only this task may delete them, since only it knows the writes in flight. If a failover
+    /// finds the rows first, the engine trims them again.
     fn remove_unused(&self, batch: &mut WriteBatch) {
         for UnusedChunk { partition, first, end } in self.shared.partitions.take_unused() {
             batch.delete(rows::chunk_key(partition, first));
@@ -231,6 +253,7 @@ impl WriteTask {
         }
     }
 
+    /// Counts a write, and starts a flush of the memtable after every [`FLUSH_AFTER`] writes.
     fn maybe_flush_memtable(&mut self) {
         self.writes += 1;
         if self.writes == FLUSH_AFTER {
@@ -240,7 +263,8 @@ impl WriteTask {
     }
 }
 
-/// Logs a warning while a write is stalled. The store client retries on its own.
+/// Awaits `writing`, and logs a warning after every [`SLOW`] that it takes. It is never canceled,
+/// since the store's client retries on its own.
 async fn warn_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
     let mut writing = pin!(writing);
     loop {
@@ -254,6 +278,7 @@ async fn warn_if_slow<T>(place: &str, writing: impl Future<Output = T>) -> T {
     }
 }
 
+/// The [`LogWriter`] of a shard's log: a handle that queues entries for the [`WriteTask`].
 #[derive(derive_more::Debug)]
 #[debug("SlateWriter({last:?})")]
 struct SlateWriter {
@@ -261,8 +286,10 @@ struct SlateWriter {
     task: Option<JoinHandle<Result<(), Error>>>,
     runtime: Handle,
     db: Db,
+    /// The sequence number of the last entry that was queued.
     last: Csn,
-    /// See [`BACKLOG_INTERVALS`].
+    /// How long a caller may have a backlog before its entries are written without waiting for the
+    /// pacer.
     backlog_max: Duration,
 }
 
@@ -301,7 +328,7 @@ impl LogWriter for SlateWriter {
 }
 
 impl Drop for SlateWriter {
-    /// Stops immediately, like a crash.
+    /// Stops the log immediately and without a flush, like a crash, unless it was closed.
     fn drop(&mut self) {
         if let Some(task) = self.task.take() {
             self.queue.abort();

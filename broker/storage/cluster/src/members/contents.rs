@@ -1,5 +1,9 @@
-//! Exchange of shard contents. The owner writes them to `contents/SHARD-EPOCH.json` and announces
-//! the new version in its heartbeat.
+//! Exchanges the *contents* of shards between brokers: the facts that a shard publishes to the
+//! others, such as its tokens and end offsets.
+//!
+//! The owner of a shard writes its contents to the object `contents/SHARD-EPOCH.json`, and
+//! announces the new version in its heartbeat. The other brokers read the object when they see that
+//! version.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,14 +23,15 @@ use super::{FAST_POLL_INTERVAL, Members};
 use crate::assignment::ContentsVersion;
 use crate::bucket::read;
 
-/// Maximum wait for a change notification.
+/// How long the exchange task waits for a change before it checks whether the membership still
+/// exists.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The newest contents that this broker knows.
+/// The newest contents of each shard that this broker knows.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     pub(super) contents: watch::Sender<Arc<Contents>>,
-    /// Signals that contents need to be written or read.
+    /// Wakes the exchange task, because contents need to be written or read.
     pub(super) changed: Notify,
 }
 
@@ -35,7 +40,8 @@ fn path(members: &Members, shard: ShardId, epoch: Epoch) -> Path {
 }
 
 impl Members {
-    /// Updates the contents of an owned shard and queues them for publication.
+    /// Sets new contents for a shard that this broker owns in `epoch`. They apply locally at once,
+    /// and are published in the background.
     pub(super) fn update_contents(&self, shard: ShardId, epoch: Epoch, contents: ShardContents) {
         let mut state = self.state.lock();
         let number = state.versions.get(&shard).map_or(0, |version| version.number) + 1;
@@ -46,27 +52,30 @@ impl Members {
         self.contents.changed.notify_one();
     }
 
+    /// Replaces this broker's copy of a shard's contents, and notifies its watchers.
     fn cache_contents(&self, shard: ShardId, contents: ShardContents) {
         self.contents.contents.send_modify(|all| {
             Arc::make_mut(all).insert(shard, contents);
         });
     }
 
-    /// Writes and reads contents until `members` is dropped.
+    /// The exchange task: writes this broker's contents and reads those of its peers, until
+    /// `members` is dropped.
     pub(super) async fn follow_contents(members: Weak<Self>) {
         let mut is_failing = false;
         while let Some(members) = members.upgrade() {
-            let done = async {
+            let exchange = async {
                 members.write_contents().await?;
                 members.read_contents().await
             };
-            let done = done.await;
-            if let Err(error) = &done
+            let result = exchange.await;
+            if let Err(error) = &result
                 && !is_failing
             {
                 tracing::warn!(%error, "failed to exchange shard contents; retrying");
             }
-            is_failing = done.is_err();
+            is_failing = result.is_err();
+
             let wait = if is_failing { FAST_POLL_INTERVAL } else { IDLE_TIMEOUT };
             let known = Arc::clone(&members.contents);
             drop(members);
@@ -75,6 +84,8 @@ impl Members {
         }
     }
 
+    /// Writes all unpublished contents to the store, and has the next heartbeat announce their
+    /// versions. Deletes the objects of this broker's earlier epochs.
     async fn write_contents(&self) -> Result<(), object_store::Error> {
         loop {
             let next = {
@@ -83,6 +94,7 @@ impl Members {
                 next.map(|(shard, contents)| (*shard, state.versions[shard], contents.clone()))
             };
             let Some((shard, version, contents)) = next else { return Ok(()) };
+
             let json = serde_json::to_vec(&contents).expect("names and numbers");
             let store = self.bucket.store();
             store.put(&path(self, shard, version.epoch), PutPayload::from(json)).await?;
@@ -95,7 +107,7 @@ impl Members {
         }
     }
 
-    /// Fetches contents that are newer than the local copy.
+    /// Reads the contents for which a heartbeat announces a newer version than this broker has.
     async fn read_contents(&self) -> Result<(), object_store::Error> {
         let mut newest = BTreeMap::<ShardId, ContentsVersion>::new();
         {
@@ -109,6 +121,7 @@ impl Members {
                 state.versions.get(shard).is_none_or(|known| known < version)
             });
         }
+
         // One after another, the reads of many busy shards would delay revoked tokens by seconds.
         let mut reads = FuturesUnordered::new();
         reads.extend(newest.into_iter().map(|(shard, version)| async move {
@@ -141,7 +154,8 @@ impl Members {
     }
 }
 
-/// Expires the last known tokens of undecodable contents, since they may have been revoked.
+/// Makes all tokens in a shard's last `known` contents expire. This is for when its newer contents
+/// cannot be decoded, since they may have revoked a token.
 fn expire_tokens(mut known: ShardContents) -> ShardContents {
     for token in known.tokens.values_mut() {
         token.expires_ts = Some(Timestamp::ZERO);

@@ -1,7 +1,10 @@
-//! Removes the heartbeat objects of brokers that are long gone, without losing what they record.
+//! *Retires* brokers that are long gone: removes their heartbeat objects, without losing what those
+//! record.
 //!
-//! Live brokers first copy the contents versions and the newest entries into their own heartbeats,
-//! and the token hash into the name of an object under `retired/`, which is listed only rarely.
+//! A heartbeat records the versions of the contents that its shards have published, their newest
+//! commits, and the hash of the token that the broker created. Live brokers first copy the former
+//! two into their own heartbeats, and the token hash into the name of an object under `retired/`,
+//! which is listed only rarely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -12,17 +15,20 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 
 use super::{DIRECTORY, Members, decode_drained, decode_name, delete, now};
 
+/// The directory in the bucket whose object names hold the IDs and token hashes of retired brokers.
 const RETIRED: &str = "retired";
 /// Time without a heartbeat after which a broker is retired.
 const RETIRE_AFTER: Duration = Duration::from_secs(3600);
-/// Interval between passes. Each lists the retired brokers.
+/// The time between two checks for brokers to retire. Each check lists the retired brokers.
 const PASS_EVERY: Duration = Duration::from_secs(60);
-/// How long a copied heartbeat object stays, so that every broker has listed its token hash.
+/// How long a heartbeat object stays after its data was copied, so that every broker has listed the
+/// copy of its token hash.
 const OVERLAP: Duration = Duration::from_secs(180);
 
-/// When each heartbeat object was copied.
+/// The heartbeat objects whose data this broker has copied, each with the time of the copy.
 type Copied = BTreeMap<Path, Duration>;
 
+/// Parses the broker ID and the token hash from the name of an object under `retired/`.
 fn decode_retired(path: &Path) -> Option<(u32, String)> {
     let (id, hash) = path.filename()?.split_once('-')?;
     Some((id.parse().ok()?, hash.to_owned()))
@@ -33,7 +39,7 @@ impl Members {
         self.bucket.path(&format!("{RETIRED}/{id}-{hash}"))
     }
 
-    /// The ID and the token hash of each retired broker.
+    /// Lists the ID and the token hash of each retired broker.
     pub(super) async fn list_retired(
         &self,
     ) -> Result<BTreeSet<(u32, String)>, object_store::Error> {
@@ -41,7 +47,8 @@ impl Members {
         Ok(objects.iter().filter_map(|object| decode_retired(&object.location)).collect())
     }
 
-    /// Retires peers until `members` is dropped.
+    /// The retirement task: periodically retires peers that are long gone, until `members` is
+    /// dropped.
     pub(super) async fn retire_peers(members: Weak<Self>) {
         let mut copied = Copied::new();
         loop {
@@ -53,6 +60,8 @@ impl Members {
         }
     }
 
+    /// Makes one pass over the peers that are long gone. Copies the data of a heartbeat on the
+    /// first pass, and deletes the object on a pass at least [`OVERLAP`] later.
     async fn retire(&self, copied: &mut Copied, now: Duration) -> Result<(), object_store::Error> {
         let retired = self.list_retired().await?;
         let mut gone = Vec::new();
@@ -65,12 +74,14 @@ impl Members {
                 }
             }
         }
-        // This broker was retired, and has returned.
+
+        // If this broker was retired, it has now returned.
         for (id, hash) in &retired {
             if *id == self.id {
                 delete(&self.bucket, &self.retired_path(*id, hash)).await?;
             }
         }
+
         copied.retain(|path, _| gone.contains(path));
         for path in gone {
             let Some((id, revision)) = decode_name(&path) else { continue };
@@ -86,7 +97,8 @@ impl Members {
         Ok(())
     }
 
-    /// Returns once the store has all that must outlast a heartbeat object.
+    /// Copies everything that must outlast the heartbeat object of the broker `id` at `path`.
+    /// Returns once the copies are in the store.
     async fn copy_heartbeat(&self, id: u32, path: &Path) -> Result<(), object_store::Error> {
         let Some(beat) = self.read(path).await? else { return Ok(()) };
         let token = beat.member.address.token.as_deref();
@@ -99,6 +111,7 @@ impl Members {
             let path = self.retired_path(id, hash);
             self.bucket.store().put(&path, PutPayload::from_static(b"")).await?;
         }
+
         self.announce(|state| {
             for (shard, csn) in &beat.newest {
                 let known = state.newest.entry(*shard).or_default();
@@ -113,13 +126,15 @@ impl Members {
         Ok(())
     }
 
-    /// Deletes a broker's objects up to `revision`, that one last. A newer one means that it is back.
+    /// Deletes all objects of the broker `id`, with its heartbeat of this `revision` last. A
+    /// heartbeat with a newer revision is kept, since it means that the broker has returned.
     async fn remove_objects(&self, id: u32, revision: u64) -> Result<(), object_store::Error> {
         let mut objects = self.list(DIRECTORY).await?;
         objects.sort_by_key(|object| decode_name(&object.location));
         for object in objects {
             let path = object.location;
-            let is_old = decode_name(&path).is_some_and(|name| name.0 == id && name.1 <= revision);
+            let is_old = decode_name(&path)
+                .is_some_and(|(broker, its_revision)| broker == id && its_revision <= revision);
             if is_old || decode_drained(&path) == Some(id) || path == self.probe_path(id) {
                 delete(&self.bucket, &path).await?;
             }

@@ -1,4 +1,5 @@
-//! The [`Cluster`] implementation used by the server and the engines.
+//! Implements the [`Cluster`] trait, through which the server and the engines use this broker's
+//! membership.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -92,12 +93,19 @@ impl Cluster for Members {
     fn accepts(&self, token: &[u8; 32]) -> bool {
         let state = self.state.lock();
         let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
-        let tokens = members.filter_map(|member| member.address.token.as_deref());
-        // A broker that has returned may have replaced its token.
-        let retired =
-            state.retired.iter().filter(|(id, _)| *id != self.id && !state.others.contains_key(id));
-        let tokens = tokens.chain(retired.map(|(_, hash)| hash.as_str()));
-        tokens.filter_map(|text| text.parse().ok()).any(|ModuleDigest(hash)| hash == *token)
+        let current_hashes = members.filter_map(|member| member.address.token.as_deref());
+        // A retired broker that has returned may have replaced its token, so its old hash is ignored.
+        let retired_hashes = state
+            .retired
+            .iter()
+            .filter(|(id, _)| *id != self.id && !state.others.contains_key(id))
+            .map(|(_, hash)| hash.as_str());
+
+        // `ModuleDigest` only serves as a parser for a hexadecimal SHA-256.
+        current_hashes
+            .chain(retired_hashes)
+            .filter_map(|text| text.parse().ok())
+            .any(|ModuleDigest(hash)| hash == *token)
     }
 
     fn assigned(&self) -> watch::Receiver<BTreeSet<ShardId>> {
@@ -118,11 +126,14 @@ impl Cluster for Members {
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()> {
         Box::pin(async move {
             loop {
-                let wait = self.state.lock().shards.get(&shard).map(Wanted::settled_at);
-                let Some(wait) = wait else { return };
-                match wait.map(|until| until.saturating_sub(now())) {
+                let settled_at = match self.state.lock().shards.get(&shard) {
+                    Some(wanted) => wanted.settled_at(),
+                    None => return,
+                };
+                match settled_at.map(|time| time.saturating_sub(now())) {
                     Some(Duration::ZERO) => return,
                     Some(wait) => tokio::time::sleep(wait).await,
+                    // The claim is not published yet.
                     None => tokio::time::sleep(FAST_POLL_INTERVAL).await,
                 }
             }
@@ -162,8 +173,8 @@ impl Cluster for Members {
     fn impairment(&self) -> Option<Impairment> {
         let state = self.state.lock();
         match state.health.impairment()? {
-            // Without its caches, or with a slow store, a broker still accepts and delivers records. That is
-            // better than no broker, which a load balancer would leave if all had the fault.
+            // Without its caches, or with a slow store, a broker still accepts and delivers records.
+            // If all brokers had the fault and reported it, a load balancer would use none of them.
             Impairment::DataDirectory | Impairment::Store if !state.had_healthy_peer(self.id) => {
                 None
             }
@@ -190,11 +201,13 @@ impl Cluster for Members {
 
     fn leave(&self) -> TaskFuture<'_, ()> {
         Box::pin(async move {
-            let owned = |state: &mut State| {
+            let begin_leaving = |state: &mut State| {
                 state.me.is_leaving = true;
-                state.shards.values().for_each(|wanted| wanted.ownership.prepare_to_leave());
+                for wanted in state.shards.values() {
+                    wanted.ownership.prepare_to_leave();
+                }
             };
-            self.announce(owned).await;
+            self.announce(begin_leaving).await;
             self.wait_for_others().await;
         })
     }

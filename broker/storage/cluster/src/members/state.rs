@@ -1,4 +1,13 @@
-//! A broker's view of its peers and its own shards.
+//! The membership state of one broker: its view of its peers, and the shards that it owns or
+//! claims.
+//!
+//! In each heartbeat *round*, the broker publishes its own state and polls its peers. A *claim*
+//! announces that it will take over the shard of a peer that misses heartbeats. The *read lease* is
+//! an owner's right to serve reads, which each round renews. A *handoff* passes a shard to another
+//! live broker. A shard's *contents* are the facts that it publishes to the others, such as tokens
+//! and end offsets.
+//!
+//! All times are durations since this machine booted. CSN stands for commit sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +20,7 @@ use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
 
-use super::{DIRECTORY, Found, Heartbeat, TIMELY_ROUND, decode_name};
+use super::{DIRECTORY, Found, Heartbeat, PolledHeartbeat, TIMELY_ROUND, decode_name};
 use crate::assignment::balance::Meter;
 use crate::assignment::{
     ContentsVersion, HEARTBEAT_INTERVAL, Member, Plan, READ_LEASE, Seen, View,
@@ -20,69 +29,79 @@ use crate::bucket::{Bucket, read};
 use crate::health::{Health, Scope};
 use crate::ownership::Ownership;
 
-/// Interval between measurements of loads. Each published change costs every peer a read.
+/// The time between measurements of the shards' loads. Each published change costs every peer a
+/// read.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
-/// How many times longer a broker with symptoms of its own waits before it considers a peer dead.
+/// The factor by which a broker waits longer before it considers a peer dead, while it has symptoms
+/// of a fault itself.
 const UNSTEADY_PATIENCE: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) shard_count: u16,
+    /// The state that this broker publishes in its heartbeat.
     pub(super) me: Member,
-    /// Incremented when `me` changes.
+    /// The revision of `me`, which is incremented whenever it changes.
     pub(super) revision: u64,
+    /// The peers by broker ID, including dead ones whose heartbeat object still exists.
     pub(super) others: BTreeMap<u32, Seen>,
-    /// The last seen heartbeat object of each peer.
+    /// The metadata of each peer's heartbeat object, as last listed.
     pub(super) objects: BTreeMap<u32, ObjectMeta>,
+    /// The shards that this broker owns or claims.
     pub(super) shards: BTreeMap<ShardId, Wanted>,
-    /// The newest entry of each shard, when this broker or a retired one last owned it.
+    /// The newest CSN of each shard, as of when this broker or a retired one last owned it.
     pub(super) newest: BTreeMap<ShardId, u64>,
-    /// The newest contents of each shard that this broker knows.
+    /// The version of the newest contents that this broker has of each shard.
     pub(super) versions: BTreeMap<ShardId, ContentsVersion>,
-    /// Contents of owned shards that are not yet published.
+    /// The contents of owned shards that are not yet written to the store.
     pub(super) unpublished: BTreeMap<ShardId, ShardContents>,
-    /// Start of the last successful heartbeat, by [`boot_ms`].
+    /// When the last successful round began.
     pub(super) last_heartbeat: Duration,
     /// When the heartbeats of the peers were last observed.
     pub(super) observed_at: Duration,
     pub(super) health: Health,
-    /// The brokers that are drained.
+    /// The IDs of the brokers that an operator has drained.
     pub(super) drained: BTreeSet<u32>,
     /// The ID and the token hash of each retired broker.
     pub(super) retired: BTreeSet<(u32, String)>,
-    /// When loads were last measured.
+    /// When the loads of the shards were last measured.
     pub(super) measured: Duration,
-    /// See [`Plan::move_wanted_since`].
+    /// The time since which this broker has had a reason to hand off a shard; see
+    /// [`Plan::move_wanted_since`].
     pub(super) move_wanted_since: Option<Duration>,
 }
 
 /// A shard that this broker owns or claims.
 #[derive(Debug)]
 pub(super) struct Wanted {
+    /// The shard's read lease, which is shared with its log.
     pub(super) ownership: Arc<Ownership>,
-    /// When ownership began, by [`boot_ms`].
+    /// When this broker decided to own the shard; `None` while it only claims it.
     pub(super) since: Option<Duration>,
-    /// When the claim or ownership was first published, by [`boot_ms`].
+    /// When a heartbeat first published the claim or the ownership; `None` until then.
     pub(super) published_at: Option<Duration>,
-    /// Whether ownership is published. The shard is only opened afterwards, or a broker that has
-    /// just started might take it too.
+    /// Whether peers know of the ownership, so that the shard may be opened. If it were opened
+    /// earlier, a broker that has just started might take it too.
     pub(super) is_announced: bool,
-    /// Whether a former owner may still be serving reads.
+    /// Whether the shard was taken from a peer without a handoff, so that the former owner may
+    /// still be serving reads.
     pub(super) is_taken_over: bool,
-    /// Whether the shard moves to another broker once released.
+    /// Whether this broker must close the shard and release it, so that it moves to another broker.
     pub(super) is_moving: bool,
-    /// When its next owner was named.
+    /// When this broker named the shard's next owner; `None` if it is not handing the shard off.
     offered_at: Option<Duration>,
+    /// The moving average of the shard's load.
     meter: Meter,
 }
 
 impl Wanted {
-    /// When no former owner serves reads any more; `None` until the claim is published.
+    /// The time from which no former owner can serve reads any more. Returns `None` if that is not
+    /// known yet, because the claim is not published.
     pub(super) fn settled_at(&self) -> Option<Duration> {
-        match self.is_taken_over {
-            true => self.published_at.map(|published_at| published_at + READ_LEASE),
-            false => Some(Duration::ZERO),
+        if !self.is_taken_over {
+            return Some(Duration::ZERO);
         }
+        Some(self.published_at? + READ_LEASE)
     }
 }
 
@@ -98,24 +117,27 @@ impl State {
         }
     }
 
-    /// Whether a peer of broker `id` was able to take its shards when the peers were last seen.
+    /// Whether a healthy peer could have taken the shards of this broker, whose ID is `id`, when
+    /// the peers were last observed.
     pub(super) fn had_healthy_peer(&self, id: u32) -> bool {
         self.view(id, self.observed_at).has_healthy_peer()
     }
 
-    /// Whether broker `id` owns a shard that it cannot serve, although a peer could.
+    /// Whether this broker, whose ID is `id`, owns a shard that it cannot serve, although a peer
+    /// could.
     pub(super) fn should_step_down(&self, id: u32) -> bool {
         self.me.owns.iter().any(|shard| self.health.is_impaired(*shard))
             && self.had_healthy_peer(id)
     }
 
-    /// Whether a shard waits for another round before it is opened.
+    /// Whether a newly owned shard needs another round before it may be opened.
     pub(super) fn is_announcing(&self) -> bool {
         self.shards.values().any(|wanted| wanted.since.is_some() && !wanted.is_announced)
     }
 
-    /// When each shard that may be handed off was acquired. The next owner does not wait for the
-    /// lease of an earlier one, so that must have ended.
+    /// Returns the shards that may be handed off now, each with the time at which it was acquired.
+    /// A shard qualifies only once the read lease of its former owner has ended, since the receiver
+    /// of a handoff waits for no lease.
     pub(super) fn movable(&self, now: Duration) -> BTreeMap<ShardId, Duration> {
         let settled = self
             .shards
@@ -124,7 +146,8 @@ impl State {
         settled.filter_map(|(shard, wanted)| Some((*shard, wanted.since?))).collect()
     }
 
-    /// Updates the published loads, if they are due and have changed enough.
+    /// Measures the loads of the owned shards if that is due, and publishes those that have changed
+    /// enough.
     pub(super) fn measure(&mut self, now: Duration) {
         if now < self.measured + MEASURE_EVERY {
             return;
@@ -139,7 +162,8 @@ impl State {
         }
     }
 
-    /// The newest entry of each shard that this broker has owned.
+    /// Updates and returns the newest CSN of each shard that this broker or a retired one has
+    /// owned.
     pub(super) fn newest(&mut self) -> BTreeMap<ShardId, u64> {
         for (shard, wanted) in self.shards.iter().filter(|(_, wanted)| wanted.since.is_some()) {
             let newest = self.newest.entry(*shard).or_default();
@@ -148,7 +172,8 @@ impl State {
         self.newest.clone()
     }
 
-    /// Marks a contents version as published. Returns the previous version.
+    /// Records that this `version` of a shard's contents is in the store, so that the next
+    /// heartbeat announces it. Returns the version that this broker announced before.
     pub(super) fn published(
         &mut self,
         shard: ShardId,
@@ -161,8 +186,8 @@ impl State {
         self.me.contents.insert(shard, version)
     }
 
-    /// Records the current symptoms of broker `id`, and updates the health that it publishes.
-    /// `stalled` has the shards whose store requests are slow or fail.
+    /// Records the current symptoms of this broker, whose ID is `id`, and updates the health that
+    /// it publishes. `stalled` has the shards whose store requests are slow or fail.
     pub(super) fn assess_health(&mut self, id: u32, stalled: &BTreeSet<ShardId>, now: Duration) {
         let mut health = std::mem::take(&mut self.health);
         let view = self.view(id, now);
@@ -187,8 +212,9 @@ impl State {
         self.health = health;
     }
 
-    /// Records a failed heartbeat round, and starts the silence of the live peers over. A peer with the
-    /// same fault stops its heartbeats, and taking its shards would help no client.
+    /// Records a failed round as a symptom, and restarts the timeouts of all peers that are not
+    /// dead yet. A peer with the same fault stops its heartbeats, and taking its shards would help
+    /// no client.
     pub(super) fn record_failed_round(&mut self, now: Duration) {
         self.health.record(Scope::Broker, Impairment::Store, now);
         for peer in self.others.values_mut().filter(|peer| !peer.is_dead(self.observed_at)) {
@@ -196,8 +222,9 @@ impl State {
         }
     }
 
-    /// Counts a peer's silence only for the time in which this broker was watching. Otherwise, the
-    /// first broker to recover from an outage of the store would consider all others dead.
+    /// Discounts the time in which this broker was not polling from each peer's time without a
+    /// heartbeat. Otherwise, the first broker to recover from an outage of the store would consider
+    /// all others dead.
     fn excuse_unobserved_time(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.observed_at);
         let mut observed = elapsed.min(TIMELY_ROUND);
@@ -210,13 +237,13 @@ impl State {
         self.observed_at = now;
     }
 
-    /// Records the peers' heartbeats.
+    /// Updates the view of the peers from the heartbeats that a poll has `found`.
     pub(super) fn see(&mut self, found: Found, now: Duration) {
         self.excuse_unobserved_time(now);
         // A peer whose object was deleted times out like any other.
         self.others.retain(|id, seen| found.contains_key(id) || !seen.is_dead(now));
         self.objects.retain(|id, _| found.contains_key(id));
-        for (id, (object, member)) in found {
+        for (id, PolledHeartbeat { object, member }) in found {
             let is_changed = self.objects.get(&id) != Some(&object);
             self.objects.insert(id, object);
             if let Some(member) = member {
@@ -227,10 +254,12 @@ impl State {
         }
     }
 
-    /// Renews the read lease of each owned shard, unless a peer disputes it.
+    /// Renews the read lease of each owned shard, unless a peer disputes it. The round started at
+    /// `begin`, and wrote the state `published`.
     ///
-    /// A shard is opened only after a round that began once its claim was published. Of two brokers
-    /// that take it at once, at least one thus sees the other, and withdraws.
+    /// Also decides when a newly owned shard may be opened: only after a round that began once its
+    /// claim was published. Of two brokers that take a shard at once, at least one thus sees the
+    /// other, and withdraws.
     pub(super) fn confirm(&mut self, id: u32, begin: Duration, published: &Member, now: Duration) {
         let view = View {
             id,
@@ -253,11 +282,13 @@ impl State {
                 continue;
             }
             wanted.is_announced |= wanted.published_at.is_some_and(|at| at < begin);
-            match view.is_disputed(*shard) {
-                false => wanted.ownership.confirm(begin, READ_LEASE),
-                true => wanted.ownership.dispute(),
+            if view.is_disputed(*shard) {
+                wanted.ownership.dispute();
+            } else {
+                wanted.ownership.confirm(begin, READ_LEASE);
             }
         }
+
         for shard in withdrawn {
             self.shards.remove(&shard);
             self.me.owns.remove(&shard);
@@ -265,11 +296,13 @@ impl State {
         }
     }
 
-    /// Applies a plan: takes, claims and hands off its shards.
+    /// Applies a plan: takes, claims and hands off shards as it says, and updates the state to
+    /// publish.
     pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
         let Plan { owns, claims, received, handoffs, move_wanted_since } = plan;
         let before = self.me.clone();
         self.move_wanted_since = move_wanted_since;
+
         self.shards.retain(|shard, wanted| {
             wanted.since.is_some() || owns.contains(shard) || claims.contains(shard)
         });
@@ -291,14 +324,18 @@ impl State {
                 wanted.is_announced = received.contains(shard);
                 wanted.is_taken_over = !received.contains(shard)
                     && self.others.values().any(|peer| peer.member.owns.contains(shard));
-                let peers = self.others.values();
-                let loads =
-                    peers.filter_map(|peer| Some((peer.changed, *peer.member.loads.get(shard)?)));
+
+                // Continue from the load that was most recently published for the shard.
+                let loads = self
+                    .others
+                    .values()
+                    .filter_map(|peer| Some((peer.changed, *peer.member.loads.get(shard)?)));
                 let load = loads.max().map_or(0, |(_, load)| load);
                 wanted.meter = Meter::new(load, now);
                 self.me.loads.insert(*shard, load);
             }
         }
+
         for (shard, wanted) in &mut self.shards {
             if !handoffs.contains_key(shard) {
                 wanted.offered_at = None;
@@ -310,16 +347,20 @@ impl State {
                 wanted.ownership.prepare_to_leave();
             }
         }
+
         // A moving shard stays owned until it is released.
         self.me.loads.retain(|shard, _| owns.contains(shard) || handoffs.contains_key(shard));
-        (self.me.owns, self.me.claims, self.me.handoffs) = (owns, claims, handoffs);
+        self.me.owns = owns;
+        self.me.claims = claims;
+        self.me.handoffs = handoffs;
         if self.me != before {
             self.revision += 1;
         }
     }
 }
 
-/// The highest CSN that any broker has published for a shard.
+/// Reads all heartbeats, and returns the highest CSN that any broker has published for a shard. The
+/// shard's log must reach at least that far. Returns 0 if there is none.
 pub(crate) async fn last_published_csn(
     bucket: &Bucket,
     shard: ShardId,
@@ -327,17 +368,16 @@ pub(crate) async fn last_published_csn(
     let store = bucket.store();
     let dir = bucket.path(DIRECTORY);
     let objects: Vec<_> = store.list(Some(&dir)).try_collect().await?;
-    let beats = objects.iter().filter(|object| decode_name(&object.location).is_some());
-    let read: Vec<_> = beats.map(|object| read(&*store, &object.location)).collect();
+    let heartbeats = objects.iter().filter(|object| decode_name(&object.location).is_some());
+    let reads: Vec<_> = heartbeats.map(|object| read(&*store, &object.location)).collect();
+
     let mut newest = 0;
-    for json in join_all(read).await {
-        let beat = json?.and_then(|json| {
-            serde_json::from_slice::<Heartbeat>(&json)
-                .inspect_err(|error| tracing::warn!(%error, "failed to decode a heartbeat"))
-                .ok()
-        });
-        newest =
-            newest.max(beat.and_then(|beat| beat.newest.get(&shard).copied()).unwrap_or_default());
+    for json in join_all(reads).await {
+        let Some(json) = json? else { continue };
+        match serde_json::from_slice::<Heartbeat>(&json) {
+            Ok(beat) => newest = newest.max(beat.newest.get(&shard).copied().unwrap_or_default()),
+            Err(error) => tracing::warn!(%error, "failed to decode a heartbeat"),
+        }
     }
     Ok(Csn(newest))
 }

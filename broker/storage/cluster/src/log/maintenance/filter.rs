@@ -1,4 +1,8 @@
-//! Compaction filter that drops dead rows.
+//! The filter that drops unneeded rows whenever SlateDB rewrites tables of a shard's database.
+//!
+//! It drops batches that retention has trimmed, records that key compaction has superseded, and
+//! producer envelopes that a checkpoint has made unnecessary. A *slice* is a separately stored part
+//! of the database.
 //!
 //! Each batch key is written only once, so a row can be dropped without a tombstone: no older
 //! version can reappear.
@@ -18,7 +22,7 @@ use super::super::Shared;
 use super::super::rows::{self, Slice};
 use super::{Compactions, checkpointed};
 
-/// Creates a filter for each compaction.
+/// Creates the row filter for each of SlateDB's compactions.
 pub(in super::super) struct KeepLive(pub(in super::super) Arc<Compactions>);
 
 #[async_trait]
@@ -28,7 +32,7 @@ impl CompactionFilterSupplier for KeepLive {
         context: &CompactionJobContext,
     ) -> Result<Box<dyn CompactionFilter>, CompactionFilterError> {
         let state = self.0.log().map(|shared| FilterState {
-            newest: shared.newest().0,
+            newest: shared.written().csn,
             checkpointed: checkpointed(&shared),
             shared,
             keys: self.0.keys(),
@@ -39,18 +43,24 @@ impl CompactionFilterSupplier for KeepLive {
     }
 }
 
-/// Keeps all rows if the log is not open yet.
+/// The row filter of one compaction. It has no state, and keeps all rows, if the log is not open
+/// yet.
 struct Live(Option<FilterState>);
 
+/// The facts by which one compaction decides which rows to keep.
 struct FilterState {
     shared: Arc<Shared>,
+    /// The keys that key compaction has read, if it has run.
     keys: Option<Arc<KeyCompaction>>,
-    /// Later entries may not be readable yet.
+    /// The newest commit when the compaction began. Batches of later commits are kept, since the
+    /// index may not list them yet.
     newest: Csn,
+    /// The newest commit that the producer checkpoint covers.
     checkpointed: Csn,
     /// Whether the compaction includes the oldest tables of its slice.
     is_last_run: bool,
-    /// The partition of the latest row, with the result of [`Self::includes_oldest`].
+    /// The partition of the latest row, and whether all its batches are in the slice for compacted
+    /// partitions. This caches the lookup for consecutive rows.
     partition: Option<(PartitionId, bool)>,
 }
 
@@ -73,6 +83,8 @@ impl CompactionFilter for Live {
 }
 
 impl FilterState {
+    /// Decides on a metadata row: drops the producer envelopes of a checkpointed commit, and keeps
+    /// everything else.
     fn envelopes(&self, key: &[u8]) -> Decision {
         match rows::entry_of_envelopes(key) {
             Some(csn) if csn <= self.checkpointed => Decision::Drop,
@@ -84,13 +96,16 @@ impl FilterState {
     /// tombstone cannot uncover an older value. Batches that were restored, or that precede the
     /// change of a topic to compaction, are in other slices.
     fn includes_oldest(&mut self, id: PartitionId) -> bool {
-        let known = self.partition.filter(|(known, _)| *known == id);
-        let (_, is_only_here) = *self.partition.insert(
-            known.unwrap_or_else(|| (id, self.shared.partitions.is_only_in(Slice::COMPACTED, id))),
-        );
+        let is_only_here = match self.partition {
+            Some((cached_id, is_only_here)) if cached_id == id => is_only_here,
+            _ => self.shared.partitions.is_only_in(Slice::COMPACTED, id),
+        };
+        self.partition = Some((id, is_only_here));
         self.is_last_run && is_only_here
     }
 
+    /// Decides on the row of a batch: drops it if it is trimmed, and removes its superseded records
+    /// if it is in the slice for compacted partitions. Fails if the row cannot be decoded.
     fn batch(
         &mut self,
         slice: Slice,
@@ -107,9 +122,11 @@ impl FilterState {
         if !self.shared.partitions.serves(slice, partition, last) {
             return Ok(Decision::Drop);
         }
-        let Some(keys) = self.keys.clone().filter(|_| slice == Slice::COMPACTED) else {
+        if slice != Slice::COMPACTED {
             return Ok(Decision::Keep);
-        };
+        }
+        let Some(keys) = self.keys.clone() else { return Ok(Decision::Keep) };
+
         let stored = rows::decode_batch(partition, value).map_err(bad)?;
         let records = stored.envelope.records;
         let end = self.shared.partitions.ends(partition).end;

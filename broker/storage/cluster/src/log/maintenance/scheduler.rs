@@ -1,4 +1,8 @@
-//! Schedules slice deletions and rewrites on top of SlateDB's default compaction.
+//! Schedules the deletion and rewriting of slices, on top of SlateDB's default compaction.
+//!
+//! A *slice* is a separately stored part of a shard's database; SlateDB calls it a segment. Its
+//! *live* bytes are those that retention has not trimmed. A slice without any is deleted as a
+//! whole. One that stores much more than its live bytes is *wasteful*, and may be rewritten.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,12 +22,12 @@ use super::super::Shared;
 use super::super::rows::Slice;
 use super::{Compactions, stored_bytes};
 
-/// Less dead data is not worth a rewrite.
+/// The fewest reclaimable bytes that are worth a rewrite.
 const DEAD_BYTES_MIN: u64 = 1 << 20;
-/// Minimum interval between rewrites of a slice for its trimmed batches.
+/// The minimum time between two rewrites of a slice that remove its trimmed batches.
 const REWRITE_EVERY: Duration = Duration::from_secs(600);
 
-/// Creates the scheduler.
+/// Creates the compaction scheduler for a shard's database.
 pub(in super::super) struct SliceScheduler(pub(in super::super) Arc<Compactions>);
 
 impl CompactionSchedulerSupplier for SliceScheduler {
@@ -41,9 +45,12 @@ impl CompactionSchedulerSupplier for SliceScheduler {
     }
 }
 
+/// The compaction scheduler of a shard's database.
 struct Slices {
     compactions: Arc<Compactions>,
+    /// SlateDB's default scheduler, which merges tables of similar sizes.
     merge: Box<dyn CompactionScheduler + Send + Sync>,
+    /// The maximum number of concurrent compactions.
     jobs_max: usize,
     rewritten: Mutex<HashMap<Slice, Rewritten>>,
 }
@@ -51,14 +58,17 @@ struct Slices {
 /// The last rewrite of a slice.
 struct Rewritten {
     time: Instant,
-    /// The bytes that had been trimmed from it by then.
+    /// The bytes that had been trimmed from the slice by the time of the rewrite.
     trimmed: u64,
 }
 
 impl CompactionScheduler for Slices {
+    /// Proposes SlateDB's default merges, and then the deletion or rewrite of each slice that is
+    /// due and not already being compacted.
     fn propose(&self, state: &CompactorStateView) -> Vec<CompactionSpec> {
         let mut specs = self.merge.propose(state);
         let Some(shared) = self.compactions.log() else { return specs };
+
         let jobs = state.compactions().into_iter().flat_map(|jobs| jobs.recent_compactions());
         let active: Vec<_> = jobs.filter(|job| job.active()).map(|job| job.spec()).collect();
         let segments = state.manifest().segments();
@@ -68,12 +78,14 @@ impl CompactionScheduler for Slices {
             .filter(|(slice, _)| *slice != Slice::INDEX)
             .collect();
         self.rewritten.lock().retain(|known, _| slices.iter().any(|(slice, _)| slice == known));
+
         // With enough live data elsewhere, a slice can wait until it is deleted as a whole.
         let records = slices.iter().filter(|(slice, _)| *slice >= Slice::FIRST);
         let is_log_wasteful = is_wasteful(
             records.clone().map(|(_, segment)| stored_bytes(segment)).sum(),
             records.map(|(slice, _)| shared.partitions.live_bytes(*slice)).sum(),
         );
+
         for (slice, segment) in slices {
             let pending = || active.iter().copied().chain(&specs);
             // The compactor would discard further proposals.
@@ -87,14 +99,19 @@ impl CompactionScheduler for Slices {
             if sources.is_empty() {
                 continue;
             }
+
             let prefix = segment.prefix().clone();
             let is_closed = (Slice::FIRST..shared.current_slice()).contains(&slice);
             if is_closed && shared.partitions.live_bytes(slice) == 0 {
                 specs.push(CompactionSpec::drain_segment(prefix, sources));
-            } else if match slice {
+                continue;
+            }
+
+            let should_rewrite = match slice {
                 Slice::COMPACTED => self.compactions.has_new_keys.swap(false, Ordering::AcqRel),
                 _ => is_log_wasteful && self.claim_rewrite(&shared, slice, segment),
-            } {
+            };
+            if should_rewrite {
                 // A rewrite replaces the oldest run, or creates one with an unused ID.
                 let runs = segments.iter().flat_map(Segment::compacted).map(|run| run.id);
                 let used = runs.chain(pending().filter_map(CompactionSpec::destination));
@@ -109,7 +126,9 @@ impl CompactionScheduler for Slices {
 }
 
 impl Slices {
-    /// Whether to rewrite a slice without its trimmed batches. If so, records the rewrite.
+    /// Decides whether to rewrite a slice without its trimmed batches, and if so, records the
+    /// rewrite. The slice must be wasteful, and enough must have been trimmed since its last
+    /// rewrite.
     fn claim_rewrite(&self, shared: &Shared, slice: Slice, segment: &Segment) -> bool {
         let live = shared.partitions.live_bytes(slice);
         let trimmed = shared.partitions.appended_bytes(slice).saturating_sub(live);
@@ -127,12 +146,13 @@ impl Slices {
     }
 }
 
-/// Whether more than 1.4 bytes are stored per live byte.
+/// Whether more than 1.4 bytes are stored per live byte, and the excess is more than
+/// [`DEAD_BYTES_MIN`].
 fn is_wasteful(stored: u64, live: u64) -> bool {
     stored > live + (live / 5 * 2).max(DEAD_BYTES_MIN)
 }
 
-/// All tables of a slice, newest first.
+/// Lists all tables of a slice as the inputs of a compaction, newest first.
 fn sources(segment: &Segment) -> Vec<SourceId> {
     let new = segment.l0().iter().map(|view| SourceId::SstView(view.id));
     new.chain(segment.compacted().iter().map(|run| SourceId::SortedRun(run.id))).collect()
