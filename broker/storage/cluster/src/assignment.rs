@@ -85,7 +85,7 @@ pub(crate) struct ContentsVersion {
 
 /// This broker's view of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct Peer {
     /// The state in the peer's latest heartbeat.
     pub(crate) member: Member,
     /// When the peer's heartbeat last changed, as time since this machine's boot. It is moved
@@ -102,7 +102,7 @@ pub(crate) struct View<'a> {
     /// The state of the observing broker.
     pub(crate) me: &'a Member,
     /// The observer's peers by ID, including dead ones.
-    pub(crate) others: &'a BTreeMap<u32, Seen>,
+    pub(crate) others: &'a BTreeMap<u32, Peer>,
     /// The IDs of the brokers that an operator has drained.
     pub(crate) drained: &'a BTreeSet<u32>,
     /// The current time, since the observer's machine booted.
@@ -126,7 +126,7 @@ pub(crate) struct Plan {
 /// The published states of some brokers, by broker ID.
 type Brokers<'a> = BTreeMap<u32, &'a Member>;
 
-impl Seen {
+impl Peer {
     /// How long the peer's heartbeat has been unchanged.
     pub(crate) fn silent(&self, now: Duration) -> Duration {
         now.saturating_sub(self.changed)
@@ -147,7 +147,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns this broker and the peers that satisfy `filter`.
-    fn brokers(self, filter: impl Fn(&Seen) -> bool) -> Brokers<'a> {
+    fn brokers(self, filter: impl Fn(&Peer) -> bool) -> Brokers<'a> {
         let peers = self.others.iter().filter(|(_, peer)| filter(peer));
         peers.map(|(id, peer)| (*id, &peer.member)).chain([(self.id, self.me)]).collect()
     }
@@ -177,7 +177,7 @@ impl<'a> View<'a> {
         let is_giving = |member: &&Member| {
             !member.handoffs.is_empty() || (member.is_leaving && !member.owns.is_empty())
         };
-        let is_failing = |peer: &Seen| {
+        let is_failing = |peer: &Peer| {
             peer.is_suspect(self.now) && !peer.is_dead(self.now) && !peer.member.owns.is_empty()
         };
         let can_take_unowned = !self.unowned().is_empty() && !self.takers().is_empty();
@@ -385,14 +385,14 @@ mod tests {
     }
 
     /// A broker that owns `owns` of four shards and, at 100 s, was silent for `silent` seconds.
-    fn seen(owns: &[u16], silent: f64) -> Seen {
+    fn seen(owns: &[u16], silent: f64) -> Peer {
         let member = Member { owns: shards(owns), ..Member::default() };
-        Seen { member, changed: seconds(100.0 - silent) }
+        Peer { member, changed: seconds(100.0 - silent) }
     }
 
     /// The plan of a broker that acquired its shards, and became overloaded, at `times`.
-    fn plan_with(id: u32, all: &[Seen], drained: &[u32], times: (f64, f64)) -> Plan {
-        let mut others: BTreeMap<u32, Seen> = (0..).zip(all.iter().cloned()).collect();
+    fn plan_with(id: u32, all: &[Peer], drained: &[u32], times: (f64, f64)) -> Plan {
+        let mut others: BTreeMap<u32, Peer> = (0..).zip(all.iter().cloned()).collect();
         let me = others.remove(&id).unwrap().member;
         let drained = drained.iter().copied().collect();
         let since = me.owns.iter().map(|shard| (*shard, seconds(times.0))).collect();
@@ -407,7 +407,7 @@ mod tests {
         plan(view, &since, Some(seconds(times.1)))
     }
 
-    fn plan_of(id: u32, all: &[Seen]) -> Plan {
+    fn plan_of(id: u32, all: &[Peer]) -> Plan {
         plan_with(id, all, &[], (100.0, 100.0))
     }
 
@@ -438,7 +438,7 @@ mod tests {
 
     #[test]
     fn rebalancing_is_delayed_and_never_moves_the_only_shard() {
-        let moved = |all: &[Seen], times| plan_with(0, all, &[], times).handoffs;
+        let moved = |all: &[Peer], times| plan_with(0, all, &[], times).handoffs;
         let all = [seen(&[0, 1, 2], 0.0), seen(&[3], 0.5)];
         assert_eq!(moved(&all, (95.0, 80.0)), handoffs(&[]));
         assert_eq!(moved(&all, (80.0, 98.0)), handoffs(&[]));
@@ -456,7 +456,7 @@ mod tests {
 
     #[test]
     fn drained_broker_hands_off_everything_unless_it_is_the_last_one() {
-        let plan = |all: &[Seen]| plan_with(0, all, &[0], (100.0, 100.0));
+        let plan = |all: &[Peer]| plan_with(0, all, &[0], (100.0, 100.0));
         let all = [seen(&[0, 1], 0.0), seen(&[2], 0.5), seen(&[3], 0.5)];
         assert_eq!(plan(&all).handoffs, handoffs(&[(0, 1), (1, 2)]));
         assert_eq!(plan(&[seen(&[], 0.0), seen(&[0, 1], 0.5)]), Plan::default());
@@ -512,8 +512,8 @@ mod tests {
                 members[at].loads = all.iter().map(load).collect();
                 let lag = usize::from(noise[(round * 5 + at) % noise.len()] < 100);
                 let stale = history[history.len() - 1 - lag].iter().cloned();
-                let mut others: BTreeMap<u32, Seen> =
-                    (0..).zip(stale.map(|member| Seen { member, changed: now })).collect();
+                let mut others: BTreeMap<u32, Peer> =
+                    (0..).zip(stale.map(|member| Peer { member, changed: now })).collect();
                 others.remove(&id);
                 let me = members[at].clone();
                 let view = View {

@@ -37,12 +37,12 @@ use crate::health::Scope;
 use crate::ownership::boot_ms;
 
 mod contents;
+mod interface;
 mod retirement;
-mod shown;
 mod state;
 
-use contents::Known;
-use state::{State, Wanted};
+use contents::KnownContents;
+use state::{LocalShard, State};
 
 pub(crate) use state::last_published_csn;
 
@@ -81,7 +81,7 @@ pub struct Members {
     /// Wakes the heartbeat task early, because there is new state to publish.
     changed: Notify,
     /// The latest known contents of each shard, such as its tokens and end offsets.
-    contents: Arc<Known>,
+    contents: Arc<KnownContents>,
     /// The lock on the data directory, which guarantees that no other process uses this broker's
     /// ID.
     _lock: Option<Box<dyn StorageLock>>,
@@ -99,7 +99,7 @@ struct Heartbeat {
 }
 
 /// The latest heartbeat of each peer, by broker ID.
-type Found = BTreeMap<u32, PolledHeartbeat>;
+type PolledHeartbeats = BTreeMap<u32, PolledHeartbeat>;
 
 /// The latest heartbeat of one peer, as a poll has found it.
 struct PolledHeartbeat {
@@ -144,7 +144,7 @@ async fn delete(bucket: &Bucket, path: &Path) -> Result<(), object_store::Error>
 }
 
 /// Runs a store request, and fails it if it takes longer than [`REQUEST_MAX`].
-async fn limited<T>(
+async fn with_timeout<T>(
     request: impl Future<Output = Result<T, object_store::Error>>,
 ) -> Result<T, object_store::Error> {
     timeout(REQUEST_MAX, request).await.unwrap_or_else(|_| {
@@ -291,7 +291,7 @@ impl Members {
             let state = self.state.lock();
             (state.me.clone(), state.revision)
         };
-        let writing = limited(self.write(beat, &member, revision));
+        let writing = with_timeout(self.write(beat, &member, revision));
         let ((), (found, drained)) = tokio::try_join!(writing, self.poll_peers())?;
 
         if let Some(old) = written.replace(revision)
@@ -318,7 +318,7 @@ impl Members {
     async fn trial_round(&self) -> Result<(), object_store::Error> {
         let store = self.bucket.store();
         let path = self.probe_path(self.id);
-        let writing = limited(store.put(&path, PutPayload::from_static(b"")));
+        let writing = with_timeout(store.put(&path, PutPayload::from_static(b"")));
         tokio::try_join!(writing, self.poll_peers())?;
         self.delete_in_background(path);
         Ok(())
@@ -328,7 +328,7 @@ impl Members {
     fn delete_in_background(&self, path: Path) {
         let bucket = Arc::clone(&self.bucket);
         spawn_logged("removal of a heartbeat object", async move {
-            if let Err(error) = limited(delete(&bucket, &path)).await {
+            if let Err(error) = with_timeout(delete(&bucket, &path)).await {
                 tracing::warn!(%error, "failed to delete an old heartbeat object");
             }
         });
@@ -358,7 +358,7 @@ impl Members {
 
     /// Returns the latest heartbeats of the peers, and the IDs of the drained brokers. Retries for
     /// up to [`REQUEST_MAX`] if objects are replaced while it reads them.
-    async fn poll_peers(&self) -> Result<(Found, BTreeSet<u32>), object_store::Error> {
+    async fn poll_peers(&self) -> Result<(PolledHeartbeats, BTreeSet<u32>), object_store::Error> {
         let deadline = Instant::now() + REQUEST_MAX;
         while Instant::now() < deadline {
             // Retry, since omitting a broker would cause its shards to be taken over.
@@ -372,10 +372,12 @@ impl Members {
 
     /// Lists the peers' heartbeats, and reads those with a new revision. Returns `None` if an
     /// object was replaced between listing and reading it.
-    async fn try_poll_peers(&self) -> Result<Option<(Found, BTreeSet<u32>)>, object_store::Error> {
-        let Listing { mut newest, drained } = limited(self.objects()).await?;
+    async fn try_poll_peers(
+        &self,
+    ) -> Result<Option<(PolledHeartbeats, BTreeSet<u32>)>, object_store::Error> {
+        let Listing { mut newest, drained } = with_timeout(self.objects()).await?;
         newest.remove(&self.id);
-        let mut found = Found::new();
+        let mut found = PolledHeartbeats::new();
         let mut reads = Vec::new();
         for (id, (_, object)) in newest {
             let is_known = self
@@ -393,7 +395,7 @@ impl Members {
                 });
             }
         }
-        for (id, object, beat) in limited(try_join_all(reads)).await? {
+        for (id, object, beat) in with_timeout(try_join_all(reads)).await? {
             let Some(beat) = beat else { return Ok(None) };
             found.insert(id, PolledHeartbeat { object, member: Some(beat.member) });
         }
@@ -403,7 +405,7 @@ impl Members {
     /// Acts on a successful round: records the peers' heartbeats, renews the read leases, and
     /// computes and applies a new plan. The round started at `begin`, and wrote the state
     /// `published` under `revision`.
-    fn decide(&self, begin: Duration, published: &Member, revision: u64, found: Found) {
+    fn decide(&self, begin: Duration, published: &Member, revision: u64, found: PolledHeartbeats) {
         let state = &mut *self.state.lock();
         let now = now();
         state.last_heartbeat = begin;
@@ -412,7 +414,7 @@ impl Members {
         }
 
         let has_changes = found.values().any(|heartbeat| heartbeat.member.is_some());
-        state.see(found, now);
+        state.record_heartbeats(found, now);
         if has_changes {
             self.contents.changed.notify_one();
         }
@@ -423,7 +425,7 @@ impl Members {
 
         let view = state.view(self.id, now);
         let plan = assignment::plan(view, &state.movable(now), state.move_wanted_since);
-        state.follow(plan, &self.bucket, now);
+        state.apply_plan(plan, &self.bucket, now);
         if state.revision != revision || state.is_announcing() {
             self.changed.notify_one();
         }
@@ -451,7 +453,7 @@ impl Members {
         let assigned: BTreeSet<ShardId> = state
             .shards
             .iter()
-            .filter(|(_, wanted)| wanted.is_announced && !wanted.is_moving)
+            .filter(|(_, local)| local.is_announced && !local.is_moving)
             .map(|(shard, _)| *shard)
             .collect();
 
@@ -462,9 +464,9 @@ impl Members {
     /// Stops serving all shards. This is for a broker that is cut off from the store: it cannot see
     /// that peers have taken its shards, and would keep its clients waiting.
     fn abandon_shards(&self) {
-        for wanted in self.state.lock().shards.values_mut().filter(|wanted| wanted.is_announced) {
-            wanted.ownership.lose();
-            wanted.is_moving = true;
+        for local in self.state.lock().shards.values_mut().filter(|local| local.is_announced) {
+            local.ownership.lose();
+            local.is_moving = true;
         }
         replace(&self.assigned, BTreeSet::new());
     }

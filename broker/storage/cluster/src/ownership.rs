@@ -90,7 +90,7 @@ impl Ownership {
     }
 
     /// Waits until [`prepare_to_leave`](Self::prepare_to_leave) has been called.
-    pub(crate) async fn is_leaving(&self) {
+    pub(crate) async fn wait_for_handoff(&self) {
         self.leaving.notified().await;
     }
 
@@ -177,7 +177,7 @@ impl Ownership {
 
     /// Waits until the lease is doubtful, so that the store must be checked for fencing. Returns
     /// `false` if the lease is lost instead.
-    pub(crate) async fn is_doubtful(&self) -> bool {
+    pub(crate) async fn wait_until_doubtful(&self) -> bool {
         let mut changes = self.changes.subscribe();
         loop {
             match self.lease() {

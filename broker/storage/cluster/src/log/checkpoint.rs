@@ -28,7 +28,7 @@ pub(super) async fn create(log: &Shared) -> Result<Checkpoint, Error> {
 }
 
 /// A read-only view of a shard's log as of a checkpoint.
-pub(super) struct FixedLog<'a> {
+pub(super) struct CheckpointLog<'a> {
     db: &'a DbReader,
     /// A description of the shard's location, for error messages.
     place: &'a str,
@@ -38,7 +38,7 @@ pub(super) struct FixedLog<'a> {
     pub(super) newest: Csn,
 }
 
-impl<'a> FixedLog<'a> {
+impl<'a> CheckpointLog<'a> {
     /// Loads the newest commit and the index of partitions from `db`, a reader of the `checkpoint`.
     pub(super) async fn load(
         db: &'a DbReader,

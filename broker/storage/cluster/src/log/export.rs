@@ -24,7 +24,7 @@ use logmill_model::{
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use super::checkpoint::FixedLog;
+use super::checkpoint::CheckpointLog;
 use super::partitions::Partitions;
 use super::reader::SlateLog;
 
@@ -39,14 +39,14 @@ pub(super) enum Source<'a> {
     /// A log that this broker owns, up to the entry that is durable when the copy begins.
     Owned(&'a SlateLog),
     /// A read-only checkpoint of a log, which another broker may own.
-    Fixed(&'a FixedLog<'a>),
+    Checkpoint(&'a CheckpointLog<'a>),
 }
 
 impl<'a> Source<'a> {
     fn index(self) -> &'a Partitions {
         match self {
             Self::Owned(log) => &log.0.partitions,
-            Self::Fixed(log) => &log.partitions,
+            Self::Checkpoint(log) => &log.partitions,
         }
     }
 
@@ -58,13 +58,13 @@ impl<'a> Source<'a> {
     ) -> Result<Vec<StoredBatch>, Error> {
         match self {
             Self::Owned(log) => Box::pin(log.read(id, from, bytes_max)).await,
-            Self::Fixed(log) => Box::pin(log.read(id, from, bytes_max)).await,
+            Self::Checkpoint(log) => Box::pin(log.read(id, from, bytes_max)).await,
         }
     }
 }
 
 /// The read position in one partition that is being exported.
-struct Part {
+struct PartitionCursor {
     /// The offset at which the next read begins.
     next: Offset,
     /// The batches that were read but not yet exported.
@@ -104,7 +104,7 @@ pub(super) async fn export(
     let begin = Instant::now();
     let _copying = match log {
         Source::Owned(log) => Some(Copying::begin(log)?),
-        Source::Fixed(_) => None,
+        Source::Checkpoint(_) => None,
     };
     let BackupRequest { to, objects: dir, has_object, on_progress, .. } = request;
 
@@ -125,7 +125,7 @@ pub(super) async fn export(
 
     let newest = match log {
         Source::Owned(log) => log.durable_csn(),
-        Source::Fixed(log) => log.newest,
+        Source::Checkpoint(log) => log.newest,
     };
     let bytes = copy_entries(log, newest, &mut *journal, on_progress).await?;
     spawn_blocking(|| journal.close()).await.map_err(|_| Error::Interrupted)??;
@@ -168,7 +168,7 @@ async fn copy_entries(
     // The CSN of each partition's next batch, oldest first.
     let mut order = BTreeSet::new();
     for (id, ends) in partitions {
-        let mut part = Part { next: ends.start, batches: VecDeque::new() };
+        let mut part = PartitionCursor { next: ends.start, batches: VecDeque::new() };
         if let Some(csn) = part.peek(log, id, newest, buffer).await? {
             order.insert((csn, id));
             parts.insert(id, part);
@@ -225,7 +225,7 @@ fn renumber(envelope: Envelope, csn: Csn, append_ts: Timestamp) -> Envelope {
     Envelope { append_ts, csn, producer, ..envelope }
 }
 
-impl Part {
+impl PartitionCursor {
     /// Returns the CSN of the partition's next batch, and first reads up to `buffer` bytes if none
     /// is buffered. Returns `None` if there is no further batch up to the commit `newest`.
     async fn peek(

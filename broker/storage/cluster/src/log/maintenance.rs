@@ -14,7 +14,7 @@
 mod filter;
 mod scheduler;
 
-pub(super) use filter::KeepLive;
+pub(super) use filter::RowFilterSupplier;
 pub(super) use scheduler::SliceScheduler;
 
 use std::sync::atomic::{AtomicBool, Ordering};

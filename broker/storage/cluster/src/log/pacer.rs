@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::queue::{Queue, Waiting};
+use super::queue::{PendingEntry, Queue};
 
 /// The number of writes that may follow each other without a delay, such as the steps of a pipeline
 /// for one record.
@@ -41,14 +41,14 @@ impl Pacer {
 
     /// Waits until a write is due, and takes its entries from the queue. Returns no entries once
     /// the queue is closed and empty.
-    pub(super) async fn next_group(&mut self, queue: &Queue) -> Vec<Waiting> {
+    pub(super) async fn next_group(&mut self, queue: &Queue) -> Vec<PendingEntry> {
         queue.wait_for_entry().await;
         let has_waited = self.exempt == 0 && self.take_token(queue).await;
         self.exempt = self.exempt.saturating_sub(1);
         let group = queue.take_group();
 
         let now = Instant::now();
-        if group.iter().any(Waiting::is_background) {
+        if group.iter().any(PendingEntry::is_background) {
             self.shared_until = now + SHARED_FOR;
             self.exempt = 0;
         }

@@ -26,13 +26,13 @@ const LARGE_BATCHES: usize = 1000;
 
 /// An entry that is queued or being written. Its completion callback runs exactly once: if the
 /// entry is dropped first, with [`Durability::Unknown`].
-pub(super) struct Waiting {
+pub(super) struct PendingEntry {
     /// The entry; `None` once the writer has taken it.
     pub(super) entry: Option<NewEntry>,
     done: Option<Completion>,
 }
 
-impl Waiting {
+impl PendingEntry {
     pub(super) fn new(entry: NewEntry, done: Completion) -> Self {
         Self { entry: Some(entry), done: Some(done) }
     }
@@ -72,7 +72,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PendingEntry {
     fn drop(&mut self) {
         self.complete(Durability::Unknown);
     }
@@ -87,7 +87,7 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct State {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingEntry>,
     /// The total size of the queued entries, in bytes.
     bytes: usize,
     /// The number of queued batches for user topics.
@@ -101,7 +101,7 @@ struct State {
 impl Queue {
     /// Queues an entry. Returns `false` if the queue is closed; the entry then completes with an
     /// unknown outcome.
-    pub(super) fn push(&self, waiting: Waiting) -> bool {
+    pub(super) fn push(&self, waiting: PendingEntry) -> bool {
         let mut state = self.state.lock();
         if state.is_closed {
             // Unlock first: the completion may access the log.
@@ -170,18 +170,18 @@ impl Queue {
 
     /// Takes the oldest entries, as many as fit in one write. The first one is taken whatever its
     /// size.
-    pub(super) fn take_group(&self) -> Vec<Waiting> {
+    pub(super) fn take_group(&self) -> Vec<PendingEntry> {
         let mut state = self.state.lock();
         let mut bytes = 0;
-        let fits = |waiting: &&Waiting| {
+        let fits = |waiting: &&PendingEntry| {
             let is_first = bytes == 0;
             bytes += waiting.bytes();
             is_first || bytes <= GROUP_BYTES_MAX
         };
         let count = state.waiting.iter().take(GROUP_ENTRIES_MAX).take_while(fits).count();
         let group: Vec<_> = state.waiting.drain(..count).collect();
-        state.bytes -= group.iter().map(Waiting::bytes).sum::<usize>();
-        state.batches -= group.iter().map(Waiting::user_batches).sum::<usize>();
+        state.bytes -= group.iter().map(PendingEntry::bytes).sum::<usize>();
+        state.batches -= group.iter().map(PendingEntry::user_batches).sum::<usize>();
         state.is_hurried &= !state.waiting.is_empty();
         group
     }

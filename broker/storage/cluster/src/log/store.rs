@@ -27,10 +27,10 @@ use slatedb::{
 };
 use tokio::sync::watch;
 
-use super::checkpoint::FixedLog;
+use super::checkpoint::CheckpointLog;
 use super::clock::{DatabaseClock, last_write_time};
 use super::export::{Source, export};
-use super::maintenance::{Compactions, KeepLive, SlateMaintenance, SliceScheduler};
+use super::maintenance::{Compactions, RowFilterSupplier, SlateMaintenance, SliceScheduler};
 use super::pacer::Pacer;
 use super::partitions::Partitions;
 use super::reader::{SlateLog, scan};
@@ -76,12 +76,12 @@ struct TakenOver {
 }
 
 /// The result of an attempt to increment a log's epoch.
-enum Start {
+enum EpochIncrement {
     /// The log now has this epoch.
-    Counted(Epoch),
+    Done(Epoch),
     /// The write was rejected, because the database has writes with this timestamp, which is ahead
     /// of the local clock.
-    Behind(Timestamp),
+    ClockBehind(Timestamp),
 }
 
 /// The [`LogStore`] of one shard of a cluster, backed by SlateDB.
@@ -182,7 +182,7 @@ impl SlateStore {
             .with_system_clock(Arc::clone(&clock) as _)
             .with_options(options)
             .with_scheduler_supplier(Arc::new(SliceScheduler(Arc::clone(compactions))))
-            .with_compaction_filter_supplier(Arc::new(KeepLive(Arc::clone(compactions))));
+            .with_compaction_filter_supplier(Arc::new(RowFilterSupplier(Arc::clone(compactions))));
 
         // The tail cache already has the newest batches.
         let on_read =
@@ -269,8 +269,8 @@ impl SlateStore {
 
         self.ownership.set_newest(last_csn);
         let epoch = match self.increment_epoch(&shared).await? {
-            Start::Counted(epoch) => epoch,
-            Start::Behind(clock_from) => {
+            EpochIncrement::Done(epoch) => epoch,
+            EpochIncrement::ClockBehind(clock_from) => {
                 tracing::warn!(%place, "the previous owner's clock was ahead of this broker's");
                 // If closing fails, reopening fences this instance.
                 let _ = shared.db.close().await;
@@ -301,7 +301,7 @@ impl SlateStore {
 
     /// Durably increments the log's epoch. A successful write also proves that this broker owns the
     /// log.
-    async fn increment_epoch(&self, log: &Shared) -> Result<Start, Error> {
+    async fn increment_epoch(&self, log: &Shared) -> Result<EpochIncrement, Error> {
         let error = |error| failed("write to", &log.place, &error);
         let before = log.db.get(rows::OPENED).await.map_err(error)?;
         let before =
@@ -317,9 +317,9 @@ impl SlateStore {
             log.db.flush().await
         };
         match written.await {
-            Ok(_) => Ok(Start::Counted(epoch)),
+            Ok(_) => Ok(EpochIncrement::Done(epoch)),
             Err(cause) => match last_write_time(&cause).filter(|time| *time > self.clock_from) {
-                Some(clock_from) => Ok(Start::Behind(clock_from)),
+                Some(clock_from) => Ok(EpochIncrement::ClockBehind(clock_from)),
                 None => Err(error(cause)),
             },
         }
@@ -362,7 +362,7 @@ impl SlateStore {
 async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
     let _guard = OnPanic(|| on_fatal(&Error::Panicked { task: "ownership check" }));
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
-    while ownership.is_doubtful().await {
+    while ownership.wait_until_doubtful().await {
         let Some(log) = log.upgrade() else { return };
         match log.db.refresh_manifest().await.map_err(|error| failed("read", &log.place, &error)) {
             Ok(()) => ownership.verified(),
@@ -381,7 +381,7 @@ async fn watch_ownership(log: Weak<Shared>, on_fatal: OnFatal) {
 /// WAL to replay.
 async fn flush_before_handoff(log: Weak<Shared>) {
     let Some(ownership) = log.upgrade().map(|log| Arc::clone(&log.ownership)) else { return };
-    ownership.is_leaving().await;
+    ownership.wait_for_handoff().await;
     if let Some(log) = log.upgrade() {
         // A failure only lengthens the replay.
         let _ = log.flush_memtable().await;
@@ -420,8 +420,8 @@ impl LogStore for SlateStore {
             let db =
                 Box::pin(builder.build()).await.map_err(|error| failed("open", &place, &error))?;
             let objects = self.objects();
-            let copied = match Box::pin(FixedLog::load(&db, &place, &checkpoint)).await {
-                Ok(log) => Box::pin(export(Source::Fixed(&log), &*objects, request)).await,
+            let copied = match Box::pin(CheckpointLog::load(&db, &place, &checkpoint)).await {
+                Ok(log) => Box::pin(export(Source::Checkpoint(&log), &*objects, request)).await,
                 Err(error) => Err(error),
             };
             let closed = db.close().await.map_err(|error| failed("close", &place, &error));
@@ -501,7 +501,7 @@ mod tests {
     async fn a_restore_completes_the_empty_log_of_a_broker_that_it_has_overtaken() {
         let bucket = empty_bucket().await;
         let store = first_shard(&bucket);
-        let (shared, ..) = Box::pin(store.take_over()).await.unwrap();
+        let TakenOver { shared, .. } = Box::pin(store.take_over()).await.unwrap();
         bucket.store().put(&bucket.path(RESTORING), PutPayload::from_static(b"1")).await.unwrap();
         assert!(Box::pin(store.increment_epoch(&shared)).await.is_err());
 

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::pacer::Pacer;
 use super::partitions::UnusedChunk;
-use super::queue::{Queue, Waiting};
+use super::queue::{PendingEntry, Queue};
 use super::rows::{self, Chunk, Slice};
 use super::{Shared, failed, memory_bytes};
 
@@ -186,7 +186,7 @@ impl WriteTask {
 
     /// Makes a group of entries durable with one database write, then publishes them to readers,
     /// and then acknowledges them.
-    async fn write(&mut self, mut group: Vec<Waiting>) -> Result<(), Error> {
+    async fn write(&mut self, mut group: Vec<PendingEntry>) -> Result<(), Error> {
         let mut batch = WriteBatch::new();
         let mut chunks = Chunks::default();
         let mut newest = (Csn::ZERO, Timestamp::default());
@@ -297,7 +297,7 @@ impl LogWriter for SlateWriter {
     fn append(&mut self, entry: NewEntry, done: Completion) -> Result<(), Stopped> {
         assert_eq!(entry.csn, self.last.next(), "entries are numbered without gaps");
         self.last = entry.csn;
-        if self.queue.push(Waiting::new(entry, done)) { Ok(()) } else { Err(Stopped) }
+        if self.queue.push(PendingEntry::new(entry, done)) { Ok(()) } else { Err(Stopped) }
     }
 
     fn report_backlog(&self, lasted: Duration) {

@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The newest contents of each shard that this broker knows.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct KnownContents {
     pub(super) contents: watch::Sender<Arc<Contents>>,
     /// Wakes the exchange task, because contents need to be written or read.
     pub(super) changed: Notify,

@@ -20,10 +20,10 @@ use logmill_model::internal::ShardContents;
 use logmill_model::{Csn, ShardId};
 use object_store::ObjectMeta;
 
-use super::{DIRECTORY, Found, Heartbeat, PolledHeartbeat, TIMELY_ROUND, decode_name};
+use super::{DIRECTORY, Heartbeat, PolledHeartbeat, PolledHeartbeats, TIMELY_ROUND, decode_name};
 use crate::assignment::balance::Meter;
 use crate::assignment::{
-    ContentsVersion, HEARTBEAT_INTERVAL, Member, Plan, READ_LEASE, Seen, View,
+    ContentsVersion, HEARTBEAT_INTERVAL, Member, Peer, Plan, READ_LEASE, View,
 };
 use crate::bucket::{Bucket, read};
 use crate::health::{Health, Scope};
@@ -44,11 +44,11 @@ pub(super) struct State {
     /// The revision of `me`, which is incremented whenever it changes.
     pub(super) revision: u64,
     /// The peers by broker ID, including dead ones whose heartbeat object still exists.
-    pub(super) others: BTreeMap<u32, Seen>,
+    pub(super) others: BTreeMap<u32, Peer>,
     /// The metadata of each peer's heartbeat object, as last listed.
     pub(super) objects: BTreeMap<u32, ObjectMeta>,
     /// The shards that this broker owns or claims.
-    pub(super) shards: BTreeMap<ShardId, Wanted>,
+    pub(super) shards: BTreeMap<ShardId, LocalShard>,
     /// The newest CSN of each shard, as of when this broker or a retired one last owned it.
     pub(super) newest: BTreeMap<ShardId, u64>,
     /// The version of the newest contents that this broker has of each shard.
@@ -73,7 +73,7 @@ pub(super) struct State {
 
 /// A shard that this broker owns or claims.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct LocalShard {
     /// The shard's read lease, which is shared with its log.
     pub(super) ownership: Arc<Ownership>,
     /// When this broker decided to own the shard; `None` while it only claims it.
@@ -94,7 +94,7 @@ pub(super) struct Wanted {
     meter: Meter,
 }
 
-impl Wanted {
+impl LocalShard {
     /// The time from which no former owner can serve reads any more. Returns `None` if that is not
     /// known yet, because the claim is not published.
     pub(super) fn settled_at(&self) -> Option<Duration> {
@@ -132,18 +132,16 @@ impl State {
 
     /// Whether a newly owned shard needs another round before it may be opened.
     pub(super) fn is_announcing(&self) -> bool {
-        self.shards.values().any(|wanted| wanted.since.is_some() && !wanted.is_announced)
+        self.shards.values().any(|local| local.since.is_some() && !local.is_announced)
     }
 
     /// Returns the shards that may be handed off now, each with the time at which it was acquired.
     /// A shard qualifies only once the read lease of its former owner has ended, since the receiver
     /// of a handoff waits for no lease.
     pub(super) fn movable(&self, now: Duration) -> BTreeMap<ShardId, Duration> {
-        let settled = self
-            .shards
-            .iter()
-            .filter(|(_, wanted)| wanted.settled_at().is_some_and(|at| at <= now));
-        settled.filter_map(|(shard, wanted)| Some((*shard, wanted.since?))).collect()
+        let settled =
+            self.shards.iter().filter(|(_, local)| local.settled_at().is_some_and(|at| at <= now));
+        settled.filter_map(|(shard, local)| Some((*shard, local.since?))).collect()
     }
 
     /// Measures the loads of the owned shards if that is due, and publishes those that have changed
@@ -153,9 +151,9 @@ impl State {
             return;
         }
         self.measured = now;
-        for (shard, wanted) in self.shards.iter_mut().filter(|(_, wanted)| !wanted.is_moving) {
+        for (shard, local) in self.shards.iter_mut().filter(|(_, local)| !local.is_moving) {
             let Some(published) = self.me.loads.get_mut(shard) else { continue };
-            let load = wanted.meter.sample(wanted.ownership.work(), *published, now);
+            let load = local.meter.sample(local.ownership.work(), *published, now);
             if std::mem::replace(published, load) != load {
                 self.revision += 1;
             }
@@ -165,9 +163,9 @@ impl State {
     /// Updates and returns the newest CSN of each shard that this broker or a retired one has
     /// owned.
     pub(super) fn newest(&mut self) -> BTreeMap<ShardId, u64> {
-        for (shard, wanted) in self.shards.iter().filter(|(_, wanted)| wanted.since.is_some()) {
+        for (shard, local) in self.shards.iter().filter(|(_, local)| local.since.is_some()) {
             let newest = self.newest.entry(*shard).or_default();
-            *newest = wanted.ownership.newest().max(*newest);
+            *newest = local.ownership.newest().max(*newest);
         }
         self.newest.clone()
     }
@@ -238,7 +236,7 @@ impl State {
     }
 
     /// Updates the view of the peers from the heartbeats that a poll has `found`.
-    pub(super) fn see(&mut self, found: Found, now: Duration) {
+    pub(super) fn record_heartbeats(&mut self, found: PolledHeartbeats, now: Duration) {
         self.excuse_unobserved_time(now);
         // A peer whose object was deleted times out like any other.
         self.others.retain(|id, seen| found.contains_key(id) || !seen.is_dead(now));
@@ -247,7 +245,7 @@ impl State {
             let is_changed = self.objects.get(&id) != Some(&object);
             self.objects.insert(id, object);
             if let Some(member) = member {
-                self.others.insert(id, Seen { member, changed: now });
+                self.others.insert(id, Peer { member, changed: now });
             } else if is_changed && let Some(seen) = self.others.get_mut(&id) {
                 seen.changed = now;
             }
@@ -270,22 +268,22 @@ impl State {
             now,
         };
         let mut withdrawn = Vec::new();
-        for (shard, wanted) in &mut self.shards {
+        for (shard, local) in &mut self.shards {
             if published.owns.contains(shard) || published.claims.contains(shard) {
-                wanted.published_at.get_or_insert(now);
+                local.published_at.get_or_insert(now);
             }
             if !published.owns.contains(shard) {
                 continue;
             }
-            if !wanted.is_announced && view.has_other_owner(*shard) {
+            if !local.is_announced && view.has_other_owner(*shard) {
                 withdrawn.push(*shard);
                 continue;
             }
-            wanted.is_announced |= wanted.published_at.is_some_and(|at| at < begin);
+            local.is_announced |= local.published_at.is_some_and(|at| at < begin);
             if view.is_disputed(*shard) {
-                wanted.ownership.dispute();
+                local.ownership.dispute();
             } else {
-                wanted.ownership.confirm(begin, READ_LEASE);
+                local.ownership.confirm(begin, READ_LEASE);
             }
         }
 
@@ -298,16 +296,16 @@ impl State {
 
     /// Applies a plan: takes, claims and hands off shards as it says, and updates the state to
     /// publish.
-    pub(super) fn follow(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
+    pub(super) fn apply_plan(&mut self, plan: Plan, bucket: &Bucket, now: Duration) {
         let Plan { owns, claims, received, handoffs, move_wanted_since } = plan;
         let before = self.me.clone();
         self.move_wanted_since = move_wanted_since;
 
-        self.shards.retain(|shard, wanted| {
-            wanted.since.is_some() || owns.contains(shard) || claims.contains(shard)
+        self.shards.retain(|shard, local| {
+            local.since.is_some() || owns.contains(shard) || claims.contains(shard)
         });
         for shard in owns.union(&claims) {
-            let wanted = self.shards.entry(*shard).or_insert_with(|| Wanted {
+            let local = self.shards.entry(*shard).or_insert_with(|| LocalShard {
                 ownership: Arc::new(Ownership::unconfirmed(&bucket.shard_location(*shard))),
                 since: None,
                 published_at: None,
@@ -317,12 +315,12 @@ impl State {
                 offered_at: None,
                 meter: Meter::default(),
             });
-            if owns.contains(shard) && wanted.since.is_none() {
-                wanted.since = Some(now);
+            if owns.contains(shard) && local.since.is_none() {
+                local.since = Some(now);
                 // A handoff has kept all other brokers from taking the shard or renewing a lease on
                 // it, including dead ones whose last heartbeat still lists it.
-                wanted.is_announced = received.contains(shard);
-                wanted.is_taken_over = !received.contains(shard)
+                local.is_announced = received.contains(shard);
+                local.is_taken_over = !received.contains(shard)
                     && self.others.values().any(|peer| peer.member.owns.contains(shard));
 
                 // Continue from the load that was most recently published for the shard.
@@ -331,20 +329,20 @@ impl State {
                     .values()
                     .filter_map(|peer| Some((peer.changed, *peer.member.loads.get(shard)?)));
                 let load = loads.max().map_or(0, |(_, load)| load);
-                wanted.meter = Meter::new(load, now);
+                local.meter = Meter::new(load, now);
                 self.me.loads.insert(*shard, load);
             }
         }
 
-        for (shard, wanted) in &mut self.shards {
+        for (shard, local) in &mut self.shards {
             if !handoffs.contains_key(shard) {
-                wanted.offered_at = None;
-            } else if let Some(offered_at) = wanted.offered_at {
+                local.offered_at = None;
+            } else if let Some(offered_at) = local.offered_at {
                 // By then the peers have seen the handoff, and poll quickly.
-                wanted.is_moving |= now >= offered_at + HEARTBEAT_INTERVAL;
+                local.is_moving |= now >= offered_at + HEARTBEAT_INTERVAL;
             } else {
-                wanted.offered_at = Some(now);
-                wanted.ownership.prepare_to_leave();
+                local.offered_at = Some(now);
+                local.ownership.prepare_to_leave();
             }
         }
 

@@ -23,10 +23,10 @@ use super::super::rows::{self, Slice};
 use super::{Compactions, checkpointed};
 
 /// Creates the row filter for each of SlateDB's compactions.
-pub(in super::super) struct KeepLive(pub(in super::super) Arc<Compactions>);
+pub(in super::super) struct RowFilterSupplier(pub(in super::super) Arc<Compactions>);
 
 #[async_trait]
-impl CompactionFilterSupplier for KeepLive {
+impl CompactionFilterSupplier for RowFilterSupplier {
     async fn create_compaction_filter(
         &self,
         context: &CompactionJobContext,
@@ -39,13 +39,13 @@ impl CompactionFilterSupplier for KeepLive {
             is_last_run: context.is_dest_last_run,
             partition: None,
         });
-        Ok(Box::new(Live(state)))
+        Ok(Box::new(RowFilter(state)))
     }
 }
 
 /// The row filter of one compaction. It has no state, and keeps all rows, if the log is not open
 /// yet.
-struct Live(Option<FilterState>);
+struct RowFilter(Option<FilterState>);
 
 /// The facts by which one compaction decides which rows to keep.
 struct FilterState {
@@ -65,7 +65,7 @@ struct FilterState {
 }
 
 #[async_trait]
-impl CompactionFilter for Live {
+impl CompactionFilter for RowFilter {
     async fn filter(&mut self, row: &RowEntry) -> Result<Decision, CompactionFilterError> {
         let (Some(state), ValueDeletable::Value(value)) = (&mut self.0, &row.value) else {
             return Ok(Decision::Keep);

@@ -15,7 +15,7 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, Wanted, delete, now};
+use super::{FAST_POLL_INTERVAL, Members, REACHABLE, State, delete, now};
 use crate::assignment::HEARTBEAT_INTERVAL;
 use crate::health::Scope;
 use crate::log::SlateStore;
@@ -113,8 +113,7 @@ impl Cluster for Members {
     }
 
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore> {
-        let owned =
-            self.state.lock().shards.get(&shard).map(|wanted| Arc::clone(&wanted.ownership));
+        let owned = self.state.lock().shards.get(&shard).map(|local| Arc::clone(&local.ownership));
         let ownership = owned.unwrap_or_else(|| {
             let lost = Ownership::unconfirmed(&self.bucket.shard_location(shard));
             lost.lose();
@@ -127,7 +126,7 @@ impl Cluster for Members {
         Box::pin(async move {
             loop {
                 let settled_at = match self.state.lock().shards.get(&shard) {
-                    Some(wanted) => wanted.settled_at(),
+                    Some(local) => local.settled_at(),
                     None => return,
                 };
                 match settled_at.map(|time| time.saturating_sub(now())) {
@@ -185,8 +184,8 @@ impl Cluster for Members {
     fn release(&self, shard: ShardId) -> TaskFuture<'_, ()> {
         Box::pin(async move {
             let release = |state: &mut State| {
-                if let Some(wanted) = state.shards.remove(&shard) {
-                    wanted.ownership.lose();
+                if let Some(local) = state.shards.remove(&shard) {
+                    local.ownership.lose();
                 }
                 state.me.owns.remove(&shard);
                 state.me.claims.remove(&shard);
@@ -203,8 +202,8 @@ impl Cluster for Members {
         Box::pin(async move {
             let begin_leaving = |state: &mut State| {
                 state.me.is_leaving = true;
-                for wanted in state.shards.values() {
-                    wanted.ownership.prepare_to_leave();
+                for local in state.shards.values() {
+                    local.ownership.prepare_to_leave();
                 }
             };
             self.announce(begin_leaving).await;
