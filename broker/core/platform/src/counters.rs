@@ -1,32 +1,38 @@
 //! The kernel's counters of OOM kills and CPU time.
 
-/// The counts of OOM kills since boot. Each is `None` if it is unknown.
+/// The number of processes that the kernel has killed for lack of memory (OOM kills). Each count is
+/// `None` if it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OomKills {
-    /// On this machine.
+    /// The number of OOM kills on this machine since it booted.
     pub machine: Option<u64>,
-    /// The ID and count of the process's cgroup. `None` in the root cgroup.
+    /// The ID of this process's cgroup, and the number of OOM kills in it. `None` in the root
+    /// cgroup.
     pub cgroup: Option<(u64, u64)>,
 }
 
 impl OomKills {
-    /// Whether the process that took the counts `before` may have been killed: each comparable
-    /// count has grown.
+    /// Whether an OOM kill may have ended the process that read the counts `before`. That is so if
+    /// at least one count is comparable, and all comparable counts have grown.
     #[must_use]
     pub fn has_grown_since(&self, before: &Self) -> bool {
-        let machine = self.machine.zip(before.machine).map(|(now, then)| now > then);
-        // A restarted service may be in another group, which counts from 0.
-        let cgroup = self.cgroup.zip(before.cgroup).filter(|(now, then)| now.0 == then.0);
-        let cgroup = cgroup.map(|(now, then)| now.1 > then.1);
-        let known = [machine, cgroup];
-        known.contains(&Some(true)) && !known.contains(&Some(false))
+        let machine_has_grown = self.machine.zip(before.machine).map(|(now, then)| now > then);
+        let cgroup_has_grown = match (self.cgroup, before.cgroup) {
+            // A restarted service may be in another group, which counts from 0.
+            (Some((id, now)), Some((earlier_id, then))) if id == earlier_id => Some(now > then),
+            _ => None,
+        };
+        let has_grown = [machine_has_grown, cgroup_has_grown];
+        has_grown.contains(&Some(true)) && !has_grown.contains(&Some(false))
     }
 }
 
-/// CPU time since boot, in ticks.
+/// The time of all CPUs since boot, in the kernel's clock ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CpuTicks {
+    /// The ticks in which a CPU was neither idle nor waiting for I/O.
     pub(crate) busy: u64,
+    /// All ticks, busy or not.
     pub(crate) all: u64,
 }
 

@@ -1,11 +1,12 @@
 //! The operating system calls that differ between Linux and other Unix systems.
 //!
 //! [`current`] returns the [`Platform`] of this process. Production brokers run on Linux. The
-//! portable fallbacks are for local development on macOS, and are also compiled and tested on Linux.
+//! portable implementation, the *fallback*, is for local development on macOS, and is also compiled
+//! and tested on Linux.
 //!
 //! Calls that work on both systems need no wrapper here. For example, [`File::sync_data`] is
-//! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable. The one portable
-//! helper is [`AtomicWrite`], which the crates of the broker share to replace small files.
+//! `fdatasync` on Linux and `F_FULLFSYNC` on macOS, which are both durable. The one portable helper
+//! is [`AtomicWrite`], which the crates of the broker share to replace small files.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -60,7 +61,7 @@ pub const fn is_sent_signal(code: i32) -> bool {
     !matches!(code, 1..=0x10000)
 }
 
-/// The CPU time of this thread.
+/// The CPU time that the calling thread has used since it started.
 #[must_use]
 pub fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
@@ -117,8 +118,10 @@ pub trait Platform: Sync {
     /// If the system denies the change.
     fn prefer_low_latency(&self) -> io::Result<()>;
 
-    /// Adds `niceness` (0 to 19) to that of the calling thread, and of no other. With a total of 10 or more, it is a background
-    /// thread, to which [`prefer_low_latency`](Self::prefer_low_latency) no longer applies. The fallback does nothing.
+    /// Lowers the priority of the calling thread, and of no other, by adding `niceness` (0 to 19)
+    /// to its own. With a total of 10 or more, it becomes a background thread, to which
+    /// [`prefer_low_latency`](Self::prefer_low_latency) no longer applies. The fallback does
+    /// nothing.
     ///
     /// # Errors
     /// If the system denies the change.

@@ -1,4 +1,4 @@
-//! Linux: its own system calls, `/proc` and cgroups.
+//! The [`Platform`] implementation for Linux, based on its own system calls, `/proc` and cgroups.
 
 mod time_slice;
 
@@ -17,9 +17,11 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::portable::Portable;
 use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 
-/// The kernel's default for `fs.nr_open`.
+/// The highest value to which the limit on open files is raised, which is the kernel's default for
+/// `fs.nr_open`.
 const OPEN_FILES_MAX: u64 = 1 << 20;
-/// The niceness from which a thread does background work.
+/// The niceness from which a thread counts as a background thread, and gives up its short time
+/// slice.
 const BACKGROUND_NICENESS: i32 = 10;
 
 pub(crate) struct Linux;
@@ -101,26 +103,39 @@ impl Platform for Linux {
     }
 }
 
-/// Parses the line `MemTotal: 24689308 kB` into bytes.
+/// Returns the machine's memory in bytes, from a line such as `MemTotal: 24689308 kB` in the text
+/// of `/proc/meminfo`.
 fn total_memory(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
 }
 
-/// The lowest memory limit of the cgroups in `/proc/self/cgroup` and their ancestors, in bytes.
+/// Returns the lowest memory limit in bytes of this process's cgroups and their ancestors, or
+/// `None` if there is none. `groups` is the text of `/proc/self/cgroup`, and `read` reads a file.
 fn memory_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    // For cgroups v2 and v1: the text before the group's path, the root, and the limit's file.
     let versions = [
         ("0::/", "/sys/fs/cgroup", "memory.max"),
         (":memory:/", "/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
     ];
-    let files = versions.into_iter().flat_map(|(marker, root, file)| {
+
+    let mut limits = Vec::new();
+    for (prefix, root, file) in versions {
         let (_, group) =
-            groups.lines().find_map(|line| line.split_once(marker)).unwrap_or_default();
-        Path::new(group).ancestors().map(move |group| Path::new(root).join(group).join(file))
-    });
-    files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
+            groups.lines().find_map(|line| line.split_once(prefix)).unwrap_or_default();
+        for ancestor in Path::new(group).ancestors() {
+            if let Some(text) = read(&Path::new(root).join(ancestor).join(file))
+                && let Ok(limit) = text.trim().parse::<u64>()
+            {
+                limits.push(limit);
+            }
+        }
+    }
+    limits.into_iter().min()
 }
 
+/// Returns the ID of this process's cgroup, which is the inode of its directory, and the number of
+/// OOM kills in it.
 fn cgroup_oom_kills() -> Option<(u64, u64)> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
@@ -128,13 +143,14 @@ fn cgroup_oom_kills() -> Option<(u64, u64)> {
     Some((dir.metadata().ok()?.ino(), read_oom_kills(&dir.join("memory.events"))?))
 }
 
+/// Reads the `oom_kill` counter from a kernel file such as `/proc/vmstat`.
 fn read_oom_kills(file: &Path) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix("oom_kill "))?.trim().parse().ok()
 }
 
-/// Parses the first line of `/proc/stat`: `cpu`, user, nice, system, idle, iowait, other busy
-/// time.
+/// Parses the CPU times from the first line of `/proc/stat`. Its fields are `cpu`, user, nice,
+/// system, idle, iowait, and other busy time.
 fn cpu_ticks(stat: &str) -> Option<CpuTicks> {
     let line = stat.lines().next()?.strip_prefix("cpu ")?;
     // Guest time (after the eighth field) is already included in user time.
@@ -159,7 +175,7 @@ fn mount_type(mounts: &str, path: &Path) -> Option<String> {
         let kind = after.split(' ').next()?.to_owned();
         path.starts_with(&point).then_some((point.len(), kind))
     };
-    // The last mount on a path hides the others.
+    // The longest mount point contains the path. Of several mounts on it, the last hides the others.
     mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
 }
 

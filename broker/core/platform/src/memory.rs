@@ -2,41 +2,42 @@
 
 const MIB: u64 = 1 << 20;
 
-/// A budget or cache whose default size depends on the memory of the machine or container.
+/// A memory budget or cache whose default size depends on the memory of the machine or container.
 ///
-/// From 1 GiB up, all of them together take at most three quarters of that memory.
+/// With 1 GiB of memory or more, all of them together take at most three quarters of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemoryUse {
-    /// The setting `key_memory`.
+    /// The idempotency keys of dedupe windows and claims (the setting `key_memory`).
     Keys,
-    /// The setting `delivery_memory`.
+    /// The tracking of leased, parked and delayed records (the setting `delivery_memory`).
     Delivery,
-    /// The setting `client_memory`.
+    /// The members of consumer groups (the setting `client_memory`).
     Clients,
-    /// The setting `network_memory`.
+    /// The buffers of requests and responses (the setting `network_memory`).
     Network,
-    /// The setting `state_cache_bytes`.
+    /// The cache of modules' state (the setting `state_cache_bytes`).
     ModuleState,
     /// Batches that are being loaded from storage, and large records until they are delivered.
     Reads,
-    /// The newest batches of all shards.
+    /// The cache of the newest batches of all shards.
     NewestBatches,
     /// The keys of a topic that is being compacted.
     Compaction,
-    /// In a cluster: the records that are only in the write-ahead log.
+    /// In a cluster, the records that are in the write-ahead log but not yet in a table file.
     Unflushed,
-    /// In a cluster: the blocks of tables, and batches that were read ahead.
+    /// In a cluster, the caches of data from the object store: blocks of table files, and batches
+    /// that were read ahead.
     StoreCaches,
 }
 
 impl MemoryUse {
-    /// The default size on this machine, in bytes.
+    /// The default size of this budget or cache on this machine, in bytes.
     #[must_use]
     pub fn default_bytes(self) -> u64 {
         self.bytes_within(crate::current().memory_bytes())
     }
 
-    /// The default size on a machine with `memory` bytes.
+    /// The default size of this budget or cache, in bytes, on a machine with `memory` bytes.
     fn bytes_within(self, memory: u64) -> u64 {
         // Smaller budgets would not admit the largest requests.
         let memory = memory.max(512 * MIB);

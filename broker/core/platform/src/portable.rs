@@ -1,4 +1,5 @@
-//! The fallbacks, which use only POSIX calls.
+//! The portable [`Platform`] implementation, for development on macOS. It uses only POSIX calls,
+//! and omits what they cannot do.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +12,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{CpuTicks, OomKills, Platform, ProcessLimits, resources};
 
-/// `OPEN_MAX` of macOS, which may reject a higher soft limit even if the hard limit is unlimited.
+/// The highest value to which the limit on open files is raised. This is `OPEN_MAX` of macOS, which
+/// may reject a higher soft limit even if the hard limit is unlimited.
 const OPEN_FILES_MAX: u64 = 10_240;
 
 pub(crate) struct Portable;

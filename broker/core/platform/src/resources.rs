@@ -7,21 +7,23 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The limits of a child process that works on untrusted input.
 #[derive(Debug, Clone, Copy)]
 pub struct ProcessLimits {
-    /// Maximum address space, in bytes. The fallback ignores it.
+    /// The maximum address space, in bytes. Only Linux enforces it.
     pub memory_bytes: u64,
     /// Maximum CPU time over all cores, in seconds.
     pub cpu_seconds: u64,
-    /// Added to the niceness of the process, from 0 to 19.
+    /// The amount by which the niceness of the process is raised, from 0 to 19.
     pub niceness: i32,
 }
 
-/// Sets the soft and the hard limit to `max`, or to the hard limit if that is lower.
+/// Sets the soft and the hard limit of a `resource` to `max`, or to the current hard limit if that
+/// is lower.
 pub(crate) fn lower(resource: Resource, max: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.map_or(max, |hard| hard.min(max));
     Ok(setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
 }
 
-/// Raises the soft limit on open files to `max`, or to the hard limit if that is lower.
+/// Raises the soft limit on open files to `max`, or to the hard limit if that is lower. Never
+/// lowers it.
 pub(crate) fn raise_open_files(max: u64) -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let new = limit.maximum.map_or(max, |hard| hard.min(max));
@@ -32,6 +34,7 @@ pub(crate) fn raise_open_files(max: u64) -> io::Result<()> {
     })
 }
 
+/// The soft limit on open files, or `u64::MAX` if there is none.
 pub(crate) fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

@@ -11,7 +11,7 @@ use rustix::process::nice;
 
 /// The shortest slice that Linux accepts.
 pub(super) const SHORTEST: Duration = Duration::from_micros(100);
-/// Selects the system's default slice.
+/// The value that selects the system's default slice.
 pub(super) const DEFAULT: Duration = Duration::ZERO;
 
 /// Sets the slice of the calling thread, and keeps its policy and niceness.
@@ -27,7 +27,8 @@ pub(super) fn set(slice: Duration) -> io::Result<()> {
         sched_deadline: 0,
         sched_period: 0,
     };
-    let (this_thread, no_flags): (libc::pid_t, libc::c_uint) = (0, 0);
+    let this_thread: libc::pid_t = 0;
+    let no_flags: libc::c_uint = 0;
     // SAFETY: The kernel reads only the `size` bytes of `attributes`, which are initialized and outlive the call. It would write
     // to them only if it did not support that size, which is the first version of the structure.
     let result = unsafe {
