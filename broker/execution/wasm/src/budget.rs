@@ -1,4 +1,8 @@
-//! Limits the memory of one instance.
+//! Limits the memory of one WebAssembly instance.
+//!
+//! Wasmtime asks the [`Budget`] before a linear memory or a table grows. An *attempt* is one try at
+//! handling a record or timer. An instance's *footprint* is what it costs the process: its memory,
+//! plus a fixed charge for each additional linear memory.
 
 use std::time::Duration;
 
@@ -9,32 +13,42 @@ use crate::CancelFlag;
 use crate::cancel::Interrupt;
 use crate::limits::InputSize;
 
-/// Maximum core instances of one instance: CPython's shared libraries need a few dozen.
+/// The maximum number of core instances in one component instance. CPython's shared libraries need
+/// a few dozen.
 const INSTANCES_MAX: usize = 1000;
-/// Maximum memories of one instance, and maximum tables.
+/// The maximum number of linear memories in one instance, and also of tables.
 const MEMORIES_MAX: usize = 100;
 /// The size of a table entry, in bytes.
 const TABLE_ENTRY_BYTES: u64 = 16;
-/// The charge for each memory after the first, in bytes. Even an empty one takes mappings and 4 GiB of addresses.
+/// The footprint in bytes of each linear memory after the first. Even an empty one takes memory
+/// mappings and 4 GiB of address space.
 const EXTRA_MEMORY_BYTES: u64 = 32 << 20;
 
-/// See [`Settings::before_growth`](crate::Settings::before_growth).
+/// A callback that runs before an instance's footprint grows, and may block until memory is
+/// available. It receives the growth in bytes, and a function that reports whether the call was
+/// canceled. See [`Settings::before_growth`](crate::Settings::before_growth).
 pub(crate) type BeforeGrowth = fn(u64, &dyn Fn() -> bool);
 
 /// Tracks an instance's memory use against its limit. Denied growth is recorded, because the guest
 /// only sees a failed allocation and usually traps soon after with an unrelated error.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The deployment's limit. A call with a large `input` may exceed it, and the instance is then
-    /// [running low](Self::is_running_low).
+    /// The deployment's memory limit in bytes. A call with a large `input` may exceed it, and the
+    /// instance is then [running low](Self::is_running_low).
     bytes_max: u64,
+    /// The size of the current call's input, which raises the limit.
     input: InputSize,
+    /// The total size of the instance's linear memories and tables.
     bytes: u64,
-    /// The use at the end of the first attempt.
+    /// The value of `bytes` at the end of the instance's first attempt; `None` until then.
     baseline: Option<u64>,
+    /// The total size that the guest asked for, if growth was denied during the current attempt.
     denied: Option<u64>,
+    /// The number of linear memories.
     memories: u32,
+    /// The callback to run before each growth, and the flag that cancels its wait.
     before_growth: Option<(BeforeGrowth, CancelFlag)>,
+    /// The CPU time that was spent in the `before_growth` callback.
     wait_time: Duration,
 }
 
@@ -52,11 +66,13 @@ impl Budget {
         }
     }
 
+    /// Sets the callback that runs before each growth, if any, and the flag that cancels its wait.
     pub(crate) fn ask_before_growth(&mut self, ask: Option<BeforeGrowth>, cancel: CancelFlag) {
-        self.before_growth = ask.zip(Some(cancel));
+        self.before_growth = ask.map(|ask| (ask, cancel));
     }
 
-    /// The CPU time that all waits for memory have taken, which is not the guest's.
+    /// The total CPU time that was spent waiting for memory, which does not count against the
+    /// guest's deadline.
     pub(crate) fn wait_time(&self) -> Duration {
         self.wait_time
     }
@@ -65,6 +81,7 @@ impl Budget {
         self.bytes + u64::from(self.memories.saturating_sub(1)) * EXTRA_MEMORY_BYTES
     }
 
+    /// Begins an attempt, by forgetting any growth that was denied in the previous one.
     pub(crate) fn begin(&mut self) {
         self.denied = None;
     }
@@ -78,18 +95,20 @@ impl Budget {
         self.input.memory_bytes(self.bytes_max)
     }
 
-    /// Ends an attempt at a record or timer.
+    /// Ends an attempt. The memory use after the first one becomes the baseline for
+    /// [`is_running_low`](Self::is_running_low).
     pub(crate) fn end(&mut self) {
         self.baseline.get_or_insert(self.bytes);
     }
 
-    /// Whether less than half of the memory that was left after the first attempt remains. A module that
-    /// needs most of its limit in each attempt would gain nothing from a new instance.
+    /// Whether the instance has used up more than half of the memory that it had left after its
+    /// first attempt, which suggests a leak. The first attempt does not count, since a module that
+    /// needs most of its limit in every attempt would gain nothing from a new instance.
     pub(crate) fn is_running_low(&self) -> bool {
         self.baseline.is_some_and(|baseline| self.bytes > baseline.midpoint(self.bytes_max))
     }
 
-    /// Current memory use.
+    /// The total size in bytes of the instance's linear memories and tables.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -103,12 +122,16 @@ impl Budget {
         ))
     }
 
+    /// Decides whether a memory or table may grow from `current` to `desired` bytes, and if so,
+    /// accounts for it. May block in the `before_growth` callback, and fails if the call is
+    /// canceled meanwhile.
     fn grow(&mut self, current: u64, desired: u64, is_new_memory: bool) -> wasmtime::Result<bool> {
         let bytes = self.bytes.saturating_add(desired.saturating_sub(current));
         if bytes > self.limit() {
             self.denied = Some(bytes);
             return Ok(false);
         }
+
         let before = self.footprint();
         self.bytes = bytes;
         self.memories += u32::from(is_new_memory);

@@ -38,9 +38,12 @@ use crate::deserialize::Serialized;
 
 const MAGIC: &[u8; 8] = b"LMCODE02";
 const HEADER_BYTES: usize = 12;
-/// What a link counts towards the size of the cache.
+/// The fewest bytes that a file counts for in the size of the cache. This matters for symbolic
+/// links.
 const FILE_BYTES_MIN: u64 = 4096;
+/// The extension of a file of compiled code.
 const EXTENSION: &str = "code";
+/// The extension of a file that is still being written.
 const UNFINISHED: &str = "unfinished";
 
 /// A directory of compiled code.
@@ -48,11 +51,13 @@ const UNFINISHED: &str = "unfinished";
 pub(crate) struct Cache {
     dir: PathBuf,
     bytes_max: u64,
+    /// The hash of the compiler, in hexadecimal, which is part of each file's name.
     compiler: String,
 }
 
 impl Cache {
-    /// Creates the directory, private to this user.
+    /// Opens the cache in `dir`, which it creates if needed and makes private to this user. Evicts
+    /// files if the cache exceeds `bytes_max`.
     pub(crate) fn open(dir: PathBuf, bytes_max: u64, engine: &Engine) -> Result<Self, Error> {
         let failed = |source| Error::Cache { path: dir.clone(), source };
         DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(failed)?;
@@ -80,7 +85,8 @@ impl Cache {
         }
     }
 
-    /// Whether a module has a file, which then counts as used. The file is not verified.
+    /// Whether the cache has a file for this module. If so, the file counts as just used, and is
+    /// evicted last. Its content is not verified.
     pub(crate) fn contains(&self, digest: ModuleDigest) -> bool {
         File::open(self.path(digest)).and_then(|file| mark_used(&file)).is_ok()
     }
@@ -95,7 +101,8 @@ impl Cache {
         self.evict();
     }
 
-    /// Records that a module uses the code that is stored under another digest.
+    /// Makes the digest of a whole `module` a symbolic link to the file of `code`, the digest of
+    /// that module without its source section.
     pub(crate) fn link(&self, module: ModuleDigest, code: ModuleDigest) {
         match self.locked(|| symlink(self.name(code), self.path(module))) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -105,12 +112,18 @@ impl Cache {
         }
     }
 
-    /// Removes the code of all modules but these.
+    /// Removes the code of all modules except those in `kept`, and the code that they link to.
     pub(crate) fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
-        let linked =
-            kept.iter().filter_map(|module| digest_of(&self.path(*module).read_link().ok()?));
-        let remove = || remove_others(&self.dir, &linked.chain(kept.iter().copied()).collect());
-        if let Err(error) = self.locked(remove) {
+        let keep_only = || {
+            let mut digests = kept.clone();
+            for module in kept {
+                if let Ok(target) = self.path(*module).read_link() {
+                    digests.extend(digest_of(&target));
+                }
+            }
+            remove_others(&self.dir, &digests)
+        };
+        if let Err(error) = self.locked(keep_only) {
             tracing::warn!(dir = %self.dir.display(), "failed to remove unused code: {error}");
         }
     }
@@ -123,12 +136,15 @@ impl Cache {
         format!("{digest}-{}.{EXTENSION}", self.compiler)
     }
 
+    /// Runs `change` while holding the directory's lock, which excludes other processes.
     fn locked(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let dir = File::open(&self.dir)?;
         dir.lock()?;
         change()
     }
 
+    /// Removes the least recently used files until the cache fits its limit. A failure is only
+    /// logged.
     fn evict(&self) {
         if let Err(error) = self.locked(|| remove_oldest(&self.dir, self.bytes_max)) {
             tracing::warn!(dir = %self.dir.display(), "failed to evict cached code: {error}");
@@ -136,7 +152,8 @@ impl Cache {
     }
 }
 
-/// The first 64 bits of a hash of everything besides the module that the file depends on.
+/// Hashes everything besides the module that compiled code depends on. Returns the first 64 bits in
+/// hexadecimal.
 fn compiler_hash(engine: &Engine) -> String {
     struct Sha(Sha256);
     impl Hasher for Sha {
@@ -153,7 +170,8 @@ fn compiler_hash(engine: &Engine) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// Returns `None` if the file fails verification.
+/// Reads a cache file, verifies its checksum, and records its use. Returns `None` if the file is
+/// corrupt.
 fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     let mut file = File::open(path)?;
     let mut bytes = Vec::new();
@@ -168,7 +186,8 @@ fn read_verified(path: &Path) -> io::Result<Option<Serialized>> {
     Ok(Some(Serialized::from_cache(bytes, HEADER_BYTES)))
 }
 
-/// The modification time records the last use.
+/// Records that a file was just used, by setting its modification time, which determines the order
+/// of eviction.
 fn mark_used(file: &File) -> io::Result<()> {
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
     let omit = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
@@ -182,10 +201,12 @@ fn write_code(path: &Path, code: &[u8]) -> io::Result<()> {
     options.write(path, &[MAGIC, &crc32c(code).to_le_bytes(), code])
 }
 
+/// Parses the module digest at the start of a cache file's name.
 fn digest_of(file: &Path) -> Option<ModuleDigest> {
     file.file_name()?.to_str()?.split_once('-')?.0.parse().ok()
 }
 
+/// Removes the cache files whose digest is not in `kept`.
 fn remove_others(dir: &Path, kept: &HashSet<ModuleDigest>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -196,6 +217,8 @@ fn remove_others(dir: &Path, kept: &HashSet<ModuleDigest>) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes unfinished files, and then the least recently used ones until the rest takes at most
+/// `bytes_max`. The caller must hold the directory's lock.
 fn remove_oldest(dir: &Path, bytes_max: u64) -> io::Result<()> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -210,6 +233,7 @@ fn remove_oldest(dir: &Path, bytes_max: u64) -> io::Result<()> {
             files.push((used, metadata.len().max(FILE_BYTES_MIN), path));
         }
     }
+
     files.sort();
     let mut bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
     for (_, file_bytes, path) in files {

@@ -1,9 +1,10 @@
-//! Stops calls without a fault of the guest, for example from another thread.
+//! Stops a module's calls for reasons that are not the module's fault, for example from another
+//! thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Cancels all calls of the instances that hold it. A running call stops within about a
+/// A flag that cancels all calls of the instances that hold it. A running call stops within about a
 /// millisecond. Clones share one flag, which is never reset.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
@@ -21,7 +22,7 @@ impl CancelFlag {
     }
 }
 
-/// Why a call was stopped without a fault of the guest.
+/// The reason why a call was stopped through no fault of the module.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 pub(crate) enum Interrupt {
     #[error("canceled by the broker")]

@@ -1,4 +1,8 @@
-//! Checks whether bytes are a component that the broker can run.
+//! Checks whether bytes are a WebAssembly component that the broker can run, without compiling it.
+//!
+//! A *world* is a role in which a module can be used: consumer, router or filter. Each is an
+//! interface of Logmill's WIT package that the component exports. The component's *surface* is its
+//! top-level imports and exports.
 
 use logmill_model::World;
 use logmill_model::limits::MODULE_BYTES_MAX;
@@ -9,29 +13,34 @@ use crate::inspect::{SourceSection, Surface, inspect};
 
 /// The exports and imports of a component.
 pub(crate) struct Exports {
-    /// The worlds that it exports; never empty.
+    /// The worlds that the component exports; never empty.
     pub worlds: Vec<World>,
     pub extensions: Extensions,
-    /// The interfaces it imports, as `package:name/interface@version`.
+    /// The interfaces that the component imports, as `package:name/interface@version`.
     pub imports: Vec<String>,
+    /// The location of the component's source code, if it is written in an interpreted language.
     pub source: Option<SourceSection>,
 }
 
 /// The optional interfaces that a consumer exports.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Extensions {
+    /// Whether the consumer exports `timers`, which makes it a stream module.
     pub timers: bool,
+    /// Whether the consumer exports a version of `batch-handler` that this broker implements, to
+    /// handle many records in one call.
     pub batch: bool,
 }
 
-/// The interfaces that a component imports, as `package:name/interface@version`; none if the broker cannot run it.
-/// It compiles nothing.
+/// Lists the interfaces that a component imports, as `package:name/interface@version`, without
+/// compiling it. The list is empty if the broker cannot run the component.
 #[must_use]
 pub fn list_imports(component: &[u8]) -> Vec<String> {
     check(component).map(|exports| exports.imports).unwrap_or_default()
 }
 
-/// Checks everything but the code and the types of the exports, which the compiler checks.
+/// Checks a component's size, complexity, imports and exports, and describes it. The validity of
+/// its code and the types of its exports are checked later, when it is compiled.
 ///
 /// # Errors
 /// See [`Error`] for the reasons.
@@ -42,6 +51,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
     if !bytes.starts_with(b"\0asm") {
         return Err(Error::NotWasm { looks_like: looks_like(bytes) });
     }
+
     let surface = inspect(bytes)?;
     check_version(&surface)?;
     for import in &surface.imports {
@@ -50,6 +60,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<Exports, Error> {
             return Err(Error::NotGranted { import: import.name.clone() });
         }
     }
+
     let worlds = worlds(&surface)?;
     check_state(&surface, &worlds)?;
     let extensions = extensions(&surface, &worlds)?;
@@ -73,7 +84,8 @@ fn check_version(surface: &Surface) -> Result<(), Error> {
     Ok(())
 }
 
-/// Finds the optional exports, and checks that no interface lacks one that it depends on.
+/// Finds the optional interfaces that a component exports. Fails if it has an interface without
+/// another one that it depends on.
 fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> {
     let exports = || surface.exports.iter().filter_map(|export| Interface::parse(export));
     let imports = || surface.imports.iter().filter_map(|import| Interface::parse(&import.name));
@@ -83,6 +95,7 @@ fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> 
     let batch = exports().any(|export| export.is_batch("batch-handler"));
     let source = imports().any(|import| import.is_batch("batch-source"));
 
+    // Whether the rule is violated, what is present, what is missing, and the world that has it.
     let dependencies = [
         (timers && !consumer, "exports `timers`", "export `consumer`", "stream-module"),
         (batch && !consumer, "exports `batch-handler`", "export `consumer`", "consumer-module"),
@@ -96,8 +109,9 @@ fn extensions(surface: &Surface, worlds: &[World]) -> Result<Extensions, Error> 
     }
 }
 
-/// Only consumers may use state: a router runs before a record has a position, and a filter serves
-/// many subscribers at once.
+/// Fails if a component imports an interface for state, but exports another world than the
+/// consumer. A router runs before a record has a position, and a filter serves many subscribers at
+/// once, so neither can have state.
 fn check_state(surface: &Surface, worlds: &[World]) -> Result<(), Error> {
     let uses_state = |name: &str| Interface::parse(name).is_some_and(Interface::is_state);
     let import = surface.imports.iter().find(|import| uses_state(&import.name));
@@ -110,7 +124,7 @@ fn check_state(surface: &Surface, worlds: &[World]) -> Result<(), Error> {
     }
 }
 
-/// The worlds that the component exports.
+/// Returns the worlds that a component exports. Fails if there is none.
 fn worlds(surface: &Surface) -> Result<Vec<World>, Error> {
     let exports = surface.exports.iter().filter_map(|export| Interface::parse(export));
     let worlds: Vec<_> = exports.filter_map(Interface::world).collect();
@@ -120,7 +134,7 @@ fn worlds(surface: &Surface) -> Result<Vec<World>, Error> {
     Ok(worlds)
 }
 
-/// Formats a few of the names, or "nothing".
+/// Formats a list of names for an error message: the first five, or "nothing".
 fn format_names(names: &[String]) -> String {
     const SHOWN: usize = 5;
     match names {
@@ -132,9 +146,8 @@ fn format_names(names: &[String]) -> String {
     }
 }
 
-/// Describes bytes that are not WebAssembly.
+/// Guesses what a file that is not WebAssembly contains, for an error message.
 fn looks_like(bytes: &[u8]) -> String {
-    let starts = |prefix: &[u8]| bytes.starts_with(prefix);
     if bytes.is_empty() {
         return "the file is empty".to_owned();
     }
@@ -148,13 +161,15 @@ fn looks_like(bytes: &[u8]) -> String {
         (b"(component", TEXT_FORM),
         (b"(module", TEXT_FORM),
     ];
-    if let Some((_, what)) = known.iter().find(|(prefix, _)| starts(prefix)) {
+    if let Some((_, what)) = known.iter().find(|(prefix, _)| bytes.starts_with(prefix)) {
         return format!("it looks like {what}");
     }
+
+    // The first bytes may end within a character, so up to three invalid ones are tolerated.
     let head = &bytes[..bytes.len().min(64)];
-    match std::str::from_utf8(head)
-        .or_else(|error| std::str::from_utf8(&head[..error.valid_up_to()]))
-    {
+    let valid_prefix = std::str::from_utf8(head)
+        .or_else(|error| std::str::from_utf8(&head[..error.valid_up_to()]));
+    match valid_prefix {
         Ok(text) if text.len() + 3 >= head.len() && !text.contains('\0') => {
             let line: String = text.lines().next().unwrap_or_default().chars().take(30).collect();
             format!("it looks like text that begins with {line:?}")

@@ -1,8 +1,9 @@
-//! Compiles components.
+//! Compiles and links WebAssembly components, and shares their compiled code.
 //!
-//! A module in Python or JavaScript consists of an interpreter, whose code has tens of megabytes, and a last section with its
-//! source. Modules that differ only in that section share the interpreter's compiled code, on disk and in memory. Each instance
-//! still has a memory of its own.
+//! A module in Python or JavaScript consists of an interpreter, whose code has tens of megabytes,
+//! and a last section with its source. Modules that differ only in that *source section* share the
+//! interpreter's compiled code, on disk and in memory. It is identified by the *code digest*: the
+//! SHA-256 of the bytes before that section. Each instance still has a memory of its own.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -30,7 +31,8 @@ use crate::module::Code;
 use crate::shared::Shared;
 use crate::{CallContext, CancelFlag, Error, Limits, Seed, deserialize};
 
-/// The limits of the instance that is created to check the types of the exports.
+/// The limits of the throwaway instance that is created to check the types of a component's
+/// exports.
 const TRIAL_LIMITS: Limits = Limits {
     memory_bytes: 256 << 20,
     deadline_ms: 1000,
@@ -39,18 +41,20 @@ const TRIAL_LIMITS: Limits = Limits {
     log_bytes: 0,
 };
 
-/// Compiles one component at a time, to bound memory use.
+/// Compiles components or loads them from the cache. It compiles only one at a time, to bound
+/// memory use.
 #[derive(Debug)]
 pub(crate) struct Compiler {
     cache: Option<Cache>,
     use_subprocess: bool,
+    /// Held while a component is being compiled.
     busy: Mutex<()>,
-    /// The code that modules use, by the digest of their bytes before the source section.
+    /// The compiled code that is in memory, by code digest.
     loaded: Mutex<HashMap<ModuleDigest, LoadedCode>>,
 }
 
-/// The code of one digest, if a module uses it. The mutex is held while the code is loaded, so that modules which start together
-/// load it once.
+/// The linked code for one code digest, as long as any module uses it. The mutex is held while the
+/// code is loaded, so that modules which start together load it only once.
 type LoadedCode = Arc<Mutex<Weak<InstancePre<Host>>>>;
 
 impl Compiler {
@@ -58,19 +62,27 @@ impl Compiler {
         Self { cache, use_subprocess, busy: Mutex::new(()), loaded: Mutex::default() }
     }
 
+    /// Checks the component in `bytes`, and returns its linked code. Code that is in memory or in
+    /// the cache is not compiled again.
     pub(crate) fn compile(&self, shared: &Shared, bytes: &[u8]) -> Result<Code, Error> {
         let exports = check(bytes)?;
-        let (code, rest) =
-            bytes.split_at(exports.source.map_or(bytes.len(), |source| source.start));
+        let code_end = exports.source.map_or(bytes.len(), |source| source.start);
+        let (code, source_section) = bytes.split_at(code_end);
+
+        // The code is a prefix of the module, so one pass yields both digests.
         let mut hasher = Context::new(&SHA256);
-        let [code_digest, digest] = [code, rest].map(|part| {
-            hasher.update(part);
-            ModuleDigest(hasher.clone().finish().as_ref().try_into().expect("it has 32 bytes"))
-        });
+        hasher.update(code);
+        let code_digest = finish_digest(hasher.clone());
+        hasher.update(source_section);
+        let digest = finish_digest(hasher);
+
         let (pre, compile_ms) = self.share_or_load(shared, code_digest, code, &exports)?;
-        if let Some(cache) = self.cache.as_ref().filter(|_| digest != code_digest) {
+        if let Some(cache) = &self.cache
+            && digest != code_digest
+        {
             cache.link(digest, code_digest);
         }
+
         let Exports { worlds, extensions, imports, source } = exports;
         let source = source.map(|source| bytes[source.content..].into());
         let bytes = bytes.len() as u64;
@@ -80,7 +92,9 @@ impl Compiler {
         Ok(Code { description, extensions, pre, code_digest, source })
     }
 
-    /// Returns the linked code of a component without its source section, and the milliseconds that compiling it has taken.
+    /// Returns the linked code for `bytes`, a component without its source section, from memory if
+    /// another module already uses it. Also returns the milliseconds spent compiling, or 0 if
+    /// nothing was compiled.
     fn share_or_load(
         &self,
         shared: &Shared,
@@ -90,6 +104,7 @@ impl Compiler {
     ) -> Result<(Arc<InstancePre<Host>>, u64), Error> {
         let entry = {
             let mut all = self.loaded.lock();
+            // Forget the code that no module uses, unless another thread is about to load it.
             all.retain(|_, entry| Arc::strong_count(entry) > 1 || entry.lock().strong_count() > 0);
             Arc::clone(all.entry(digest).or_default())
         };
@@ -98,7 +113,8 @@ impl Compiler {
             if self.cache.as_ref().is_none_or(|cache| cache.contains(digest)) {
                 return Ok((pre, 0));
             }
-            // The file was evicted. Compiling stores it again, so that the next start need not. The second copy is dropped.
+            // The cache file was evicted. Compiling stores it again, so that the next start need not
+            // compile. The second copy in memory is dropped.
             let (_, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
             return Ok((pre, compile_ms));
         }
@@ -109,7 +125,8 @@ impl Compiler {
         Ok((pre, compile_ms))
     }
 
-    /// Also returns the time that compiling has taken in milliseconds, which is 0 for cached code.
+    /// Loads a component from the cache on disk, or else compiles it. Also returns the milliseconds
+    /// that this took, or 0 for cached code.
     fn load_or_compile(
         &self,
         engine: &Engine,
@@ -133,13 +150,14 @@ impl Compiler {
         self.cache.as_ref().is_some_and(|cache| cache.contains(digest))
     }
 
-    /// Removes all other modules from the cache.
+    /// Removes the code of all modules but those in `kept` from the cache on disk.
     pub(crate) fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
         if let Some(cache) = &self.cache {
             cache.keep_only(kept);
         }
     }
 
+    /// Loads a component from the cache on disk. Returns `None` if it is missing or unusable.
     fn cached(&self, engine: &Engine, digest: ModuleDigest) -> Option<Component> {
         let code = self.cache.as_ref()?.load(digest)?;
         deserialize::component(engine, &code)
@@ -147,6 +165,7 @@ impl Compiler {
             .ok()
     }
 
+    /// Compiles a component, stores its code in the cache, and loads it.
     fn compile_uncached(
         &self,
         engine: &Engine,
@@ -164,6 +183,10 @@ impl Compiler {
         deserialize::component(engine, &Serialized::from_compiler(code))
             .map_err(|error| Error::Runtime(format!("failed to load compiled code: {error:#}")))
     }
+}
+
+fn finish_digest(hasher: Context) -> ModuleDigest {
+    ModuleDigest(hasher.finish().as_ref().try_into().expect("it has 32 bytes"))
 }
 
 /// Links the component's imports and checks its exports.
@@ -184,8 +207,9 @@ fn link(
     Ok(pre)
 }
 
-/// Adds functions that trap for the imports of an unknown version of the batch package. The component never calls them,
-/// because the broker then calls `handle` instead of `handle-batch`.
+/// Returns a linker that also satisfies the component's imports of an unknown version of the batch
+/// package, with functions that trap. The component never calls them, because the broker then calls
+/// its `handle` instead of `handle-batch`.
 fn with_batch_stubs<'a>(
     linker: &'a Linker<Host>,
     component: &Component,
@@ -207,8 +231,9 @@ fn with_batch_stubs<'a>(
     Ok(linker)
 }
 
-/// Creates an instance to check the types of the exports, which wasmtime checks only then. If that
-/// fails, the first real instance will report why.
+/// Checks the types of a component's exports. Wasmtime does that only for an instance, so this
+/// creates one. If the instantiation itself fails, the check passes, and the first real instance
+/// reports why.
 fn check_types(
     shared: &Shared,
     pre: &InstancePre<Host>,

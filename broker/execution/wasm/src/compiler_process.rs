@@ -19,17 +19,21 @@ use crate::engine::{Compiling, NICENESS, engine, precompile};
 
 /// The first argument of the broker's program when it is started as a compiler.
 const ARGUMENT: &str = "__compile-module";
-/// Maximum memory of a compiler, in bytes. CPython takes a fifth of it.
+/// The maximum address space of a compiler process, in bytes. Compiling CPython takes a fifth of
+/// it.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// Maximum CPU time of a compiler over all cores, in seconds. CPython takes 15, and up to four times
-/// as long in an unoptimized build.
+/// The maximum CPU time of a compiler process over all cores, in seconds. Compiling CPython takes
+/// 15, and up to four times as long in an unoptimized build.
 const CPU_SECONDS_MAX: u64 = if cfg!(debug_assertions) { 480 } else { 120 };
-/// Maximum threads of a compiler.
+/// The number of threads with which a compiler process compiles.
 const THREADS_MAX: u32 = 4;
-/// Maximum size of the code.
+/// The maximum size in bytes of the compiled code that is read from a compiler process.
 const CODE_BYTES_MAX: u64 = 1 << 30;
+/// The status byte for success. The compiled code follows it.
 const COMPILED: u8 = 0;
+/// The status byte for an invalid component. The reason follows it.
 const REJECTED: u8 = 1;
+/// The status byte for a failure of the compiler itself. The error message follows it.
 const BROKEN: u8 = 2;
 
 /// If this process was started as a compiler, compiles stdin and returns the exit code. Programs
@@ -39,17 +43,21 @@ pub fn run_if_compiler_process(mut args: impl Iterator<Item = OsString>) -> Opti
     if args.nth(1)?.to_str() != Some(ARGUMENT) {
         return None;
     }
-    let (kind, response) = match limit_this_process().and_then(|()| read_standard_input()) {
+    let (status, response) = match limit_this_process().and_then(|()| read_standard_input()) {
         Ok(bytes) => compile(&bytes),
         Err(error) => (BROKEN, error.to_string().into_bytes()),
     };
+    match write_response(status, &response) {
+        Ok(()) => Some(ExitCode::SUCCESS),
+        Err(_) => Some(ExitCode::FAILURE),
+    }
+}
+
+fn write_response(status: u8, response: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let written = out.write_all(&[kind]).and_then(|()| out.write_all(&response));
-    Some(if written.and_then(|()| out.flush()).is_ok() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    out.write_all(&[status])?;
+    out.write_all(response)?;
+    out.flush()
 }
 
 fn limit_this_process() -> io::Result<()> {
@@ -66,6 +74,8 @@ fn read_standard_input() -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Compiles a component in this process. Returns the status byte of the response, and the code or
+/// error text that follows it.
 fn compile(bytes: &[u8]) -> (u8, Vec<u8>) {
     let engine = match engine(Compiling::OnAllThreads) {
         Ok(engine) => engine,
@@ -118,7 +128,8 @@ fn start() -> io::Result<Child> {
         .spawn()
 }
 
-/// Cannot deadlock, because the child reads all input before it writes.
+/// Writes the component to the compiler process, and reads its whole response. This cannot
+/// deadlock, because the child reads all input before it writes.
 fn communicate(child: &mut Child, bytes: &[u8]) -> io::Result<Vec<u8>> {
     if let Some(mut input) = child.stdin.take() {
         input.write_all(bytes)?;
@@ -130,6 +141,8 @@ fn communicate(child: &mut Child, bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
+/// Converts the exit status of a failed compiler process into an error. The signals that its
+/// resource limits cause mean that the component is too complex.
 fn exit_error(status: ExitStatus) -> Error {
     let is_signal = |signal: Signal| status.signal() == Some(signal.as_raw());
     if is_signal(Signal::XCPU) || is_signal(Signal::KILL) {

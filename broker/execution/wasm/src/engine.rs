@@ -6,20 +6,21 @@ use wasmtime::{Config, Engine};
 
 use crate::Error;
 
-/// Maximum stack of a guest, in bytes. CPython reaches its recursion limit with less.
+/// The maximum stack size of a module's code, in bytes. CPython reaches its own recursion limit
+/// with less.
 const GUEST_STACK_BYTES_MAX: usize = 512 << 10;
 
 /// How many threads a compiler uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Compiling {
-    /// One, since running guests need the others.
+    /// One thread, in the broker's process, since running modules need the other cores.
     OnOneThread,
-    /// All, in a process of low priority.
+    /// All threads of the pool, in a separate process of low priority.
     OnAllThreads,
 }
 
-/// Creates the engine. All processes use the same settings, so that they can load each other's
-/// code.
+/// Creates a Wasmtime engine. All processes use the same settings for the generated code, so that
+/// they can load each other's.
 pub(crate) fn engine(compiling: Compiling) -> wasmtime::Result<Engine> {
     let mut config = Config::new();
     config.wasm_component_model(true);
@@ -32,10 +33,10 @@ pub(crate) fn engine(compiling: Compiling) -> wasmtime::Result<Engine> {
     Engine::new(&config)
 }
 
-/// The niceness of the compiler's thread.
+/// The niceness (lowered scheduling priority) of the compiler's thread or process.
 pub(crate) const NICENESS: i32 = 10;
 
-/// The stack of the compiler's thread, which recurses over nested types and blocks.
+/// The stack size in bytes of the compiler's thread, which recurses over nested types and blocks.
 const COMPILER_STACK_BYTES: usize = 16 << 20;
 
 /// Compiles a component on a low-priority thread with a large stack. A compiler panic is reported

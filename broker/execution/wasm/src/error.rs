@@ -17,17 +17,17 @@ pub enum Error {
         /// A description of the actual content.
         looks_like: String,
     },
-    /// A core module, which has no interfaces.
+    /// The bytes are a core WebAssembly module, which has no interfaces, instead of a component.
     #[error(
         "a core WebAssembly module, not a component; convert it with `logmill module build` or wit-component's ComponentEncoder"
     )]
     CoreModule,
-    /// A component without a known export.
+    /// The component exports none of the interfaces that the broker can call.
     #[error(
         "the component exports {exported}, but none of {EXPORTS}; build it against a world of that WIT package"
     )]
     NoKnownExport {
-        /// Its exports, formatted for display.
+        /// The component's exports, formatted for display.
         exported: String,
     },
     /// The component was built against a version of the WIT package from before 1.0.
@@ -35,7 +35,7 @@ pub enum Error {
         "the component uses {interface}, which logmill:module@1.0.0 has replaced; rebuild it with the current SDK (`logmill module build`), and deploy it again"
     )]
     OutdatedVersion {
-        /// One of its imports or exports.
+        /// An import or export of the component that has the old version.
         interface: String,
     },
     /// The component was built against a later version of the WIT package.
@@ -43,13 +43,13 @@ pub enum Error {
         "the component uses {interface}, but this broker implements logmill:module@1.0.0; upgrade the broker, or build the component against that version"
     )]
     UnknownVersion {
-        /// One of its imports or exports.
+        /// An import or export of the component that has the unknown version.
         interface: String,
     },
     /// The component has an import that is not allowed.
     #[error("the component imports {import}, which is not granted; allowed imports are {IMPORTS}")]
     NotGranted {
-        /// The import.
+        /// The name of the import that is not allowed.
         import: String,
     },
     /// The component has a consumer-only import, but also exports another world.
@@ -57,9 +57,9 @@ pub enum Error {
         "the component imports {import}, which only consumers are granted, and exports a {world}; move the {world} to a separate component without this import"
     )]
     OnlyForConsumers {
-        /// The import.
+        /// The name of the import that only consumers may use.
         import: String,
-        /// The other world that it exports.
+        /// The world other than the consumer that the component exports.
         world: logmill_model::World,
     },
     /// The component has an interface without another that it depends on.
@@ -67,11 +67,11 @@ pub enum Error {
         "the component {present}, but does not {missing}; build it against a world that includes `{world}`"
     )]
     Incomplete {
-        /// What it has, such as "imports `keyed-state`".
+        /// The interface that the component has, such as "imports `keyed-state`".
         present: &'static str,
-        /// What it lacks, such as "export `timers`".
+        /// The interface that the component lacks, such as "export `timers`".
         missing: &'static str,
-        /// The WIT world that has what it lacks.
+        /// The WIT world that includes the missing interface.
         world: &'static str,
     },
     /// The module is too large.
@@ -79,7 +79,7 @@ pub enum Error {
         "module size must be at most {MODULE_BYTES_MAX} bytes, got {bytes}; strip debug information and unused data"
     )]
     TooLarge {
-        /// Its size.
+        /// The module's size in bytes.
         bytes: u64,
     },
     /// The component needs too much work to compile.
@@ -90,7 +90,7 @@ pub enum Error {
         /// The limit that was exceeded.
         what: String,
     },
-    /// Invalid WebAssembly.
+    /// The bytes are not valid WebAssembly.
     #[error("not a valid component: {0}")]
     Invalid(String),
     /// The component's types don't match the WIT package.
@@ -98,7 +98,7 @@ pub enum Error {
         "the component's types do not match: {0}; build it against the WIT package of this broker"
     )]
     Mismatch(String),
-    /// The WebAssembly runtime failed to start.
+    /// The WebAssembly runtime or its compiler has failed, through no fault of the module.
     #[error("failed to start the WebAssembly runtime: {0}")]
     Runtime(String),
     /// The compiled-code cache can't be read or written.

@@ -1,4 +1,8 @@
-//! Describes how a call failed.
+//! Builds the [`Failure`] that describes why a call of a module failed.
+//!
+//! The *guest* is the module's code. A failure either keeps its instance, or the instance is *lost*
+//! and must be replaced, as after a trap. The failure's *detail* is the text that users see, for
+//! example in a dead letter.
 
 use logmill_model::limits::DETAIL_BYTES_MAX;
 use logmill_model::{Failure, FailureReason};
@@ -15,8 +19,8 @@ const FRAME_BYTES_MAX: usize = 100;
 /// The function through which a Python module calls the host.
 const PYTHON_HOST_CALL: &str = "componentize_py_runtime::__pyfunction_call_import";
 
-/// The module returned an error. If it was denied memory earlier, that is reported as the cause
-/// and the instance is lost, since its memory stays full.
+/// Builds the failure for a guest that returned the error `text`. If it was denied memory earlier,
+/// that is reported as the cause, and the instance is lost, since its memory stays full.
 pub(crate) fn returned(text: &str, budget: &Budget) -> Failure {
     match budget.denial() {
         Some(denial) => lost(FailureReason::Memory, format!("{denial}; {text}")),
@@ -26,7 +30,9 @@ pub(crate) fn returned(text: &str, budget: &Budget) -> Failure {
     }
 }
 
-/// The call was stopped, by a trap or by a limit. A host function stops it with a failure.
+/// Builds the failure for a call that `error` has stopped: a trap, an exceeded limit, or a failure
+/// that a host function raised. The detail includes the guest's innermost functions, and for a
+/// trap, its panic message or last warnings.
 pub(crate) fn stopped(error: &wasmtime::Error, budget: &Budget, lines: &SharedLines) -> Failure {
     let frames = frames(error);
     if let Some(failure) = error.downcast_ref::<Failure>() {
@@ -35,45 +41,52 @@ pub(crate) fn stopped(error: &wasmtime::Error, budget: &Budget, lines: &SharedLi
     if let Some(denial) = budget.denial() {
         return lost(FailureReason::Memory, format!("{denial}{frames}"));
     }
+
     // wasmtime has no type for this error; a test checks its text.
     let cause = error.root_cause().to_string();
     if cause.contains("fuel allocated for hostcalls has been exhausted") {
         let failure = out_of_fuel();
         return lost(failure.reason, format!("{}{frames}", failure.detail));
     }
+
     if matches!(error.downcast_ref::<Trap>(), Some(Trap::UnreachableCodeReached))
         && let Some(panic) = lines.lock().last_panic()
     {
         return lost(FailureReason::Trap, format!("{panic}{frames}"));
     }
+
     let what = match (error.downcast_ref::<Trap>(), error.downcast_ref::<I32Exit>()) {
         (Some(trap), _) => trap_text(*trap),
         (_, Some(I32Exit(status))) => format!("called exit with status {status}"),
         _ => cause,
     };
-    let warnings = match lines.lock().last_warnings() {
-        text if text.is_empty() => text,
-        text => format!("; it last logged: {text}"),
-    };
-    lost(FailureReason::Trap, format!("{what}{frames}{warnings}"))
+    let mut detail = format!("{what}{frames}");
+    let warnings = lines.lock().last_warnings();
+    if !warnings.is_empty() {
+        detail.push_str("; it last logged: ");
+        detail.push_str(&warnings);
+    }
+    lost(FailureReason::Trap, detail)
 }
 
-/// A value of the guest would take more memory in the host than its hostcall fuel allows.
+/// The failure for a guest that passes a value which would take too much memory in the host.
+/// Wasmtime calls that allowance *hostcall fuel*.
 pub(crate) fn out_of_fuel() -> Failure {
     lost(FailureReason::OutputLimit, "passed more than its limit of output at once".to_owned())
 }
 
-/// The guest violates the contract of an interface.
+/// The failure for a guest that violates the contract of an interface.
 pub(crate) fn misuse(detail: impl Into<String>) -> Failure {
     lost(FailureReason::Trap, detail.into())
 }
 
-/// The guest is blocked on an event that can never occur.
+/// The failure for a guest that blocks on an event that can never occur.
 pub(crate) fn waits_forever() -> Failure {
     lost(FailureReason::Deadline, "blocked on an event that can never occur".to_owned())
 }
 
-/// The instance was lost or never started.
+/// Builds a failure after which the instance is lost, or was never started. Truncates `detail` to
+/// the size that a dead letter stores.
 pub(crate) fn lost(reason: FailureReason, mut detail: String) -> Failure {
     detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
     Failure { reason, detail, instance_lost: true }
@@ -91,7 +104,8 @@ fn trap_text(trap: Trap) -> String {
     }
 }
 
-/// The innermost functions of the guest, as `, in a, called by b`, if it has a name section.
+/// Formats the guest's innermost stack frames as `, in a, called by b`, preferably without those of
+/// its language or SDK. Returns an empty string if the module has no function names.
 fn frames(error: &wasmtime::Error) -> String {
     let Some(backtrace) = error.downcast_ref::<WasmBacktrace>() else { return String::new() };
     let names: Vec<_> = backtrace
@@ -110,13 +124,16 @@ fn frames(error: &wasmtime::Error) -> String {
         .take(FRAMES_SHOWN)
         .map(|name| short(name))
         .collect();
-    match (own.is_empty(), names.first()) {
-        (false, _) => format!(", in {}", own.join(", called by ")),
-        (true, Some(name)) => format!(", in {}", short(name)),
-        (true, None) => String::new(),
+    if !own.is_empty() {
+        return format!(", in {}", own.join(", called by "));
+    }
+    match names.first() {
+        Some(name) => format!(", in {}", short(name)),
+        None => String::new(),
     }
 }
 
+/// Truncates a function's name to [`FRAME_BYTES_MAX`].
 fn short(name: &str) -> &str {
     &name[..name.floor_char_boundary(FRAME_BYTES_MAX)]
 }

@@ -15,21 +15,24 @@ use std::{mem, ptr};
 use libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGSYS};
 use libc::{c_int, c_void, sigaction, siginfo_t};
 
-/// The signals of a crash.
+/// The signals that indicate a crash.
 const SIGNALS: [c_int; 6] = [SIGSEGV, SIGBUS, SIGILL, SIGFPE, SIGABRT, SIGSYS];
 
+/// The file in which the handler records a crash.
 static FILE: OnceLock<File> = OnceLock::new();
-/// The previous actions of these signals, in their order.
+/// The actions that were installed for [`SIGNALS`] before ours, in the same order.
 static BEFORE: OnceLock<[sigaction; SIGNALS.len()]> = OnceLock::new();
 
-/// Writes a 1 to `file`, at its current position, when a fatal signal kills the process. Only the
-/// first call in a process takes effect, and a [`Runtime`](crate::Runtime) must already exist.
+/// Arranges for the byte 1 to be written to `file`, at its current position, if a fatal signal
+/// kills the process. Only the first call in a process takes effect, and a
+/// [`Runtime`](crate::Runtime) must already exist.
 pub fn record_fatal_signals(file: File) {
     // Fails if a test runs several brokers in one process.
     let _ = FILE.set(file);
 }
 
-/// Installs the handler. Must be called before wasmtime installs its own.
+/// Installs the handler for fatal signals, once per process. Must be called before Wasmtime
+/// installs its own.
 pub(crate) fn install_handler() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -44,6 +47,8 @@ pub(crate) fn install_handler() {
     });
 }
 
+/// The signal handler: records the crash, unless another process sent the signal, and then lets the
+/// previous handler or the default action take effect.
 extern "C" fn on_signal(signal: c_int, info: *mut siginfo_t, _context: *mut c_void) {
     // SAFETY: `info` comes from the kernel, possibly through wasmtime; if a process sent the
     // signal, the info names it. `getpid`, `write` and `raise` are async-signal-safe, and the file
@@ -70,13 +75,14 @@ extern "C" fn on_signal(signal: c_int, info: *mut siginfo_t, _context: *mut c_vo
     }
 }
 
-/// The default action.
+/// Returns the action that restores a signal's default behavior.
 fn default() -> sigaction {
     // SAFETY: a plain C struct; all zeros mean `SIG_DFL`, no flags and an empty mask.
     unsafe { mem::zeroed() }
 }
 
-/// Installs an action, if one is given, and returns the previous one.
+/// Installs an `action` for a signal, and returns the previous one. With `None`, only returns the
+/// current one.
 fn replace(signal: c_int, action: Option<&sigaction>) -> sigaction {
     let mut before = default();
     // SAFETY: both pointers are valid or null; `sigaction` is async-signal-safe, and it fails only for

@@ -1,4 +1,5 @@
-//! Converts a guest's results to the broker's types, within limits.
+//! Converts the values that a module's code, the *guest*, returns into the broker's types, and
+//! enforces the limits on outputs.
 
 use std::collections::HashSet;
 
@@ -24,7 +25,8 @@ pub(crate) fn level(level: host::Level) -> LogLevel {
     }
 }
 
-/// When an entry with this lifetime is removed; `None` if it is permanent.
+/// Converts the lifetime of a keyed-state entry into the time at which it expires or fires as a
+/// timer. Returns `None` for a permanent entry.
 pub(crate) fn due(lifetime: keyed_state::Lifetime) -> Option<Due> {
     let (due, is_timer) = match lifetime {
         keyed_state::Lifetime::Permanent => return None,
@@ -38,7 +40,7 @@ pub(crate) fn due(lifetime: keyed_state::Lifetime) -> Option<Due> {
     Some(Due { domain, at: Timestamp(at), is_timer })
 }
 
-/// A header of an output. Without a value, it is null.
+/// Builds a header of an output. A `value` of `None` makes it a null header.
 #[inline]
 pub(crate) fn header<'a>(name: &'a str, value: Option<&'a [u8]>) -> HeaderRef<'a> {
     match value {
@@ -47,6 +49,7 @@ pub(crate) fn header<'a>(name: &'a str, value: Option<&'a [u8]>) -> HeaderRef<'a
     }
 }
 
+/// Converts a consumer's verdict. Fails if its outputs exceed `bytes_max`, or are too many.
 pub(crate) fn verdict(verdict: &types::Verdict, bytes_max: u64) -> Result<VerdictRef<'_>, Failure> {
     Ok(match verdict {
         types::Verdict::Done(list) => Verdict::Done(outputs(list, bytes_max)?),
@@ -59,7 +62,8 @@ pub(crate) fn verdict(verdict: &types::Verdict, bytes_max: u64) -> Result<Verdic
     })
 }
 
-/// Converts the outputs if they are within the limits of [`Outputs`].
+/// Converts the outputs that a guest has returned. Fails if they exceed `bytes_max`, or are too
+/// many.
 pub(crate) fn outputs(
     list: &[types::Output],
     bytes_max: u64,
@@ -85,11 +89,12 @@ pub(crate) fn outputs(
     Ok(outputs.finish())
 }
 
-/// The outputs of one attempt: at most [`CALL_OUTPUTS_MAX`], whose records have at most `bytes_max` bytes
-/// together. Empty outputs count too.
+/// Collects the outputs of one attempt within their limits: at most [`CALL_OUTPUTS_MAX`], with at
+/// most `bytes_max` bytes together. Empty outputs count too.
 pub(crate) struct Outputs<'a> {
     list: Vec<OutputRef<'a>>,
-    /// How many the guest is known to return.
+    /// The least number of outputs that the guest is known to return, so that too many can be
+    /// rejected at the first one.
     announced: usize,
     bytes: usize,
     bytes_max: u64,
@@ -113,7 +118,8 @@ impl<'a> Outputs<'a> {
         if let Some(options) = &output.options {
             self.bytes += options.idempotency_key.as_ref().map_or(0, Bytes::len);
         }
-        let (bytes, bytes_max) = (self.bytes as u64, self.bytes_max);
+        let bytes = self.bytes as u64;
+        let bytes_max = self.bytes_max;
         if bytes > bytes_max {
             let what = format!("{bytes} bytes of output or more, its limit is {bytes_max}");
             return Err(too_large(what));
@@ -127,10 +133,12 @@ impl<'a> Outputs<'a> {
     }
 }
 
-/// Marks the headers that were copied from the input as data, if they are data there.
+/// Gives the role *data* back to the output headers that a guest copied from data headers of its
+/// `input` record.
 ///
-/// An application of another protocol may use a name that the broker or a gateway reserves, such as `dlq-reason` or
-/// `sqs-group`. A guest sees only names and values, so its copy would otherwise be rejected, or become metadata.
+/// An application of another protocol may use a header name that the broker or a gateway reserves,
+/// such as `dlq-reason` or `sqs-group`. A guest sees only names and values, so its copy would
+/// otherwise be rejected, or become metadata.
 pub(crate) fn restore_roles(outputs: &mut [OutputRef<'_>], input: &impl RecordView) {
     let data_headers: HashSet<_> = input
         .header_refs()
@@ -145,7 +153,7 @@ pub(crate) fn restore_roles(outputs: &mut [OutputRef<'_>], input: &impl RecordVi
     }
 }
 
-/// An HTTP request.
+/// Converts an HTTP request of the guest.
 pub(crate) fn request(request: http::Request) -> HttpOutput {
     let http::Request { method, url, headers, body } = request;
     let headers = headers.into_iter().map(|(header, value)| match value {
@@ -157,7 +165,7 @@ pub(crate) fn request(request: http::Request) -> HttpOutput {
     HttpOutput { method, url, headers: headers.collect(), body: body.into() }
 }
 
-/// The approximate encoded size of an output.
+/// The approximate encoded size in bytes of the output that represents an HTTP request.
 pub(crate) fn bytes_of(output: &Output) -> usize {
     let headers = output.headers.iter().map(|header| header.name.len() + header.value.len());
     let value = output.value.as_ref().map_or(0, |value| value.len());

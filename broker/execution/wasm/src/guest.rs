@@ -1,4 +1,7 @@
-//! The functions of a module in one of its worlds.
+//! Calls the functions that a module's code, the *guest*, exports.
+//!
+//! A *world* is the role in which the module is used: consumer, router or filter. Each has its own
+//! exported interface.
 
 use logmill_model::{Message, Timer, World};
 use wasmtime::Store;
@@ -11,14 +14,18 @@ use crate::check::Extensions;
 use crate::host::Host;
 use crate::to_guest;
 
-/// The result of a function; None if the guest has no such function.
+/// The result of calling a guest's function. The outer error is a trap or an exceeded limit. `None`
+/// means that the guest has no such function, and the inner error is the text that the function
+/// returned.
 pub(crate) type Returned<T> = wasmtime::Result<Option<Result<T, String>>>;
 
-/// The functions of a world in one instance.
+/// The handles of the exported functions of one instance, for the world in which it is used.
 pub(crate) enum Guest {
     Consumer {
         consumer: consumer::Guest,
+        /// The timer functions, which only a stream module has.
         timers: Option<timers::Guest>,
+        /// The function that handles many attempts in one call, if the module exports it.
         batch: Option<batch_handler::Guest>,
     },
     Router(router::Guest),
@@ -26,6 +33,8 @@ pub(crate) enum Guest {
 }
 
 impl Guest {
+    /// Looks up the exported functions of `world` in an instance.
+    ///
     /// # Errors
     /// If the instance lacks functions of the world, or their types differ from the WIT package.
     pub(crate) fn find(

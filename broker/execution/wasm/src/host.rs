@@ -1,4 +1,9 @@
-//! Implements the imports of a guest, except WASI and those of the batch call.
+//! The *host*: the broker's side of an instance, which implements the functions that a module's
+//! code, the *guest*, imports. WASI and the batch call are in the submodules.
+//!
+//! An *attempt* is one try at handling a record or timer. An ordinary call makes one attempt. A
+//! *batch call* makes many, which its *driver* supplies. A guest can *claim* an idempotency key,
+//! which is *busy* while another record in flight holds it.
 
 pub(crate) mod batch;
 pub(crate) mod wasi;
@@ -28,34 +33,45 @@ use crate::{
 use batch::Batch;
 use wasi::Wasi;
 
-/// Maximum random bytes per request.
+/// The most random bytes that a guest may request at once.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
 
-/// The host side of one instance. [`Host::begin`] sets the fields of an attempt.
+/// The host's state for one instance, which is the data of its Wasmtime store. [`Host::begin`]
+/// resets the fields that belong to one attempt.
 pub(crate) struct Host {
+    /// The instance's memory use and limit.
     pub budget: Budget,
     pub cancel: CancelFlag,
+    /// The CPU time and deadline of the current attempt.
     pub meter: Meter,
+    /// The size of the current attempt's input, which raises its limits.
     input: InputSize,
+    /// The log lines of the current attempt.
     pub lines: SharedLines,
-    /// The seed of the call, unless its batch has one for each attempt.
+    /// The random seed of the call. In a batch call, the driver supplies one for each attempt
+    /// instead.
     pub seed: Seed,
-    /// Most attempts never use it, so it is set up on first use.
+    /// The random number generator of the current attempt. It is created on first use, since most
+    /// attempts need none.
     random: Option<Random>,
+    /// The time that the guest sees.
     pub now: Timestamp,
-    /// The state of the call, unless its batch has it. None is empty and stores nothing.
+    /// The module's state during the call. In a batch call, the driver supplies it instead. With
+    /// `None`, the state is empty and changes are discarded.
     pub state: Option<SharedStateBackend>,
-    /// The HTTP requests of the call.
+    /// The HTTP requests that the current attempt has emitted as outputs.
     pub requests: Requests,
-    /// Whether the handler will run again for this attempt, since it waits for an HTTP response or a busy key.
+    /// Whether the handler will run again for this attempt, because it waits for an HTTP response
+    /// or a busy key.
     pub is_waiting: bool,
     /// Whether a claim has found its key [busy](Claim::Busy). The guest must then return, and its result is discarded.
     pub has_busy_claim: bool,
-    /// Set during a batch call.
+    /// The running batch call; `None` during any other call.
     pub batch: Option<Batch>,
-    /// Created when the guest first uses WASI, so that other guests don't pay for it.
+    /// The state of WASI. It is created when the guest first uses WASI, so that other guests do not
+    /// pay for it.
     pub wasi: Option<Box<Wasi>>,
-    /// The module's source code, until the guest has read it.
+    /// The source code of a module in an interpreted language, until the guest has read it.
     pub source: Option<Arc<[u8]>>,
 }
 
@@ -80,7 +96,8 @@ impl Host {
         }
     }
 
-    /// Prepares for the next call, or for the next record of a batch.
+    /// Resets the limits and other per-attempt state, for a new call or for the next attempt of a
+    /// batch call.
     #[inline]
     pub(crate) fn begin(&mut self, now: Timestamp, deadline_ms: u64) {
         self.now = now;
@@ -103,7 +120,8 @@ impl Host {
         self.budget.set_input(input);
     }
 
-    /// Checks the deadline, and tells the driver of a batch that time has passed.
+    /// Runs about once a millisecond while the guest executes. Notifies the driver of a batch call,
+    /// and fails if the attempt has exceeded its deadline.
     pub(crate) fn tick(&mut self) -> Result<(), Failure> {
         if let Some(batch) = &mut self.batch {
             batch.driver.tick();
@@ -112,6 +130,7 @@ impl Host {
         self.meter.tick(disk_time.unwrap_or_default() + self.budget.wait_time())
     }
 
+    /// Runs `operation` on the state backend of the current attempt. Returns `None` if it has none.
     fn backend<T>(&mut self, operation: impl FnOnce(&mut dyn StateBackend) -> T) -> Option<T> {
         match &mut self.batch {
             Some(batch) => batch.driver.state().map(operation),
@@ -119,12 +138,16 @@ impl Host {
         }
     }
 
-    /// Stops a guest that attempts an effect after its batch has ended.
+    /// Fails if a batch call has ended, so that a guest cannot have effects outside an attempt.
     fn check_batch(&self) -> Result<(), Failure> {
-        self.batch.as_ref().map_or(Ok(()), Batch::check_open)
+        match &self.batch {
+            Some(batch) => batch.check_open(),
+            None => Ok(()),
+        }
     }
 
-    /// Uses the state of the call; None if it has none.
+    /// Runs `operation` on the state of the current attempt, and converts its error into one that
+    /// stops the guest. Returns `None` if the call has no state.
     fn with_state<T>(
         &mut self,
         operation: impl FnOnce(&mut dyn StateBackend) -> Result<T, StateError>,
@@ -137,7 +160,8 @@ impl Host {
         }
     }
 
-    /// Uses the state for a function that has no meaning without it, as in `init`.
+    /// Like [`with_state`](Self::with_state), for an imported `function` that is meaningless
+    /// without state. Stops the guest if the call has none, as in `init`.
     fn in_handler<T>(
         &mut self,
         function: &str,
@@ -149,18 +173,19 @@ impl Host {
         })
     }
 
-    /// The generator of the current attempt.
+    /// The random number generator of the current attempt, which is seeded on first use.
     pub(crate) fn generator(&mut self) -> &mut Random {
-        let seed = || {
-            self.batch
-                .as_ref()
-                .filter(|batch| !batch.has_ended)
-                .map_or(self.seed, |batch| batch.driver.seed())
-        };
-        self.random.get_or_insert_with(|| Random::new(seed()))
+        self.random.get_or_insert_with(|| {
+            let seed = match &self.batch {
+                Some(batch) if !batch.has_ended => batch.driver.seed(),
+                _ => self.seed,
+            };
+            Random::new(seed)
+        })
     }
 
-    /// Random bytes, within the limit.
+    /// Generates `count` random bytes for the guest. Stops the guest if that exceeds
+    /// [`RANDOM_BYTES_MAX`].
     pub(crate) fn random_bytes(&mut self, count: u64) -> wasmtime::Result<Vec<u8>> {
         if count > RANDOM_BYTES_MAX {
             let detail =
@@ -171,8 +196,8 @@ impl Host {
     }
 }
 
-/// Passes the log lines of a call to `log`. Those of a call that [waits](Host::is_waiting) are discarded, because the handler
-/// writes them again in its next run.
+/// Passes the log lines of an attempt to `log`. If the attempt [is waiting](Host::is_waiting), they
+/// are discarded instead, because the handler writes them again in its next run.
 #[inline]
 pub(crate) fn forward_lines(
     lines: &SharedLines,
@@ -303,6 +328,8 @@ fn check_state_value(value: &[u8]) -> Result<(), Failure> {
     check_size(FailureReason::StateLimit, "sets a state value", value.len(), STATE_VALUE_BYTES_MAX)
 }
 
+/// Fails with `reason` if `bytes` exceeds `max`. `what` describes the guest's action for the
+/// message.
 fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Result<(), Failure> {
     if bytes <= max {
         return Ok(());
@@ -311,7 +338,8 @@ fn check_size(reason: FailureReason, what: &str, bytes: usize, max: usize) -> Re
     Err(failure::lost(reason, detail))
 }
 
-/// HTTP requests as outputs, which count towards the limit of the call's output.
+/// The HTTP requests that an attempt has emitted with `http.send`. They become outputs, and count
+/// toward its output limit.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     outputs: Vec<Output>,
@@ -326,13 +354,14 @@ impl Requests {
         self.bytes = 0;
     }
 
-    /// What the requests leave of the output limit, in bytes.
+    /// The bytes of the output limit that remain for the attempt's other outputs.
     pub(crate) fn bytes_left(&self) -> u64 {
         self.bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Completes the verdict on the record `input`: in a `done`, copied headers regain their roles, and the
-    /// requests follow the outputs.
+    /// Finishes a consumer's verdict for the record `input`. If the verdict is `done`, the headers
+    /// that its outputs copied from the input regain their roles, and these HTTP requests are
+    /// appended to the outputs.
     #[inline]
     pub(crate) fn complete<'a, 'r, R: RecordView + 'r>(
         &'a self,
@@ -379,6 +408,7 @@ impl http::Host for Host {
             return Ok(http::Progress::Pending);
         };
 
+        // The guest's time advances with the result of the call.
         self.now = now;
         if let Some(wasi) = &mut self.wasi {
             wasi.begin(now);

@@ -1,20 +1,21 @@
-//! The interfaces that a component may import.
+//! The names of the WIT interfaces that a component may import or export.
 //!
-//! WASI interfaces are allowed because languages need them. [`crate::wasi`] implements them without
-//! access to files, sockets or variables.
+//! Logmill's own interfaces are in the WIT package `logmill:module`, and in the optional *batch
+//! package* `logmill:batch`. WASI interfaces are allowed because languages need them.
+//! [`crate::host::wasi`] implements them without access to files, sockets or environment variables.
 
 use logmill_model::World;
 
 /// The WIT package of modules.
 const PACKAGE: &str = "logmill:module";
-/// The versions of [`PACKAGE`] that this broker implements begin with this.
+/// The prefix of the versions of [`PACKAGE`] that this broker implements.
 const VERSION_PREFIX: &str = "1.0.";
 /// The optional WIT package of the batch call. A component may use any version of it.
 const BATCH_PACKAGE: &str = "logmill:batch";
-/// The versions of [`BATCH_PACKAGE`] that this broker implements begin with this.
+/// The prefix of the versions of [`BATCH_PACKAGE`] that this broker implements.
 const BATCH_VERSION_PREFIX: &str = "0.1.";
 
-/// The exports of a module, one or more of them, formatted for error messages.
+/// The interfaces of which a module must export at least one, formatted for error messages.
 pub(crate) const EXPORTS: &str =
     "logmill:module/consumer@1.0.0, logmill:module/router@1.0.0, logmill:module/filter@1.0.0";
 /// The allowed imports, formatted for error messages.
@@ -22,7 +23,7 @@ pub(crate) const IMPORTS: &str = "logmill:module/host@1.0, for consumers also {l
 
 /// The interfaces of [`PACKAGE`] that any component may import.
 const OWN: [&str; 2] = ["types", "host"];
-/// The interfaces of [`PACKAGE`] for consumers only.
+/// The interfaces of [`PACKAGE`] that only consumers may import.
 const STATE: [&str; 4] = ["lane-state", "idempotency", "http", "keyed-state"];
 /// The implemented interfaces of WASI 0.2.
 const WASI: [&str; 27] = [
@@ -60,49 +61,57 @@ const WASI: [&str; 27] = [
 pub(crate) struct Interface<'a> {
     package: &'a str,
     name: &'a str,
+    /// The full name without the version: `package:name/interface`.
     path: &'a str,
+    /// The version; empty if the name has none.
     version: &'a str,
 }
 
 impl<'a> Interface<'a> {
-    /// None if `text` is not an interface's name.
+    /// Splits the name of an import or export. Returns `None` if it is not the name of an
+    /// interface.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (path, version) = text.split_once('@').unwrap_or((text, ""));
         let (package, name) = path.split_once('/')?;
         Some(Self { package, name, path, version })
     }
 
-    /// Whether it is the interface `name` of our package, in any version.
+    /// Whether this is the interface `name` of `logmill:module`, in any version.
     pub(crate) fn is(self, name: &str) -> bool {
         self.package == PACKAGE && self.name == name
     }
 
-    /// The world that exports this, in any version.
+    /// The world (consumer, router or filter) that a component implements by exporting this
+    /// interface, in any version. Returns `None` for other interfaces.
     pub(crate) fn world(self) -> Option<World> {
         World::MODULE_WORLDS.into_iter().find(|world| self.is(world.as_str()))
     }
 
-    /// Whether it belongs to our package, but in a version that this broker does not implement.
+    /// Whether this interface belongs to a version of `logmill:module` that this broker does not
+    /// implement.
     pub(crate) fn has_other_version(self) -> bool {
         self.package == PACKAGE && !self.version.starts_with(VERSION_PREFIX)
     }
 
-    /// Whether its version precedes the first stable one.
+    /// Whether the interface's version precedes 1.0.
     pub(crate) fn is_prerelease(self) -> bool {
         self.version.starts_with("0.")
     }
 
-    /// Whether it is the interface `name` of the batch package, in a version that this broker implements.
+    /// Whether this is the interface `name` of the batch package, in a version that this broker
+    /// implements.
     pub(crate) fn is_batch(self, name: &str) -> bool {
         self.package == BATCH_PACKAGE && self.name == name && !self.is_unknown_batch()
     }
 
-    /// Whether it belongs to a version of the batch package that this broker does not implement.
+    /// Whether this interface belongs to a version of the batch package that this broker does not
+    /// implement.
     pub(crate) fn is_unknown_batch(self) -> bool {
         self.package == BATCH_PACKAGE && !self.version.starts_with(BATCH_VERSION_PREFIX)
     }
 
-    /// Whether a module may import it, if it has no [other version](Self::has_other_version).
+    /// Whether a module may import this interface. The version of `logmill:module` is [checked
+    /// separately](Self::has_other_version).
     pub(crate) fn is_granted(self) -> bool {
         if self.package == PACKAGE {
             return OWN.contains(&self.name) || self.is_state();
@@ -114,12 +123,12 @@ impl<'a> Interface<'a> {
         self.version.starts_with("0.2.") && WASI.contains(&self.path)
     }
 
-    /// Whether only consumers may import it.
+    /// Whether this is one of the interfaces that only consumers may import.
     pub(crate) fn is_state(self) -> bool {
         self.package == PACKAGE && STATE.contains(&self.name)
     }
 
-    /// Whether it belongs to WASI.
+    /// Whether this interface belongs to WASI.
     pub(crate) fn is_wasi(self) -> bool {
         self.package.starts_with("wasi:")
     }

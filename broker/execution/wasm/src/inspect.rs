@@ -1,9 +1,10 @@
-//! Reads a component's sections once, without compiling it: its exports and imports, and whether
-//! compiling it would take too much work.
+//! Reads a component's sections once, without compiling it, to find its exports and imports, and to
+//! check whether compiling it would take too much work.
 //!
 //! A small file can expand to a lot of work: nested instantiation can double the size at each
-//! level, and a function can declare 50,000 locals in four bytes. wasmtime limits neither, so they
-//! are counted here first.
+//! level, and a function can declare 50,000 locals in four bytes. Wasmtime limits neither, so they
+//! are counted here first. The *expanded size* of a component is the number of instances and
+//! adapter functions that instantiating it creates, including those of nested components.
 
 use wasmparser::{
     ComponentAlias, ComponentExternalKind, ComponentInstance, ComponentOuterAliasKind,
@@ -12,35 +13,39 @@ use wasmparser::{
 
 use crate::Error;
 
-/// The size of the magic number and the version.
+/// The size of the magic number and the version with which a WebAssembly file begins.
 const PREAMBLE_BYTES: usize = 8;
-/// The name of the custom section that `host.source` reads.
+/// The name of the custom section that holds the source code of a module in an interpreted
+/// language.
 const SOURCE_SECTION: &str = "logmill:source";
-/// Maximum size of a function body: CPython's interpreter loop has a fifth of this.
+/// The maximum size of a function body, in bytes. CPython's interpreter loop has a fifth of this.
 const FUNCTION_BYTES_MAX: usize = 2 << 20;
-/// Maximum functions: CPython with its standard library has a fifteenth of this.
+/// The maximum number of functions in a component. CPython with its standard library has a
+/// fifteenth of this.
 const FUNCTIONS_MAX: u64 = 200_000;
-/// Maximum local variables of all functions together: CPython has an eightieth of this.
+/// The maximum number of local variables of all functions together. CPython has an eightieth of
+/// this.
 const LOCALS_MAX: u64 = 4_000_000;
-/// Maximum instances and lifted or lowered functions, with all nested components instantiated.
+/// The maximum expanded size of a component: its instances and lifted or lowered functions, with
+/// all nested components instantiated.
 const EXPANDED_MAX: u64 = 20_000;
 
-/// The outermost level of a component.
+/// The top-level exports and imports of a component, and its source section.
 #[derive(Debug, Default)]
 pub(crate) struct Surface {
-    /// The names of its exports.
+    /// The names of the component's exports.
     pub exports: Vec<String>,
-    /// Its imports.
     pub imports: Vec<Import>,
     pub source: Option<SourceSection>,
 }
 
-/// The last section of a component, if that has its source code.
+/// The location of the custom section with a module's source code, which must be the component's
+/// last section.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceSection {
-    /// The position of its header. The bytes before it are a component too.
+    /// The file position of the section's header. The bytes before it are a valid component too.
     pub start: usize,
-    /// The position of its content, which extends to the end.
+    /// The file position of the source code, which extends to the end of the file.
     pub content: usize,
 }
 
@@ -48,20 +53,24 @@ pub(crate) struct SourceSection {
 #[derive(Debug)]
 pub(crate) struct Import {
     pub name: String,
-    /// Whether it is an interface: only interfaces are allowed.
+    /// Whether the import is an interface. No other kind of import is allowed.
     pub is_interface: bool,
 }
 
-/// Reads the surface of `bytes`, which begin like WebAssembly.
+/// Reads the top-level exports and imports of the component in `bytes`, and checks its complexity.
+/// The bytes must begin with WebAssembly's magic number.
 ///
 /// # Errors
-/// [`Error::CoreModule`], [`Error::Invalid`] if the sections are truncated, [`Error::TooComplex`].
+/// [`Error::CoreModule`], [`Error::TooComplex`], or [`Error::Invalid`] if the sections are
+/// malformed.
 pub(crate) fn inspect(bytes: &[u8]) -> Result<Surface, Error> {
     let mut walk = Walk::default();
+    // The position at which the next top-level section begins.
     let mut start = PREAMBLE_BYTES;
     for payload in Parser::new(0).parse_all(bytes) {
         let payload = payload.map_err(invalid)?;
-        if let Some((_, content)) = payload.as_section().filter(|_| walk.levels.len() == 1) {
+        let is_top_level = walk.levels.len() == 1;
+        if is_top_level && let Some((_, content)) = payload.as_section() {
             if let Payload::CustomSection(section) = &payload
                 && section.name() == SOURCE_SECTION
             {
@@ -87,25 +96,32 @@ fn too_complex(what: impl Into<String>) -> Error {
     Error::TooComplex { what: what.into() }
 }
 
-/// A component or module whose end has not been read.
+/// A component or core module whose sections are being read. Components can be nested.
 #[derive(Default)]
 struct Level {
     is_component: bool,
-    /// The expanded size of an instance of this, with those inside it.
+    /// The expanded size of this component so far, including the nested components that it
+    /// instantiates.
     expanded: u64,
-    /// The expanded sizes of the components that it knows, by index.
+    /// The expanded size of each component that this one defines or aliases, by component index.
     components: Vec<u64>,
 }
 
+/// The state of the pass over a component's sections.
 #[derive(Default)]
 struct Walk {
+    /// The components and modules that enclose the current section, outermost first.
     levels: Vec<Level>,
     surface: Surface,
+    /// The number of functions so far.
     functions: u64,
+    /// The number of local variables in all functions so far.
     locals: u64,
 }
 
 impl Walk {
+    /// Processes the next item from the parser: counts it against the limits, and records top-level
+    /// imports and exports.
     fn step(&mut self, payload: Payload<'_>) -> Result<(), Error> {
         match payload {
             Payload::Version { encoding, .. } => self.enter(encoding),
@@ -146,6 +162,7 @@ impl Walk {
         }
     }
 
+    /// Begins a nested component or module. Fails if the outermost one is a core module.
     fn enter(&mut self, encoding: Encoding) -> Result<(), Error> {
         let is_component = encoding == Encoding::Component;
         if self.levels.is_empty() && !is_component {
@@ -155,6 +172,8 @@ impl Walk {
         Ok(())
     }
 
+    /// Ends the innermost component or module. A component becomes known to its parent under the
+    /// next index.
     fn leave(&mut self) -> Result<(), Error> {
         let inside = self.levels.pop();
         if let (Some(inside), Some(level)) = (inside, self.levels.last_mut())
@@ -165,6 +184,7 @@ impl Walk {
         Ok(())
     }
 
+    /// Counts a function and its locals. Fails if a limit is exceeded.
     fn function(&mut self, body: &FunctionBody<'_>) -> Result<(), Error> {
         let bytes = body.range().len();
         if bytes > FUNCTION_BYTES_MAX {
@@ -186,6 +206,8 @@ impl Walk {
         Ok(())
     }
 
+    /// Tracks an alias of a component. Rejects one that refers to an instance's export, since its
+    /// size is unknown here.
     fn alias(&mut self, alias: &ComponentAlias<'_>) -> Result<(), Error> {
         match *alias {
             ComponentAlias::InstanceExport { kind: ComponentExternalKind::Component, .. } => {
@@ -200,6 +222,7 @@ impl Walk {
         }
     }
 
+    /// Records a top-level import. Rejects a nested component that imports a component.
     fn import(&mut self, name: &str, ty: ComponentTypeRef) -> Result<(), Error> {
         if self.levels.len() == 1 {
             let is_interface = matches!(ty, ComponentTypeRef::Instance(_));
@@ -213,6 +236,7 @@ impl Walk {
         }
     }
 
+    /// Records a top-level export. At any level, exporting a component also gives it a new index.
     fn export(&mut self, name: &str, kind: ComponentExternalKind, index: u32) -> Result<(), Error> {
         if self.levels.len() == 1 {
             self.surface.exports.push(name.to_owned());
@@ -224,7 +248,8 @@ impl Walk {
         Ok(())
     }
 
-    /// The expanded size of component `index`, as known by the level `outward` from the innermost.
+    /// The expanded size of the component with this `index`, in the enclosing component that is
+    /// `outward` levels above the innermost one.
     fn component(&self, outward: u32, index: u32) -> Result<u64, Error> {
         let level = self.levels.iter().rev().nth(outward as usize);
         level
@@ -233,12 +258,15 @@ impl Walk {
             .ok_or_else(|| Error::Invalid(format!("there is no component {index}")))
     }
 
+    /// Registers a component of this `expanded` size under the next index of the innermost level.
     fn add_component(&mut self, expanded: u64) {
         if let Some(level) = self.levels.last_mut() {
             level.components.push(expanded);
         }
     }
 
+    /// Adds to the expanded size of the innermost component. Fails if it then exceeds
+    /// [`EXPANDED_MAX`].
     fn expand(&mut self, by: u64) -> Result<(), Error> {
         let Some(level) = self.levels.last_mut() else { return Ok(()) };
         level.expanded = level.expanded.saturating_add(by);

@@ -1,4 +1,9 @@
 //! A running instance of a module, which handles one record or timer at a time.
+//!
+//! The *guest* is the module's code, and its *world* is the role in which it is used: consumer,
+//! router or filter. An *attempt* is one try at handling a record or timer, and a *verdict* is a
+//! consumer's result for it. An instance is *lost* once a trap or a limit has stopped its guest,
+//! and cannot be called again.
 
 use std::mem;
 use std::sync::Arc;
@@ -21,42 +26,45 @@ use crate::{
     to_guest,
 };
 
-/// Maximum resource handles of one instance.
+/// The maximum number of resource handles that one instance may hold.
 const HANDLES_MAX: usize = 10_000;
 
-/// How an instance uses its module.
+/// The options for creating an instance of a module.
 #[derive(Debug, Clone, Copy)]
 pub struct InstanceOptions<'a> {
-    /// The world to instantiate.
+    /// The role in which the module is used: consumer, router or filter.
     pub world: World,
-    /// Its limits.
+    /// The limits on the instance's memory, and on the time and output of each call.
     pub limits: Limits,
-    /// Passed to `init`.
+    /// The deployment's configuration as names and values, which is passed to the module's `init`
+    /// function.
     pub config: &'a [(String, String)],
-    /// Cancels its calls, including `init`.
+    /// The flag that cancels the instance's calls, including `init`.
     pub cancel: &'a CancelFlag,
 }
 
-/// The context of a call, and the receiver of its log.
+/// The environment of one call of a module: its time, randomness, log and state.
 pub struct CallContext<'a> {
-    /// The time of the call; it does not advance during the call.
+    /// The time that the guest sees. During the call, it advances only with the results of HTTP
+    /// calls.
     pub now: Timestamp,
-    /// The same seed gives the same random bytes.
+    /// The seed of the guest's random numbers. The same seed gives the same numbers.
     pub seed: Seed,
-    /// Called after the guest returned, once for each log line, in order.
+    /// Receives each log line of the guest, in order, after the guest has returned.
     pub log: &'a mut dyn FnMut(LogLevel, &str),
-    /// The state of a consumer. With None, the state is empty, every key is free, and changes are
-    /// discarded; a guest that uses `keyed-state` or `http.fetch` fails.
+    /// The state of a consumer. With `None`, the state is empty, every idempotency key is free, and
+    /// changes are discarded; a guest that uses `keyed-state` or `http.fetch` then fails.
     pub state: Option<SharedStateBackend>,
 }
 
-/// The result of a successful call.
+/// The outcome of a call of a consumer in which the module did not fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Called {
     /// The guest returned a verdict.
     Verdict(Verdict),
-    /// The guest claimed a key that another record in flight holds. Its result was discarded, and the call must be
-    /// repeated from its start, later. The instance is kept, unless the guest has also failed.
+    /// The guest claimed an idempotency key that another record in flight holds. Its result was
+    /// discarded, and the call must be repeated from its start, later. The instance is kept, unless
+    /// the guest has also failed.
     Busy,
     /// The call was canceled. The instance is lost.
     Canceled,
@@ -65,17 +73,20 @@ pub enum Called {
     StateUnavailable,
 }
 
-/// Why guest code has no result.
+/// The reason why a call of the guest has produced no result.
 #[derive(Debug)]
 pub(crate) enum Stopped {
-    /// See [`Called::Busy`].
+    /// The guest claimed an idempotency key that another record holds; see [`Called::Busy`].
     Busy,
+    /// The guest returned an error, trapped or exceeded a limit.
     Failed(Failure),
+    /// The broker stopped the call, through no fault of the guest.
     Interrupted(Interrupt),
 }
 
 impl Stopped {
-    /// The result of a consumer's call that stopped in this way.
+    /// Converts the reason into the result of a consumer's call, in which only [`Stopped::Failed`]
+    /// is an error.
     fn into_result(self) -> Result<Called, Failure> {
         match self {
             Self::Failed(failure) => Err(failure),
@@ -87,7 +98,8 @@ impl Stopped {
 }
 
 impl From<Stopped> for Failure {
-    /// Without state, no key is ever busy.
+    /// Treats every reason as a failure, for calls that cannot be repeated later, such as those of
+    /// routers and filters. They have no state, so no key is ever busy in them.
     fn from(stopped: Stopped) -> Self {
         match stopped {
             Stopped::Failed(failure) => failure,
@@ -103,17 +115,19 @@ pub struct Instance {
     world: World,
     limits: Limits,
     shared: Arc<Shared>,
-    /// None when the instance is lost: its memory is freed at once.
+    /// The instance's store and exports; `None` once it is lost, which frees its memory at once.
     running: Option<Running>,
 }
 
+/// The parts of an instance that exist until it is lost.
 struct Running {
     store: Store<Host>,
     guest: Guest,
 }
 
 impl Instance {
-    /// Instantiates `code` and runs `init`, both as one call.
+    /// Instantiates `code` and runs its `init` function. Both together count as one call, with the
+    /// deadline for `init`.
     pub(crate) fn start(
         shared: &Arc<Shared>,
         code: &Code,
@@ -155,20 +169,23 @@ impl Instance {
         self.running.as_ref().is_none_or(|running| running.store.data().budget.is_running_low())
     }
 
-    /// The memory that it uses, in bytes; 0 if it is lost.
+    /// The size in bytes of the instance's linear memories and tables; 0 if it is lost.
     pub fn memory_bytes(&self) -> u64 {
         self.running.as_ref().map_or(0, |running| running.store.data().budget.bytes())
     }
 
-    /// What it costs the process, in bytes: its memory, and 32 MiB for each linear memory after the first.
+    /// The memory in bytes that the instance costs the process:
+    /// [`memory_bytes`](Self::memory_bytes), plus 32 MiB for each linear memory after the first.
+    /// Returns 0 if it is lost.
     pub fn footprint(&self) -> u64 {
         self.running.as_ref().map_or(0, |running| running.store.data().budget.footprint())
     }
 
-    /// Calls a consumer for its verdict on a record, in an attempt that is not the last.
+    /// Calls a consumer for its verdict on a record. The guest is told that this is not the
+    /// record's last attempt.
     ///
     /// # Errors
-    /// See [`Failure`].
+    /// If the guest returns an error, traps or exceeds a limit.
     pub fn handle(&mut self, message: &Message, call: CallContext<'_>) -> Result<Called, Failure> {
         let attempt = to_guest::attempt(message.attempt, false, message.first_failed_ts);
         let returned = self.call(call, InputSize::from_record(&message.record), |guest, store| {
@@ -177,10 +194,11 @@ impl Instance {
         self.conclude(returned, &message.record)
     }
 
-    /// Calls a stream module for its verdict on a timer. `attempt` is 1 for the first attempt.
+    /// Calls a stream module for its verdict on a timer that has fired. `attempt` is 1 for the
+    /// first attempt.
     ///
     /// # Errors
-    /// See [`Failure`].
+    /// If the guest returns an error, traps or exceeds a limit.
     pub fn on_timer(
         &mut self,
         timer: &Timer,
@@ -193,7 +211,9 @@ impl Instance {
         self.conclude(returned, &Record::default())
     }
 
-    /// Checks and converts what a consumer returned for the record `input`.
+    /// Converts what a consumer has `returned` for the record `input` into the result of the call,
+    /// with its HTTP requests added to the outputs. The instance is lost if the outputs exceed
+    /// their limits.
     fn conclude(
         &mut self,
         returned: Result<types::Verdict, Stopped>,
@@ -209,24 +229,29 @@ impl Instance {
             Called::Verdict(requests.complete(verdict, || input).map(OutputRef::to_output))
         });
         requests.clear();
-        called.inspect_err(|_| self.running = None)
+        if called.is_err() {
+            self.running = None;
+        }
+        called
     }
 
-    /// Whether it is a consumer that exports a known version of `batch-handler`, and is not lost.
+    /// Whether the instance is a consumer that exports a known version of `batch-handler`, and is
+    /// not lost.
     pub fn supports_batches(&self) -> bool {
         matches!(self.running, Some(Running { guest: Guest::Consumer { batch: Some(_), .. }, .. }))
     }
 
-    /// Calls a consumer for the current attempt of `driver`, and for each that follows.
+    /// Calls a consumer for the current attempt of `driver`, and for each attempt that the driver
+    /// begins after it.
     ///
-    /// Returns the driver, and the result of its current attempt if the driver has not settled it; that
-    /// is never a verdict. A guest that misbehaves after the driver has ended the batch affects no record.
-    /// [`is_lost`](Self::is_lost) reports whether the instance survived.
+    /// Returns the driver, and the result of its current attempt if the driver has not settled that
+    /// one; this result is never a verdict. A guest that misbehaves after the driver has ended the
+    /// batch affects no record. [`is_lost`](Self::is_lost) reports whether the instance survived.
     pub fn handle_batch(
         &mut self,
         driver: Box<dyn BatchDriver>,
     ) -> (Box<dyn BatchDriver>, Option<Result<Called, Failure>>) {
-        // The lines since the last `settle`.
+        // Collects the log lines that the guest wrote after the last attempt was settled.
         let mut lines = Vec::new();
         let mut log = |level: LogLevel, text: &str| lines.push((level, text.to_owned()));
         let call = CallContext {
@@ -238,12 +263,14 @@ impl Instance {
         let input = InputSize::from_record(driver.attempt().record);
         let mut batch = Some(Batch::new(driver, self.limits));
         let returned = self.call(call, input, |guest, store| {
+            // The host owns the batch during the call, and it must survive the loss of the store.
             mem::swap(&mut store.data_mut().batch, &mut batch);
             let returned = batch::run(guest, store);
             mem::swap(&mut store.data_mut().batch, &mut batch);
             returned.map(|()| Some(Ok(())))
         });
         let Batch { mut driver, has_ended, .. } = batch.expect("the batch was swapped back");
+
         // A busy claim ends the batch without settling its attempt, so the caller must get that result.
         if has_ended && !matches!(returned, Err(Stopped::Busy)) {
             if let Err(stopped) = returned {
@@ -251,6 +278,7 @@ impl Instance {
             }
             return (driver, None);
         }
+
         for (level, text) in lines {
             driver.log(level, &text);
         }
@@ -264,10 +292,10 @@ impl Instance {
         (driver, Some(result))
     }
 
-    /// Calls a router for the copies of a record.
+    /// Calls a router for the copies of a record that it wants to add to other topics.
     ///
     /// # Errors
-    /// See [`Failure`].
+    /// If the guest returns an error, traps or exceeds a limit.
     pub fn route(
         &mut self,
         message: &Message,
@@ -284,17 +312,18 @@ impl Instance {
         Ok(outputs.iter().map(OutputRef::to_output).collect())
     }
 
-    /// Calls a filter: whether its subscriber sees a record.
+    /// Calls a filter to decide whether its subscriber receives a record.
     ///
     /// # Errors
-    /// See [`Failure`].
+    /// If the guest returns an error, traps or exceeds a limit.
     pub fn matches(&mut self, message: &Message, call: CallContext<'_>) -> Result<bool, Failure> {
         Ok(self.call(call, InputSize::from_record(&message.record), |guest, store| {
             guest.matches(message, store)
         })?)
     }
 
-    /// Calls the guest through `invoke`.
+    /// Runs `invoke`, which calls a function of the guest, under the limits for an input of this
+    /// size. Discards the instance if the guest was stopped within its code.
     fn call<R>(
         &mut self,
         call: CallContext<'_>,
@@ -307,12 +336,14 @@ impl Instance {
                 "the instance was lost by an earlier failure".to_owned(),
             )));
         };
+
         let world = self.world;
         let result = run(&self.shared, store, self.limits.deadline_ms, call, |store| {
             store.data_mut().set_input(input);
             let returned = invoke(guest, store)?;
             Ok(returned.unwrap_or_else(|| Err(format!("a {world} has no such function"))))
         });
+
         store.data_mut().budget.end();
         let has_busy_claim = mem::take(&mut store.data_mut().has_busy_claim);
         match &result {
@@ -325,8 +356,8 @@ impl Instance {
     }
 }
 
-/// Creates a store with these limits. Each epoch tick, about once a millisecond, checks the
-/// deadline and cancellation, and may yield to other work.
+/// Creates the Wasmtime store for an instance with these limits. About once a millisecond while the
+/// guest runs, the store checks its deadline and its cancellation, and may pause it for other work.
 pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) -> Store<Host> {
     let mut store = Store::new(&shared.engine, Host::new(limits, cancel.clone()));
     store.data_mut().budget.ask_before_growth(shared.before_growth, cancel);
@@ -348,7 +379,8 @@ pub(crate) fn new_store(shared: &Shared, limits: &Limits, cancel: CancelFlag) ->
     store
 }
 
-/// Runs guest code under its limits, then forwards its log.
+/// Runs `guest`, which executes guest code in `store`, with the deadline and the context of one
+/// call. Then classifies its result, and forwards its log lines.
 pub(crate) fn run<R>(
     shared: &Shared,
     store: &mut Store<Host>,
@@ -361,10 +393,12 @@ pub(crate) fn run<R>(
     host.seed = call.seed;
     host.state = call.state;
     store.set_epoch_deadline(1);
+
     let result = {
         let _ticking = shared.ticker.run();
         guest(store)
     };
+
     let host = store.data_mut();
     host.state = None;
     host.lines.lock().finish();

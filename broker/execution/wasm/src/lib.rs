@@ -1,21 +1,32 @@
-//! Compiles, checks, instantiates, calls and limits the users' WebAssembly components.
+//! Checks, compiles, instantiates, calls and limits the users' WebAssembly components.
 //!
-//! A [`Module`] is a component that a [`Runtime`] has checked and compiled; an [`Instance`] of it
-//! handles one record or timer at a time. **Modules are untrusted**: the time, memory, output and log
-//! of each attempt are limited, and a trap only discards the instance. **This crate is independent of
-//! the log**, retries and dead letters: it returns a [`Failure`] for the engine to handle. It is
-//! synchronous; the caller provides the threads.
+//! A [`Module`] is a component that a [`Runtime`] has checked and compiled. An [`Instance`] of it
+//! handles one record or timer at a time. **Modules are untrusted**: the time, memory, output and
+//! log of each attempt are limited, and a trap only discards the instance. **This crate is
+//! independent of the log**, of retries and of dead letters: it returns a [`Failure`] for the
+//! engine to handle. It is synchronous; the caller provides the threads.
+//!
+//! # Terms
+//!
+//! - The *guest* is the module's code, and the *host* is the broker's side of an instance.
+//! - A *world* is the role in which a module is used: consumer, router or filter.
+//! - An *attempt* is one try at handling a record or timer, and a *verdict* is a consumer's result
+//!   for it.
+//! - An instance is *lost* once a trap or a limit has stopped its guest. It cannot be called again.
 #![deny(unsafe_code)]
 
+// Shared by all parts.
 mod engine;
 mod error;
 mod limits;
 mod shared;
 
+// Checking a component.
 mod check;
 mod imports;
 mod inspect;
 
+// Compiling and loading it.
 mod cache;
 mod compile;
 mod compiler_process;
@@ -24,12 +35,14 @@ mod module;
 mod random;
 mod runtime;
 
+// Calling an instance.
 mod failure;
 mod fatal_signals;
 mod guest;
 mod instance;
 mod state_backend;
 
+// The host's side of a call, and its limits.
 mod budget;
 mod cancel;
 mod host;
@@ -37,6 +50,7 @@ mod lines;
 mod meter;
 mod ticker;
 
+// Converting values across the component boundary.
 mod bindings;
 mod from_guest;
 mod to_guest;

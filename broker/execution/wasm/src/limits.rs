@@ -1,40 +1,43 @@
-//! The limits of an instance.
+//! The limits on the memory, CPU time, output and log of a module's instance, and how they grow for
+//! large inputs.
 
 use std::time::Duration;
 
 use logmill_model::limits::{CALL_OUTPUT_BYTES_MAX, CALL_OUTPUTS_MAX, VALUE_BYTES_MAX};
 use logmill_model::{CallResponse, Entry, ModuleLimits, RecordView};
 
-/// Hostcall fuel for the fields of one output, which take more space while they are lifted than in
-/// a record.
+/// The host memory in bytes that is allowed for the fields of one output, besides its data. They
+/// take more space while Wasmtime converts them than in a record.
 const FUEL_PER_OUTPUT: usize = 192;
 
-/// The limits of an instance and of each of its calls. In a batch, those of a call apply to each
-/// record.
+/// The limits of an instance and of each of its calls. In a batch call, the limits of a call apply
+/// to each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Linear memories and tables together, in bytes. A call with a large input gets more.
+    /// The maximum total size of the instance's linear memories and tables, in bytes. A call with a
+    /// large input gets more.
     pub memory_bytes: u64,
-    /// CPU time of a call, in milliseconds. A call with a large input gets more.
+    /// The maximum CPU time of a call, in milliseconds. A call with a large input gets more.
     pub deadline_ms: u64,
-    /// CPU time of instantiation and `init` together, in milliseconds.
+    /// The maximum CPU time of instantiation and `init` together, in milliseconds.
     pub init_deadline_ms: u64,
-    /// Output of a call, in bytes: keys, values, headers, names and reasons.
+    /// The maximum output of a call in bytes, including keys, values, headers and topic names.
     pub output_bytes: u64,
-    /// Log output of a call, in bytes. The excess is dropped with a warning.
+    /// The maximum log output of a call, in bytes. The excess is dropped with a warning.
     pub log_bytes: u64,
 }
 
 impl Limits {
-    /// Default output of a call.
+    /// The default limit on the output of a call, in bytes.
     pub const OUTPUT_BYTES: u64 = CALL_OUTPUT_BYTES_MAX as u64;
-    /// Default log of a call.
+    /// The default limit on the log output of a call, in bytes.
     pub const LOG_BYTES: u64 = 64 << 10;
-    /// CPU time of `init`, in milliseconds, unless the deployment's deadline is longer.
+    /// The CPU time in milliseconds that `init` may use, unless the deployment's deadline is
+    /// longer.
     pub const INIT_DEADLINE_MS: u64 = 10_000;
 
-    /// The memory that the arguments of one host call, or the result of one guest call, may take in
-    /// the host, in bytes. wasmtime renews it each time.
+    /// The host memory in bytes that the arguments of one call to the host, or the result of one
+    /// call to the module, may take. Wasmtime calls this *hostcall fuel*, and renews it each time.
     pub(crate) fn fuel(&self) -> usize {
         let output_bytes = usize::try_from(self.output_bytes).unwrap_or(usize::MAX);
         output_bytes.saturating_add(CALL_OUTPUTS_MAX * FUEL_PER_OUTPUT)
@@ -65,8 +68,10 @@ pub(crate) struct InputSize {
 }
 
 impl InputSize {
+    /// The amount of input for which the limits grow by one step.
     const STEP_BYTES: usize = 512 << 10;
-    /// What an entry counts besides its name and value, as in the size of a module's state.
+    /// The bytes that a state entry counts for besides its name and value, as in the size of a
+    /// module's state.
     const ENTRY_OVERHEAD_BYTES: usize = 128;
 
     #[inline]
@@ -84,13 +89,15 @@ impl InputSize {
         self.bytes += response.body.len();
     }
 
-    /// The deadline of the call: `configured`, and the same again for each step.
+    /// The deadline of a call with this input: the `configured` one, plus the same again for each
+    /// step.
     pub(crate) fn deadline(self, configured: Duration) -> Duration {
         configured.saturating_mul(1 + self.steps())
     }
 
-    /// The memory limit of the call: `configured`, and an eighth of it for each step. A limit above the
-    /// default grows like the default, since it may already be a large part of the machine.
+    /// The memory limit of a call with this input: the `configured` one, plus an eighth of it for
+    /// each step. A limit above the default grows only by an eighth of the default, since it may
+    /// already be a large part of the machine.
     pub(crate) fn memory_bytes(self, configured: u64) -> u64 {
         let step_bytes = configured.min(ModuleLimits::default().memory_bytes) / 8;
         configured.saturating_add(step_bytes * u64::from(self.steps()))

@@ -1,4 +1,7 @@
-//! The log lines of one call, within their limit.
+//! Collects the log lines that a module's code, the *guest*, writes during one call, up to a size
+//! limit.
+//!
+//! They come from the host's `log` function, and from stdout and stderr.
 
 use std::mem;
 use std::sync::Arc;
@@ -7,22 +10,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use logmill_model::LogLevel;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Per-line overhead counted against the limit, so that empty lines are limited too.
+/// The bytes that each line counts for besides its text, so that empty lines are limited too.
 const LINE_OVERHEAD_BYTES: u64 = 16;
-/// Maximum warnings that are added to a trap: most languages explain an error in two or three
-/// lines.
+/// The maximum number of logged warnings that are added to the description of a trap. Most
+/// languages explain an error in two or three lines.
 const WARNINGS_MAX: usize = 3;
-/// Maximum length of each, in bytes.
+/// The maximum length in bytes of each warning that is added to the description of a trap.
 const WARNING_BYTES_MAX: usize = 200;
 
-/// The lines of one call, in order, until they are forwarded.
+/// The log entries of one call, in order, until they are forwarded.
 #[derive(Debug)]
 pub(crate) struct Lines {
     lines: Vec<(LogLevel, String)>,
     bytes_max: u64,
     bytes: u64,
+    /// The number of lines that were truncated or dropped because of the limit.
     dropped: u64,
-    /// Unfinished lines of stdout and stderr.
+    /// The bytes printed to stdout and to stderr since their last line break, indexed by
+    /// [`Printed`].
     unfinished: [Vec<u8>; 2],
     /// Whether the last entry came from stderr, so that the next line of stderr continues it.
     ends_with_stderr: bool,
@@ -31,9 +36,10 @@ pub(crate) struct Lines {
 /// The stream that a guest prints to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Printed {
-    /// Stdout: lines of level `info`.
+    /// Stdout, whose lines are logged at the level `info`.
     Out,
-    /// Stderr, of level `warn`. Consecutive lines are one entry, since they usually are a stack trace.
+    /// Stderr, which is logged at the level `warn`. Consecutive lines form one entry, since they
+    /// usually are a stack trace.
     Err,
 }
 
@@ -46,12 +52,13 @@ impl Printed {
     }
 }
 
-/// The lines of an instance, shared with its print streams. Only the instance's thread locks them,
-/// so the lock is uncontended.
+/// The log lines of an instance, shared with its stdout and stderr streams. Only the instance's
+/// thread locks them, so the lock is uncontended.
 #[derive(Debug, Clone)]
 pub(crate) struct SharedLines {
     lines: Arc<Mutex<Lines>>,
-    /// Whether they were locked since they were last forwarded. Most attempts log nothing.
+    /// Whether the lines were locked since they were last forwarded. This saves the lock for the
+    /// many attempts that log nothing.
     is_used: Arc<AtomicBool>,
 }
 
@@ -65,7 +72,7 @@ impl SharedLines {
         self.lines.lock()
     }
 
-    /// Ends an attempt: see [`Lines::finish`] and [`Lines::forward`].
+    /// Passes all lines of an attempt to `log`, including unfinished ones, and resets the limit.
     #[inline]
     pub(crate) fn forward(&self, log: &mut dyn FnMut(LogLevel, &str)) {
         if self.is_used.load(Ordering::Relaxed) {
@@ -89,7 +96,8 @@ impl Lines {
         }
     }
 
-    /// Adds a line, or as much of it as fits; the rest counts as dropped.
+    /// Adds a log entry, or as much of it as the limit allows. An entry that does not fit entirely
+    /// counts as dropped.
     pub(crate) fn push(&mut self, level: LogLevel, mut text: String) {
         self.ends_with_stderr = false;
         let room = self.bytes_max.saturating_sub(self.bytes + LINE_OVERHEAD_BYTES);
@@ -105,7 +113,8 @@ impl Lines {
         self.lines.push((level, text));
     }
 
-    /// Adds printed bytes. A line is added at its end, or at the end of the call.
+    /// Adds bytes that the guest has printed. A line becomes a log entry at its line break, or at
+    /// the end of the call.
     pub(crate) fn print(&mut self, to: Printed, bytes: &[u8]) {
         let mut unfinished = mem::take(&mut self.unfinished[to as usize]);
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
@@ -120,6 +129,8 @@ impl Lines {
         self.unfinished[to as usize] = unfinished;
     }
 
+    /// Adds a complete printed line as a log entry, or appends it to the previous entry if both are
+    /// from stderr.
     fn print_line(&mut self, to: Printed, bytes: &[u8]) {
         let text = String::from_utf8_lossy(bytes);
         let text = text.trim_end_matches(['\n', '\r']);
@@ -129,6 +140,7 @@ impl Lines {
         if is_stderr && !continues && text.is_empty() {
             return;
         }
+
         let count = self.lines.len();
         self.push(to.level(), text.to_owned());
         self.ends_with_stderr = is_stderr && self.lines.len() > count;
@@ -142,15 +154,16 @@ impl Lines {
         }
     }
 
-    /// The last entry, if the panic hook of the Rust SDK wrote it, with the message on the line of
-    /// the position: `panicked at src/lib.rs:7:5: MESSAGE`.
+    /// Returns the last log entry if the panic hook of the Rust SDK wrote it, joined into one line:
+    /// `panicked at src/lib.rs:7:5: MESSAGE`.
     pub(crate) fn last_panic(&self) -> Option<String> {
         let (level, text) = self.lines.last()?;
         let is_panic = *level == LogLevel::Error && text.starts_with("panicked at ");
         is_panic.then(|| text.replacen(":\n", ": ", 1))
     }
 
-    /// The last warnings and errors, as one short text.
+    /// Joins the last few lines that were logged as warnings or errors into one short text. It is
+    /// empty if there are none.
     pub(crate) fn last_warnings(&self) -> String {
         let mut last: Vec<_> = self
             .lines
@@ -166,7 +179,7 @@ impl Lines {
         last.join(" / ")
     }
 
-    /// Adds unfinished lines.
+    /// Adds the printed lines that have no line break yet as log entries.
     pub(crate) fn finish(&mut self) {
         for to in [Printed::Out, Printed::Err] {
             let unfinished = mem::take(&mut self.unfinished[to as usize]);
@@ -176,7 +189,8 @@ impl Lines {
         }
     }
 
-    /// Forwards each line, and one more if some were dropped. The next call has the whole limit again.
+    /// Passes each entry to `log` and removes it, followed by a warning if some were dropped. The
+    /// next call has the whole limit again.
     pub(crate) fn forward(&mut self, log: &mut dyn FnMut(LogLevel, &str)) {
         self.bytes = 0;
         self.ends_with_stderr = false;

@@ -1,4 +1,4 @@
-//! Measures the CPU time of a call for its deadline.
+//! Measures the CPU time of a call of a module's code, the *guest*, and enforces its deadline.
 
 use std::time::Duration;
 
@@ -8,27 +8,28 @@ use logmill_platform::thread_cpu_time;
 use crate::limits::InputSize;
 use crate::{Failure, failure};
 
-/// Maximum disk time that is deducted for one call. Disk time includes waits, which use no CPU, so
-/// without a limit a guest that keeps reading might never reach its deadline.
+/// The most time spent reading state from disk that is deducted from one call's CPU time. That time
+/// includes waits, which use no CPU, so without a limit, a guest that keeps reading might never
+/// reach its deadline.
 const DISK_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The CPU time that a call has used of its deadline.
 ///
-/// The epoch's callback reads the CPU time of the thread once a millisecond while guest code runs.
-/// So host calls count, but waiting for a core doesn't. The time in which the state is read from
-/// disk is deducted, since it depends on the cache and not on the guest.
+/// While guest code runs, a *tick* reads the thread's CPU time about once a millisecond. So calls
+/// to the host count, but waiting for a core does not. The time in which state is read from disk is
+/// deducted, since it depends on the cache and not on the guest.
 ///
-/// The clock is first read at the first tick, since the system call would cost short calls more than
-/// the rest of their overhead. A call may therefore use up to 5 ms for free, or one long
+/// The clock is first read at the first tick, since the system call would cost short calls more
+/// than the rest of their overhead. A call may therefore use up to 5 ms for free, or one long
 /// instruction, such as filling its whole memory.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// The deployment's deadline, which `input` extends.
+    /// The deployment's deadline, which a large `input` extends.
     configured: Duration,
     input: InputSize,
-    /// The thread's CPU time and the call's disk time at the first tick.
+    /// The thread's CPU time and the call's disk time at the first tick; `None` until then.
     first_tick: Option<(Duration, Duration)>,
-    /// Time that passed only for the guest: waits on WASI's clock.
+    /// The time that has passed only for the guest, in its waits on WASI's clock.
     waited: Duration,
 }
 
@@ -45,7 +46,8 @@ impl Meter {
         self.input.deadline(self.configured)
     }
 
-    /// Checks the deadline, given the call's disk time so far. Called by the epoch's callback.
+    /// Fails if the call has exceeded its deadline. `disk_time` is the total time so far that is
+    /// not the guest's, such as for reading state from disk. This runs about once a millisecond.
     pub(crate) fn tick(&mut self, disk_time: Duration) -> Result<(), Failure> {
         let now = thread_cpu_time();
         let (first_tick, first_disk_time) = *self.first_tick.get_or_insert((now, disk_time));
@@ -60,7 +62,8 @@ impl Meter {
         Ok(())
     }
 
-    /// Counts time that passes for the guest but not for the thread.
+    /// Counts a wait of the guest, for which the thread does not really sleep. Fails if its waits
+    /// exceed the deadline.
     pub(crate) fn wait(&mut self, time: Duration) -> Result<(), Failure> {
         self.waited = self.waited.saturating_add(time);
         if self.waited > self.deadline() {

@@ -1,4 +1,8 @@
-//! A component, compiled and linked.
+//! A *module*: a user's WebAssembly component that is compiled and linked, and ready to be
+//! instantiated.
+//!
+//! A module in an interpreted language consists of the interpreter and a last *source section*.
+//! Modules that differ only in that section share their compiled code.
 
 use std::sync::Arc;
 
@@ -16,6 +20,7 @@ use crate::{CallContext, Failure, Instance, InstanceOptions, failure};
 pub struct Module {
     code: Arc<Code>,
     shared: Arc<Shared>,
+    /// The number of linear memories that an instance has.
     memories: u32,
 }
 
@@ -23,11 +28,11 @@ pub struct Module {
 pub(crate) struct Code {
     pub description: ModuleDescription,
     pub extensions: Extensions,
-    /// Shared by all modules with the same `code_digest`.
+    /// The linked code, which all modules with the same `code_digest` share.
     pub pre: Arc<InstancePre<Host>>,
     /// The digest of the module without its source section.
     pub code_digest: ModuleDigest,
-    /// The custom section that `host.source` returns.
+    /// The content of the module's source section, which its code reads through `host.source`.
     pub source: Option<Arc<[u8]>>,
 }
 
@@ -38,28 +43,30 @@ impl Module {
         Self { code: Arc::new(code), shared, memories }
     }
 
-    /// Identifies its compiled code. Modules that differ only in their source section share that.
+    /// The digest that identifies the module's compiled code. Modules that differ only in their
+    /// source section have the same one.
     pub fn code_digest(&self) -> ModuleDigest {
         self.code.code_digest
     }
 
-    /// The memory that its compiled code and data use, in bytes.
+    /// The memory in bytes that the module's compiled code and data take.
     pub fn code_bytes(&self) -> u64 {
         let image = self.code.pre.component().image_range();
         (image.end.addr() - image.start.addr()) as u64
     }
 
-    /// The size of its source section, in bytes; 0 if it has none.
+    /// The size in bytes of the module's source section; 0 if it has none.
     pub fn source_bytes(&self) -> u64 {
         self.code.source.as_ref().map_or(0, |source| source.len() as u64)
     }
 
-    /// The number of its linear memories. The initial content of each may take a file descriptor.
+    /// The number of linear memories that an instance has. The initial content of each may take a
+    /// file descriptor.
     pub fn memories(&self) -> u32 {
         self.memories
     }
 
-    /// Whether other clones of it exist.
+    /// Whether other clones of this module exist.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.code) > 1
     }

@@ -5,13 +5,13 @@ use rand_chacha::ChaCha20Rng;
 use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
 use sha2::{Digest as _, Sha256};
 
-/// Determines the random numbers of a call: the ChaCha20 keystream under the key
+/// The seed of a call's random numbers. They are the ChaCha20 keystream under the key
 /// `SHA-256(key ‖ nonce)`, with the nonce in little-endian.
 #[derive(Clone, Copy)]
 pub struct Seed {
-    /// A secret.
+    /// A secret key, which makes the numbers unpredictable.
     pub key: [u8; 32],
-    /// Identifies the call.
+    /// The values that distinguish this call from all others with the same key.
     pub nonce: [u64; 4],
 }
 
@@ -22,7 +22,7 @@ impl Seed {
     }
 }
 
-/// A generator.
+/// The deterministic random number generator of one call.
 pub(crate) struct Random(Box<ChaCha20Rng>);
 
 impl Random {

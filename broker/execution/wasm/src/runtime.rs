@@ -1,4 +1,5 @@
-//! The engine that compiles and runs modules.
+//! The [`Runtime`], which compiles WebAssembly modules and provides what their instances share. A
+//! *guest* is the running code of a module.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -20,27 +21,31 @@ use crate::{Error, Module, fatal_signals};
 /// The settings of the runtime.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The directory for compiled code, which must be private to this user; None compiles each
-    /// time.
+    /// The directory in which compiled code is cached, which must be private to this user. With
+    /// `None`, nothing is cached on disk.
     pub cache: Option<PathBuf>,
-    /// Whether other logs keep their modules in the directory too, so that [`Runtime::keep_only`]
-    /// removes nothing.
+    /// Whether other shards or brokers keep their modules in the cache directory too.
+    /// [`Runtime::keep_only`] then removes nothing.
     pub is_cache_shared: bool,
-    /// Maximum size of the directory, in bytes; the least recently used files are removed first.
+    /// The maximum size of the cache directory, in bytes. The least recently used files are removed
+    /// first.
     pub cache_bytes_max: u64,
     /// Whether to compile modules in a separate process with limits on memory and time, so that
     /// none can crash this one. The program must call [`crate::run_if_compiler_process`] first in `main`.
     pub compile_in_subprocess: bool,
-    /// Called about every millisecond on a running guest's thread. It may pause the guest, without
-    /// using up its deadline, until its argument reports that the call was canceled.
+    /// A callback that runs about every millisecond on the thread of a running guest. It may block
+    /// to pause the guest, which does not use up the guest's deadline. It must return once its
+    /// argument reports that the call was canceled.
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
-    /// Called on a guest's thread before the [footprint](crate::Instance::footprint) of its instance grows by this
-    /// many bytes, within its limit. It may pause the guest in the same way.
+    /// A callback that runs on a guest's thread before the [footprint](crate::Instance::footprint)
+    /// of its instance grows, within its limit, by the given number of bytes. It may block to pause
+    /// the guest, and must return once its second argument reports that the call was canceled.
     pub before_growth: Option<BeforeGrowth>,
 }
 
 impl Default for Settings {
-    /// No cache, 1 GiB, compiled in this process, never paused.
+    /// Returns settings without a cache, which compile in this process and never pause a guest. A
+    /// cache, once set, is limited to 1 GiB.
     fn default() -> Self {
         Self {
             cache: None,
@@ -74,10 +79,12 @@ impl Runtime {
         let ticker = Ticker::start(engine.weak()).map_err(|error| {
             Error::Runtime(format!("failed to spawn the epoch thread: {error}"))
         })?;
+
         let mut plain = Linker::new(&engine);
         Worlds::add_to_linker::<Host, HasSelf<Host>>(&mut plain, |host| host).map_err(broken)?;
         let mut with_wasi = plain.clone();
         wasi::add_to_linker(&mut with_wasi).map_err(broken)?;
+
         let cache = match settings.cache {
             Some(dir) => Some(Cache::open(dir, settings.cache_bytes_max, &engine)?),
             None => None,
@@ -99,13 +106,15 @@ impl Runtime {
         Ok(Module::new(code, Arc::clone(&self.shared)))
     }
 
-    /// Whether the cache has a module's code. If so, that becomes the last to be evicted.
+    /// Whether the cache has a module's code. If so, that code counts as just used, and is evicted
+    /// last.
     #[must_use]
     pub fn is_cached(&self, digest: ModuleDigest) -> bool {
         self.compiler.is_cached(digest)
     }
 
-    /// Removes all other modules from the cache, unless it is shared.
+    /// Removes the code of all modules but those in `kept` from the cache, unless the cache is
+    /// shared.
     pub fn keep_only(&self, kept: &HashSet<ModuleDigest>) {
         if !self.is_cache_shared {
             self.compiler.keep_only(kept);

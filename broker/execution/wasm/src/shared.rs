@@ -1,4 +1,4 @@
-//! What all modules of a runtime share.
+//! The state that all modules and instances of one [`Runtime`](crate::Runtime) share.
 
 use wasmtime::Engine;
 use wasmtime::component::Linker;
@@ -11,10 +11,12 @@ use crate::ticker::Ticker;
 pub(crate) struct Shared {
     pub engine: Engine,
     pub ticker: Ticker,
-    /// Linker with only Logmill's imports.
+    /// The linker for components that import only Logmill's interfaces.
     pub plain: Linker<Host>,
-    /// Linker with Logmill's imports and WASI.
+    /// The linker for components that also import WASI.
     pub with_wasi: Linker<Host>,
+    /// The callback that may pause a running guest; see
+    /// [`Settings::between_ticks`](crate::Settings::between_ticks).
     pub between_ticks: Option<fn(&dyn Fn() -> bool)>,
     pub before_growth: Option<BeforeGrowth>,
 }

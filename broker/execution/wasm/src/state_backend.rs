@@ -1,7 +1,12 @@
-//! The interface between a consumer's call and its durable state.
+//! The interface through which a consumer module's code, the *guest*, reaches its durable state.
 //!
-//! **Nothing is stored here.** The implementation buffers the changes of a call, and discards them
-//! unless the verdict is `done`.
+//! An *attempt* is one try at handling a record or timer. A *lane* is one deployment on one
+//! partition, and has key-value state of its own. A stream module also has named *entries* for each
+//! record key, and can look up rows in *tables*, which are topics. A *claim* reserves an
+//! idempotency key for a record.
+//!
+//! **Nothing is stored here.** The implementation buffers the changes of an attempt, and discards
+//! them unless its verdict is `done`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,41 +25,45 @@ use crate::{Failure, failure};
 /// the number of rows that an attempt reads, and the rules for timers. Any [`StateError`] stops the
 /// guest.
 pub trait StateBackend: Send {
-    /// The value of a key of the lane.
+    /// Returns the value of a key in the lane's state; `None` if it is not set.
     fn get(&mut self, key: &str) -> Result<Option<&[u8]>, StateError>;
 
-    /// Sets a key of the lane.
+    /// Sets a key in the lane's state.
     fn set(&mut self, key: &str, value: &[u8]) -> Result<(), StateError>;
 
-    /// Deletes a key of the lane.
+    /// Deletes a key from the lane's state.
     fn delete(&mut self, key: &str) -> Result<(), StateError>;
 
-    /// Checks that the module may claim keys.
+    /// Checks that claims can be decided now. The host calls this before each
+    /// [`claim`](Self::claim).
     ///
     /// # Errors
-    /// [`StateError::Unavailable`]: the call is aborted.
+    /// [`StateError::Unavailable`], which aborts the call.
     fn check_claims(&mut self) -> Result<(), StateError> {
         Ok(())
     }
 
-    /// Claims a key for the record of this call.
+    /// Claims an idempotency key for the record of this attempt.
     ///
     /// # Errors
-    /// [`StateLimitExceeded`]: the attempt fails.
+    /// [`StateLimitExceeded`], which fails the attempt.
     fn claim(&mut self, key: &[u8]) -> Result<Claim, StateLimitExceeded>;
 
-    /// The value of an entry of the current record's or timer's key.
+    /// Returns the value of the named entry for the key of the current record or timer; `None` if
+    /// there is no such entry.
     fn get_entry(&mut self, name: &str) -> Result<Option<&[u8]>, StateError>;
 
-    /// Replaces an entry and its due time.
+    /// Sets the named entry for the current key. `due` is when the entry expires or fires as a
+    /// timer; with `None`, it is permanent.
     fn set_entry(&mut self, name: &str, value: &[u8], due: Option<Due>) -> Result<(), StateError>;
 
-    /// Deletes an entry, which cancels its timer.
+    /// Deletes the named entry for the current key, which also cancels its timer.
     fn delete_entry(&mut self, name: &str) -> Result<(), StateError>;
 
-    /// The entries whose names begin with `prefix` and are greater than `after`, sorted by name. `max`
-    /// is between 1 and [`SCAN_ENTRIES_MAX`](logmill_model::limits::SCAN_ENTRIES_MAX). A page may be
-    /// shorter, but is empty only at the end.
+    /// Returns a page of the current key's entries whose names begin with `prefix` and are greater
+    /// than `after`, sorted by name. `max` is between 1 and
+    /// [`SCAN_ENTRIES_MAX`](logmill_model::limits::SCAN_ENTRIES_MAX). A page may have fewer
+    /// entries, but is empty only at the end.
     fn scan_entries(
         &mut self,
         prefix: &str,
@@ -62,7 +71,7 @@ pub trait StateBackend: Send {
         max: u32,
     ) -> Result<Vec<Entry>, StateError>;
 
-    /// The latest value of a key in a table.
+    /// Returns the latest value of `key` in the table `topic`; `None` if it has none.
     fn table_row(&mut self, topic: &str, key: &[u8]) -> Result<Option<&[u8]>, StateError>;
 
     /// Returns the stored result of an HTTP call, or notes that the call must be sent.
@@ -77,14 +86,15 @@ pub trait StateBackend: Send {
     /// The lane's clocks, as the current record or timer sees them.
     fn clocks(&self) -> Clocks;
 
-    /// Time that this call has spent reading the disk so far; it does not count towards the deadline.
+    /// The time that this call has spent reading from disk so far, which does not count toward its
+    /// deadline.
     fn disk_time(&self) -> Duration;
 }
 
-/// Why a [`StateBackend`] stops the guest. The instance is lost.
+/// The reason why a [`StateBackend`] stops the guest. The instance cannot be used afterward.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    /// The attempt fails.
+    /// The guest has broken a rule or exceeded a limit, so the attempt fails.
     #[error(transparent)]
     Failed(#[from] Failure),
     /// The state cannot be read now. The call is aborted, and does not count as an attempt.
@@ -101,12 +111,12 @@ impl From<StateLimitExceeded> for StateError {
 /// A state backend, shared between a call and its creator.
 pub type SharedStateBackend = Arc<Mutex<dyn StateBackend>>;
 
-/// The state of an HTTP call.
+/// The progress of an HTTP call that a guest has made with `http.fetch`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallProgress {
     /// The call has no result yet.
     Pending,
-    /// The call has this result.
+    /// The call has finished.
     Answered {
         /// The response, or why there is none.
         result: CallResult,
@@ -115,15 +125,17 @@ pub enum CallProgress {
     },
 }
 
-/// The result of a claim.
+/// The result of claiming an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
     /// The key is now claimed by this record, if its verdict commits the claim.
     First,
-    /// The record at this position has claimed the key.
+    /// The record at this position has already claimed the key, so the current record is a
+    /// duplicate.
     Seen(RecordSource),
-    /// A record in flight has claimed the key, its owner is not yet known, or there is no memory for it. The call then
-    /// returns [`Called::Busy`](crate::Called::Busy), and must be repeated later.
+    /// The claim cannot be decided now: a record in flight holds the key, its owner is not yet
+    /// known, or there is no memory for it. The call then returns
+    /// [`Called::Busy`](crate::Called::Busy), and must be repeated later.
     Busy,
 }
 
@@ -133,6 +145,6 @@ pub enum Claim {
 pub struct StateLimitExceeded {
     /// The limited resource, for error messages.
     pub what: &'static str,
-    /// The limit.
+    /// The limit that was exceeded, in bytes.
     pub bytes_max: u64,
 }

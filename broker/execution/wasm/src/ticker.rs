@@ -1,4 +1,8 @@
-//! The thread that advances the epoch while guests run.
+//! The thread that periodically interrupts running module code (*guests*), so that deadlines and
+//! cancellation can be checked.
+//!
+//! Compiled code polls a counter of Wasmtime's, the *epoch*. Each increment of it is a *tick*, and
+//! makes every running guest call back into the host.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,28 +11,34 @@ use std::time::Duration;
 
 use wasmtime::EngineWeak;
 
-/// The interval of the epoch while guests keep running.
+/// The time between ticks while a guest is running.
 const TICK: Duration = Duration::from_millis(1);
-/// The interval after a tick at which no guest ran. Under live traffic, calls are short and far apart, and waking up a thread
-/// for each would cost as much as the call. A long call thus gets its first tick up to this late.
+/// The time until the next tick if no guest is running. Under live traffic, calls are short and far
+/// apart, and waking the thread for each would cost as much as the call. A long call thus gets its
+/// first tick up to this late.
 const IDLE_TICK: Duration = Duration::from_millis(5);
-/// After this many ticks in a row without any call, the thread sleeps until the next call wakes it.
+/// The number of consecutive ticks without any call after which the thread sleeps until the next
+/// call wakes it.
 const IDLE_TICKS: u32 = 2;
 
-/// Ticks once a millisecond while a guest runs, and sleeps otherwise. A call's first tick may take up to [`IDLE_TICK`].
+/// The handle of the thread that ticks once a millisecond while a guest runs, and sleeps otherwise.
+/// A call's first tick may take up to [`IDLE_TICK`].
 #[derive(Debug)]
 pub(crate) struct Ticker {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
+/// The state that the ticker thread shares with the callers of guests.
 #[derive(Debug)]
 struct Shared {
+    /// The number of guests that are running now.
     running: AtomicUsize,
     /// Whether a call has begun since the last tick.
     has_run: AtomicBool,
-    /// Set by the thread before its final check of `running`, and read by callers after
-    /// incrementing `running`, so that at least one side sees the other.
+    /// Whether the thread is parked indefinitely. The thread sets this before its final check of
+    /// `running`, and callers read it after incrementing `running`, so that at least one side sees
+    /// the other.
     asleep: AtomicBool,
     stopped: AtomicBool,
 }
@@ -48,7 +58,8 @@ impl Ticker {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Advances the epoch until the guard is dropped.
+    /// Registers a running guest, so that the thread keeps ticking until the returned guard is
+    /// dropped.
     pub(crate) fn run(&self) -> Running<'_> {
         self.shared.running.fetch_add(1, Ordering::SeqCst);
         self.shared.has_run.store(true, Ordering::Relaxed);
@@ -77,7 +88,7 @@ impl Drop for Ticker {
     }
 }
 
-/// A running guest.
+/// A guard that counts as one running guest until it is dropped.
 pub(crate) struct Running<'a>(&'a Shared);
 
 impl Drop for Running<'_> {
@@ -87,6 +98,7 @@ impl Drop for Running<'_> {
 }
 
 impl Shared {
+    /// The main loop of the ticker thread, until the ticker or the engine is dropped.
     fn tick_while_running(&self, engine: &EngineWeak) {
         let mut idle_ticks = 0;
         while !self.stopped.load(Ordering::SeqCst) {

@@ -1,5 +1,5 @@
-//! Converts the broker's types to those of a guest. Messages and timers are borrowed: nothing of
-//! them is copied but the list of headers, which only has references.
+//! Converts the broker's types into the types that a module's code, the *guest*, receives. Messages
+//! and timers are borrowed: only their list of headers is allocated, and it holds only references.
 
 use logmill_model::{
     CallResult, Entry, HeaderRole, Message, RecordSource, TimeDomain, Timer, Timestamp,
@@ -8,7 +8,7 @@ use logmill_model::{
 use crate::bindings::exports::logmill::module::timers;
 use crate::bindings::logmill::module::{http, keyed_state, types};
 
-/// The headers of a message, borrowed for the guest.
+/// Borrows the headers of a message for the guest. A null header has no value.
 pub(crate) fn headers(message: &Message) -> Vec<types::HeaderParam<'_>> {
     let headers = message.record.headers.iter().map(|header| types::HeaderParam {
         name: &header.name,
@@ -17,7 +17,7 @@ pub(crate) fn headers(message: &Message) -> Vec<types::HeaderParam<'_>> {
     headers.collect()
 }
 
-/// The message, borrowed for the guest.
+/// Borrows a message for the guest. Its `headers` come from [`headers`].
 pub(crate) fn message<'a>(
     message: &'a Message,
     headers: &'a [types::HeaderParam<'a>],
@@ -34,7 +34,7 @@ pub(crate) fn message<'a>(
     }
 }
 
-/// The attempt with this number, from 1.
+/// Describes an attempt at a record or timer for the guest. `number` starts at 1.
 pub(crate) fn attempt(
     number: u32,
     is_last: bool,
@@ -43,7 +43,7 @@ pub(crate) fn attempt(
     types::Attempt { number, is_last, first_failed_time: first_failed_ts.map(|time| time.0) }
 }
 
-/// The timer, borrowed for the guest.
+/// Borrows a timer that has fired for the guest.
 pub(crate) fn timer(timer: &Timer) -> timers::Timer<'_> {
     let due = match timer.domain {
         TimeDomain::Processing => keyed_state::Due::ProcessingTime(timer.at.0),
@@ -56,17 +56,17 @@ pub(crate) fn timer(timer: &Timer) -> timers::Timer<'_> {
     }
 }
 
-/// An entry that a scan returns.
+/// Converts a keyed-state entry that a scan has found.
 pub(crate) fn entry(entry: Entry) -> keyed_state::EntryResult {
     keyed_state::EntryResult { name: entry.name, value: entry.value.into() }
 }
 
-/// A deployment's configuration, borrowed for the guest.
+/// Borrows a deployment's configuration, as names and values, for the guest's `init` function.
 pub(crate) fn config(config: &[(String, String)]) -> Vec<(&str, &str)> {
     config.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-/// The result of an HTTP call.
+/// Converts the response to an HTTP call, or the reason why there is none.
 pub(crate) fn call_result(result: CallResult) -> http::Progress {
     match result {
         Ok(response) => {
@@ -85,7 +85,7 @@ pub(crate) fn call_result(result: CallResult) -> http::Progress {
     }
 }
 
-/// The position of a record.
+/// Converts the topic, partition and offset of a record.
 pub(crate) fn position(source: RecordSource) -> types::Position {
     let RecordSource { topic, partition, offset } = source;
     types::Position { topic, partition, offset: offset.0 }

@@ -1,9 +1,12 @@
-//! The batch call: a consumer makes one attempt after the other, and a [`BatchDriver`] settles each and
-//! begins the next.
+//! The *batch call*, in which a consumer handles many records or timers in one call.
 //!
-//! Crossing the component boundary costs per call and per field, hardly per byte. A guest that exports
-//! `batch-handler` crosses it once per attempt, with one buffer each way. Any other is called through
-//! `handle` and `on-timer`. Either way, each attempt has its own limits, random bytes, log and verdict.
+//! An *attempt* is one try at handling a record or timer. The consumer makes one after the other,
+//! and a [`BatchDriver`] *settles* each, by taking its result, and begins the next.
+//!
+//! Crossing the boundary between the broker and the module's code, the *guest*, costs per call and
+//! per field, but hardly per byte. A guest that exports `batch-handler` crosses it once per
+//! attempt, with one buffer each way. Any other is called through `handle` and `on-timer`. Either
+//! way, each attempt has its own limits, random bytes, log and verdict.
 
 mod encoding;
 
@@ -25,32 +28,35 @@ use crate::{Failure, Limits, Seed, StateBackend, failure, from_guest, to_guest};
 pub struct Attempt<'a> {
     /// The record's topic.
     pub topic: &'a TopicName,
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: Offset,
-    /// Outputs that copy its headers keep their roles.
+    /// The record itself. Outputs that copy its headers keep their roles.
     pub record: &'a EncodedRecord,
-    /// If set, the guest gets it instead of the record.
+    /// The timer that fired, if the attempt is for one. The guest then gets it instead of the
+    /// record.
     pub timer: Option<&'a Timer>,
     /// When the record was appended, if that is known.
     pub append_ts: Option<Timestamp>,
-    /// 1 for the first attempt.
+    /// The number of this attempt at the record, starting at 1.
     pub number: u32,
-    /// Whether the attempts are used up if this one fails.
+    /// Whether the record has no attempts left if this one fails.
     pub is_last: bool,
-    /// When the first attempt failed; None in the first.
+    /// When the first attempt at the record failed; `None` in the first attempt.
     pub first_failed_ts: Option<Timestamp>,
-    /// The time of the attempt; it advances only with the results of HTTP calls.
+    /// The time that the guest sees. During the attempt, it advances only with the results of HTTP
+    /// calls.
     pub now: Timestamp,
-    /// As [`StateBackend::event_time`].
+    /// The event time of the record or timer, as in [`StateBackend::event_time`].
     pub event_ts: Timestamp,
-    /// As [`StateBackend::clocks`].
+    /// The lane's processing time and watermark, as in [`StateBackend::clocks`].
     pub clocks: Clocks,
 }
 
 impl<'a> Attempt<'a> {
-    /// The first attempt at the first record of a topic, with all times zero.
+    /// Creates a first attempt at `record`, as offset 0 of partition 0 of `topic`, with all times
+    /// zero.
     pub fn new(topic: &'a TopicName, record: &'a EncodedRecord) -> Self {
         Self {
             topic,
@@ -68,7 +74,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// The argument of `handle`.
+    /// Copies the record and its metadata into the [`Message`] that a guest's `handle` function
+    /// receives.
     pub fn to_message(&self) -> Message {
         Message {
             topic: self.topic.clone(),
@@ -82,15 +89,18 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Supplies the attempts of a batch call, and receives their results. It is called on the guest's thread.
+/// Supplies the attempts of a batch call, and receives their results. Its methods are called on the
+/// guest's thread.
 pub trait BatchDriver: Any + Send {
-    /// The current attempt. Like `seed` and `log`, it is not called after the last one is settled.
+    /// Returns the current attempt. Like `seed` and `log`, this is not called after the last
+    /// attempt is settled.
     fn attempt(&self) -> Attempt<'_>;
 
-    /// Its seed, which is only requested if the guest needs random bytes.
+    /// Returns the random seed of the current attempt.
     fn seed(&self) -> Seed;
 
-    /// Its state, as in [`CallContext::state`](crate::CallContext::state).
+    /// Returns the module's state for the current attempt; `None` has the same meaning as in
+    /// [`CallContext::state`](crate::CallContext::state).
     fn state(&mut self) -> Option<&mut dyn StateBackend>;
 
     /// Receives a log line of the current attempt, before its result.
@@ -99,17 +109,19 @@ pub trait BatchDriver: Any + Send {
     /// Called about every millisecond, so that the driver need not read a clock for each attempt.
     fn tick(&mut self) {}
 
-    /// Ends the current attempt. A failure here is one that keeps the instance: the guest returned an error.
+    /// Ends the current attempt with its `result`. An error here is one that the guest returned, so
+    /// the instance is still usable.
     ///
-    /// Returns whether another attempt has begun. With `must_end` none may: the instance
-    /// [needs a replacement](crate::Instance::needs_replacement).
+    /// Returns whether another attempt has begun. If `must_end` is set, none may begin, because the
+    /// instance [needs a replacement](crate::Instance::needs_replacement).
     fn settle(&mut self, result: Result<VerdictRef<'_>, Failure>, must_end: bool) -> bool;
 }
 
 /// A running batch call.
 pub(crate) struct Batch {
     pub driver: Box<dyn BatchDriver>,
-    /// Whether the guest gets no further attempt: the last one is settled, or has found a key busy.
+    /// Whether the guest gets no further attempt, because the last one is settled or has claimed a
+    /// key that is busy.
     pub has_ended: bool,
     limits: Limits,
 }
@@ -119,7 +131,7 @@ impl Batch {
         Self { driver, has_ended: false, limits }
     }
 
-    /// Fails if there is no current attempt.
+    /// Fails if the batch call has ended, so that there is no current attempt.
     #[inline]
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
         if self.has_ended {
@@ -129,7 +141,8 @@ impl Batch {
     }
 }
 
-/// Calls the guest until the batch of its store ends. An error leaves the current attempt unsettled.
+/// Calls the guest for each attempt of the batch in `store`, until the driver ends it. An error
+/// leaves the current attempt unsettled.
 pub(crate) fn run(guest: &Guest, store: &mut Store<Host>) -> wasmtime::Result<()> {
     if let Guest::Consumer { batch: Some(exports), .. } = guest {
         let first = encoding::attempt(&store.data().open_batch()?.driver.attempt());
@@ -137,10 +150,10 @@ pub(crate) fn run(guest: &Guest, store: &mut Store<Host>) -> wasmtime::Result<()
     }
     loop {
         let attempt = store.data().open_batch()?.driver.attempt();
-        let count = to_guest::attempt(attempt.number, attempt.is_last, attempt.first_failed_ts);
+        let progress = to_guest::attempt(attempt.number, attempt.is_last, attempt.first_failed_ts);
         let returned = match attempt.timer.cloned() {
-            Some(timer) => guest.on_timer(&timer, count, store)?,
-            None => guest.handle(&attempt.to_message(), count, store)?,
+            Some(timer) => guest.on_timer(&timer, progress, store)?,
+            None => guest.handle(&attempt.to_message(), progress, store)?,
         };
         let returned =
             returned.unwrap_or_else(|| Err("the module has no such function".to_owned()));
@@ -156,13 +169,17 @@ pub(crate) fn run(guest: &Guest, store: &mut Store<Host>) -> wasmtime::Result<()
 }
 
 impl Host {
+    /// Returns the running batch call. Fails if there is none, or if it has ended.
     #[inline]
     fn open_batch(&self) -> Result<&Batch, Failure> {
         let batch = self.batch.as_ref().ok_or_else(outside_batch)?;
-        batch.check_open().map(|()| batch)
+        batch.check_open()?;
+        Ok(batch)
     }
 
-    /// Passes what the guest has returned to the driver. If another attempt begins, returns it converted.
+    /// Settles the current attempt with what the guest has `returned`: a verdict, or the text of an
+    /// error. If the driver begins another attempt, resets the limits and returns `convert` of it.
+    /// Returns `None` if the batch call has ended.
     #[inline]
     fn end_attempt<T>(
         &mut self,
@@ -179,6 +196,7 @@ impl Host {
         };
         forward_lines(&self.lines, self.is_waiting, &mut |level, text| driver.log(level, text));
         self.budget.end();
+
         // An attempt with a busy claim stays unsettled, and ends the batch.
         *has_ended = self.has_busy_claim || !driver.settle(result, self.budget.is_running_low());
         let deadline_ms = limits.deadline_ms;
@@ -187,6 +205,7 @@ impl Host {
             self.begin(self.now, deadline_ms);
             return Ok(None);
         }
+
         let attempt = driver.attempt();
         let now = attempt.now;
         let input = InputSize::from_record(attempt.record);
@@ -205,6 +224,7 @@ impl batch_source::Host for Host {
     }
 }
 
+/// The failure for a guest that calls `settle` while no batch call is running.
 #[cold]
 pub(crate) fn outside_batch() -> Failure {
     failure::misuse("calls `settle` outside `handle-batch`")

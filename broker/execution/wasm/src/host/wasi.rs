@@ -23,10 +23,10 @@ use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 use super::Host;
 use clocks::GuestTime;
 
-/// Maximum streams and pollables of one instance.
+/// The maximum number of streams and pollables that one instance may hold.
 const RESOURCES_MAX: usize = 4096;
 
-/// The WASI part of an instance.
+/// The state of WASI in one instance.
 pub(crate) struct Wasi {
     ctx: WasiCtx,
     table: ResourceTable,
@@ -45,13 +45,15 @@ impl Wasi {
         Self { ctx, table, time: Arc::new(GuestTime::new(now)) }
     }
 
-    /// Sets the clocks to the time of the next call.
+    /// Sets the guest's monotonic clock to `now`, at the start of an attempt or after an HTTP
+    /// response.
     pub(crate) fn begin(&mut self, now: Timestamp) {
         self.time.set(now);
     }
 }
 
 impl Host {
+    /// The instance's WASI state, which is created on first use.
     fn wasi(&mut self) -> &mut Wasi {
         let now = self.now;
         self.wasi.get_or_insert_with(|| Box::new(Wasi::new(now)))
@@ -69,8 +71,9 @@ impl WasiView for Host {
     }
 }
 
-/// Links wasmtime-wasi's interfaces, which expose nothing or need a handle that no guest has, then
-/// overrides some with the implementations in this module.
+/// Adds WASI to a linker. First adds all of wasmtime-wasi's interfaces, which expose nothing or
+/// need a handle that no guest has, and then overrides some with the implementations in this
+/// module.
 pub(crate) fn add_to_linker(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     type Own = HasSelf<Host>;
     wasmtime_wasi::p2::add_to_linker_sync(linker)?;

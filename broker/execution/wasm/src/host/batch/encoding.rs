@@ -1,4 +1,8 @@
-//! The encoding of attempts and verdicts, which the WIT interfaces `batch-handler` and `batch-source` specify.
+//! The binary encoding that the *batch call* uses in place of WIT's structured types.
+//!
+//! The broker passes each *attempt* (a record or timer to handle) to the module's code, the
+//! *guest*, as one buffer. The guest passes its *verdict* back to `settle` as another. The WIT
+//! interfaces `batch-handler` and `batch-source` specify both layouts.
 
 use bytes::Bytes;
 use logmill_model::{
@@ -11,13 +15,15 @@ use crate::failure::reason;
 use crate::from_guest::{self, Outputs};
 use crate::{Failure, failure};
 
-/// The length of absent bytes.
+/// The length that stands for an absent byte string.
 const NONE: u32 = u32::MAX;
-/// An absent time or delay.
+/// The value that stands for an absent time or delay.
 const NO_TIME: u64 = u64::MAX;
-/// The fuel that wasmtime charges for each header that `handle` returns.
+/// The host memory in bytes (*fuel*) that Wasmtime would charge for each header if `handle`
+/// returned it. The same charge here gives both paths the same limit.
 const HEADER_FUEL: usize = size_of::<(String, Option<Vec<u8>>)>();
 
+// The first byte of a verdict.
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -47,13 +53,21 @@ pub(super) fn attempt(attempt: &Attempt<'_>) -> Vec<u8> {
     };
     let parts = [value, key, Some(name.as_bytes())];
     // The parts of a record are far smaller than 4 GiB.
-    let [value, key, name] = parts.map(|part| part.map_or(NONE, |part| part.len() as u32));
+    let [value_length, key_length, name_length] =
+        parts.map(|part| part.map_or(NONE, |part| part.len() as u32));
     let optional = |time: Option<Timestamp>| time.map_or(NO_TIME, |time| time.0);
     // Two u16 in little-endian order.
     let kind_and_is_last = kind | (u32::from(attempt.is_last) << 16);
-    let short = [kind_and_is_last, value, key, name, attempt.number, attempt.partition]
-        .map(u32::to_le_bytes);
-    let long = [
+    let u32_fields = [
+        kind_and_is_last,
+        value_length,
+        key_length,
+        name_length,
+        attempt.number,
+        attempt.partition,
+    ]
+    .map(u32::to_le_bytes);
+    let u64_fields = [
         attempt.offset.0,
         time.0,
         optional(attempt.append_ts),
@@ -66,33 +80,36 @@ pub(super) fn attempt(attempt: &Attempt<'_>) -> Vec<u8> {
 
     let mut encoded = Vec::with_capacity(
         BatchBuilder::encoded_bytes(record)
-            + name as usize
-            + size_of_val(&short)
-            + size_of_val(&long),
+            + name_length as usize
+            + size_of_val(&u32_fields)
+            + size_of_val(&u64_fields),
     );
     for part in parts {
         encoded.extend_from_slice(part.unwrap_or_default());
     }
-    for header in record.header_refs().take_while(|_| timer.is_none()) {
-        let is_null = header.role == HeaderRole::Null;
-        let value_length = if is_null { NONE } else { header.value.len() as u32 };
-        encoded.extend_from_slice(&(header.name.len() as u32).to_le_bytes());
-        encoded.extend_from_slice(header.name.as_bytes());
-        encoded.extend_from_slice(&value_length.to_le_bytes());
-        if !is_null {
-            encoded.extend_from_slice(header.value);
+    if timer.is_none() {
+        for header in record.header_refs() {
+            let is_null = header.role == HeaderRole::Null;
+            let value_length = if is_null { NONE } else { header.value.len() as u32 };
+            encoded.extend_from_slice(&(header.name.len() as u32).to_le_bytes());
+            encoded.extend_from_slice(header.name.as_bytes());
+            encoded.extend_from_slice(&value_length.to_le_bytes());
+            if !is_null {
+                encoded.extend_from_slice(header.value);
+            }
         }
     }
-    encoded.extend_from_slice(short.as_flattened());
-    encoded.extend_from_slice(long.as_flattened());
+    encoded.extend_from_slice(u32_fields.as_flattened());
+    encoded.extend_from_slice(u64_fields.as_flattened());
     encoded
 }
 
-/// Decodes the argument of `settle` into what `handle` would have returned: a verdict, or the text of
-/// an error. Its outputs borrow `encoded`.
+/// Decodes the argument of `settle` into what `handle` would have returned: a verdict, or the text
+/// of an error. The verdict's outputs borrow from `encoded`.
 ///
 /// # Errors
-/// If it is malformed, its outputs exceed the limits of [`Outputs`], or their headers exceed `fuel`.
+/// If the encoding is malformed, if the outputs exceed `bytes_max` or are too many, or if their
+/// headers would take more than `fuel` bytes of memory.
 #[inline]
 pub(super) fn verdict(
     encoded: &[u8],
@@ -121,9 +138,10 @@ pub(super) fn verdict(
     }))
 }
 
-/// Reads untrusted bytes. It allocates only for what it has read.
+/// A cursor over the untrusted bytes of a verdict. It allocates only for what it has actually read.
 struct Reader<'a> {
     rest: &'a [u8],
+    /// The host memory in bytes that further headers may take.
     fuel: usize,
 }
 
@@ -167,6 +185,7 @@ impl<'a> Reader<'a> {
         Ok(options)
     }
 
+    /// Reads a byte string with a 32-bit length. Returns `None` if the length is [`NONE`].
     #[inline]
     fn optional_bytes(&mut self) -> Result<Option<&'a [u8]>, Failure> {
         let length = u32::from_le_bytes(self.array()?);

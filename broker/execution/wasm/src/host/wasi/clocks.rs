@@ -1,8 +1,8 @@
-//! WASI's clocks, and waiting on them.
+//! WASI's clocks for a module's code, the *guest*, and waiting on them.
 //!
 //! The wall clock shows the time of the call. The monotonic clock starts there and advances by the
-//! guest's waits, so that a program that sleeps sees time pass. The thread doesn't wait, and
-//! [`crate::meter`] counts the time.
+//! guest's waits, so that a program that sleeps sees time pass. The thread never really waits, but
+//! [`crate::meter`] counts the time against the call's deadline.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -23,6 +23,7 @@ use crate::failure;
 use crate::host::Host;
 
 const NANOS_PER_MS: u64 = 1_000_000;
+/// The value of [`GuestTime::wanted_ns`] while no pollable waits.
 const NEVER: u64 = u64::MAX;
 
 /// The guest's monotonic time. Only the instance's thread uses it; it is atomic because pollables
@@ -30,7 +31,7 @@ const NEVER: u64 = u64::MAX;
 #[derive(Debug)]
 pub(super) struct GuestTime {
     now_ns: AtomicU64,
-    /// The earliest time that a pollable waits for.
+    /// The earliest time that a pending pollable waits for, or [`NEVER`].
     wanted_ns: AtomicU64,
 }
 
@@ -50,7 +51,7 @@ impl GuestTime {
     }
 }
 
-/// A pollable that is ready at a time.
+/// A WASI pollable that becomes ready once the guest's monotonic time reaches `until_ns`.
 struct Wait {
     until_ns: u64,
     time: Arc<GuestTime>,
@@ -70,7 +71,8 @@ impl Pollable for Wait {
     }
 }
 
-/// Polls `future` once. Futures here are either ready immediately or never.
+/// Polls `future` once, and returns its output if it is ready. There is no executor, so nothing
+/// would ever wake it.
 pub(super) fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
@@ -79,6 +81,7 @@ pub(super) fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
 }
 
 impl Host {
+    /// Creates a pollable that becomes ready at the guest's monotonic time `until_ns`.
     fn wait_until(&mut self, until_ns: u64) -> Result<Resource<DynPollable>> {
         let wasi = self.wasi();
         let wait = Wait { until_ns, time: Arc::clone(&wasi.time) };
@@ -86,7 +89,8 @@ impl Host {
         subscribe(&mut wasi.table, wait)
     }
 
-    /// Advances the guest's time to the next one that it waits for.
+    /// Advances the guest's monotonic time to the earliest time that it waits for. Fails if it
+    /// waits for no time at all, or if the wait exceeds its deadline.
     fn pass_time(&mut self) -> Result<()> {
         let time = Arc::clone(&self.wasi().time);
         let wanted_ns = time.wanted_ns.swap(NEVER, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Network functions that wasmtime-wasi would start an executor for, only to deny them.
+//! Denies UDP sockets and DNS lookups to modules. wasmtime-wasi would deny them too, but only after
+//! starting an executor.
 
 use wasmtime::Result;
 use wasmtime::component::Resource;

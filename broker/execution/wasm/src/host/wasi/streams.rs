@@ -18,10 +18,10 @@ use crate::failure;
 use crate::host::Host;
 use crate::lines::{Printed, SharedLines};
 
-/// Maximum bytes per write.
+/// The most bytes that a guest may write to stdout or stderr at once.
 const PRINT_BYTES_MAX: usize = 64 << 10;
 
-/// A stream into the module's log.
+/// A WASI output stream that writes to the module's log.
 struct Print {
     to: Printed,
     lines: SharedLines,
@@ -66,7 +66,8 @@ impl stderr::Host for Host {
     }
 }
 
-/// The result of a stream operation. Only streams that are always ready are ever created.
+/// Unwraps the outcome of polling a stream operation once. Only streams that are always ready are
+/// ever created; if one were not, the guest would trap.
 fn expect_ready<T>(outcome: Option<StreamResult<T>>) -> StreamResult<T> {
     outcome.unwrap_or_else(|| Err(StreamError::Trap(failure::waits_forever().into())))
 }
@@ -82,7 +83,8 @@ impl streams::Host for Host {
     }
 }
 
-/// Forwards methods of a stream to wasmtime-wasi. Those marked `ready` could wait for the stream.
+/// Implements methods of a stream by forwarding them to wasmtime-wasi. A method that is declared
+/// with `now` returns directly. One with `ready` is async there, and is polled once.
 macro_rules! forward {
     ($theirs:ident $stream:ident
         $($when:ident $method:ident($($argument:ident: $type:ty),*) -> $result:ty;)*
