@@ -42,7 +42,7 @@ mod retirement;
 mod state;
 
 use contents::KnownContents;
-use state::{LocalShard, State};
+use state::State;
 
 pub(crate) use state::last_published_csn;
 
