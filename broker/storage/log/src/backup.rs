@@ -1,19 +1,19 @@
-//! Online backup: copies the log as of one entry while writes continue.
+//! Online backup: copies the log as of one entry (commit) while writes continue.
 //!
-//! [`JournalLog::pin`](crate::JournalLog::pin) pins the files that hold all durable entries. The
-//! cleaner may replace them meanwhile, but they stay until the [`PinnedLog`] is dropped.
-//! [`PinnedLog::copy_to`] copies them and verifies every entry. The copy of the active file ends
-//! with the last pinned entry and the seal of a closed log, so a broker opens the copy like its own
-//! directory after a shutdown.
+//! [`JournalLog::pin`](crate::JournalLog::pin) *pins* the files that hold all durable entries. The
+//! cleaner may replace them meanwhile, but they stay on disk until the [`PinnedLog`] is dropped.
+//! [`PinnedLog::copy_to`] copies them to the *target* directory, and verifies every entry. The copy
+//! of the active file ends with the last pinned entry and the seal of a closed log, so a broker
+//! opens the copy like its own directory after a shutdown.
 //!
 //! While a backup is in progress, the target either contains the file [`INCOMPLETE`], which
 //! prevents opening a log there, or the previous backup. **A target is always a complete backup or
-//! marked as incomplete.** Identical files that already exist are not copied again, so an
+//! flagged as incomplete.** Identical files that already exist are not copied again, so an
 //! interrupted backup resumes and a later one is incremental. **A backup replaces only an earlier
 //! state of the same log** (`previous.rs`).
 //!
-//! A backup contains the log and the objects that its entries reference. It omits what a broker
-//! regenerates: its certificate, tokens, compiled code and snapshots.
+//! A backup contains the log and the objects, such as modules, that its entries reference. It omits
+//! what a broker regenerates: its certificate, tokens, compiled code and snapshots.
 
 mod copy;
 mod directory;
@@ -45,10 +45,10 @@ use manifest::Manifest;
 pub use shards::ClusterBackup;
 pub use target::Target;
 
-/// Maximum attempts to pin the files while they are changing.
+/// The maximum number of attempts to pin the log's files while the set of them keeps changing.
 const ATTEMPTS_MAX: u32 = 100;
 
-/// A pinned view of the log up to one entry.
+/// The files of a log up to one commit. They are not removed while this value exists.
 #[derive(Debug)]
 pub struct PinnedLog {
     visible: Arc<VisibleLog>,
@@ -56,17 +56,17 @@ pub struct PinnedLog {
     csn: Csn,
 }
 
-/// The files of a copy.
+/// The files that a backup consists of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Copied {
-    /// Paths and sizes in bytes.
+    /// The path of each file, and its size in bytes.
     pub files: Vec<(String, u64)>,
-    /// Bytes that had to be copied.
+    /// The bytes that had to be copied, because the target did not already have them.
     pub copied_bytes: u64,
 }
 
 impl JournalLog {
-    /// See [`Log::back_up`](crate::Log::back_up).
+    /// Backs up the log, blocking the thread. See [`Log::back_up`](crate::Log::back_up).
     ///
     /// # Errors
     /// Same as the trait method.
@@ -78,10 +78,12 @@ impl JournalLog {
         let log = self.pin().ok_or_else(|| {
             directory::rejected("log files are changing too fast; try again".to_owned())
         })?;
+
         let target = Target::begin(Arc::new(directory), log.cluster(), &[objects])?;
         let mut copied = log.copy_to(&target, &mut |done| on_progress(done, log.bytes()))?;
         // Copied after pinning the log, so that all objects referenced by its entries exist.
         copy::objects(storage, &target, request, &mut copied)?;
+
         let manifest = log.manifest(&copied, *created);
         let paths: Vec<String> = copied.files.iter().map(|(path, _)| path.clone()).collect();
         target.finish(&paths, &[objects], &manifest)?;
@@ -117,7 +119,7 @@ impl PinnedLog {
         None
     }
 
-    /// The CSN of the newest pinned entry.
+    /// The sequence number of the newest pinned commit.
     #[must_use]
     pub fn csn(&self) -> Csn {
         self.csn
@@ -128,7 +130,7 @@ impl PinnedLog {
         self.files.active.header.cluster
     }
 
-    /// The approximate size of a copy, in bytes.
+    /// The approximate size of a copy, in bytes. The active file is not counted.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files.sealed.iter().map(|file| file.sealed_bytes()).sum()
@@ -151,11 +153,13 @@ impl PinnedLog {
             return Err(corruption.not_accepted());
         }
         previous::require_prefix(self, target)?;
+
         let mut copied = Copied::default();
         let storage = self.visible.files.storage();
         for path in &self.files.headerless {
             copy::headerless(storage, path, target, &mut copied)?;
         }
+
         let mut done = 0;
         // Pending segments go first: once one is committed, its source files are not enough.
         for file in self.files.pending.iter().chain(&self.files.sealed) {
@@ -166,6 +170,7 @@ impl PinnedLog {
                 return Err(Error::Interrupted);
             }
         }
+
         let before = self.files.sealed.last().and_then(|file| file.seal());
         let newest = before.map(|seal| seal.newest).unwrap_or_default();
         let last =
@@ -174,14 +179,15 @@ impl PinnedLog {
         Ok(copied)
     }
 
-    /// The encoded manifest of a copy, for [`Target::finish`].
+    /// Encodes the manifest that lists the `copied` files, for [`Target::finish`].
     #[must_use]
     pub fn manifest(&self, copied: &Copied, created: Timestamp) -> Vec<u8> {
         Manifest::new(self, copied, created).encode()
     }
 
-    /// Copies the index, which saves a scan when the copy is first opened; a corrupt index is
-    /// rebuilt then. It is renamed with its file, since a lone index implies a missing file.
+    /// Copies the index of a log file if it is intact, which saves a scan when the backup is first
+    /// opened. The index gets its final name together with its file, since an index without a file
+    /// implies that the file is missing.
     fn copy_index(&self, file: &Arc<LogFile>, target: &Target) -> Result<(), Error> {
         let files = &self.visible.files;
         let path = index_path(&file.path);

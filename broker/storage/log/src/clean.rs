@@ -1,14 +1,23 @@
-//! The cleaner reclaims the space of records that are no longer needed.
+//! The *cleaner*, which reclaims the space of records that are no longer needed.
 //!
-//! It works on sealed files, in three kinds of [`Job`]: it drops files without live data, rewrites
-//! files that are more than half dead into one segment (`rewrite.rs`), and scans compacted
-//! partitions for superseded records (`dirty_scan.rs`). `plan.rs` selects the next job, and
-//! `lag_pass.rs` adds the jobs that a topic's maximum compaction lag requires.
+//! Records are *dead* once retention has trimmed them, their topic is deleted, or a newer record
+//! with the same key has *superseded* them in a compacted topic. The cleaner works on sealed
+//! (finished) files, in three kinds of [`Job`]:
 //!
-//! **Running a job has no visible effect.** It leaves existing files unchanged and adds at most one
-//! segment. Its result takes effect once the records that it returns are durable in `_segments`;
-//! only then may [`Cleaner::install`] switch readers to the segment and release the old files,
-//! which are removed after their last reader. Recovery relies on the same records.
+//! - It *drops* files without live data.
+//! - It *rewrites* files that are more than half dead into one *segment*, which has only their live
+//!   batches (`rewrite.rs`).
+//! - It *scans* compacted partitions to collect their keys and find the superseded records
+//!   (`dirty_scan.rs`).
+//!
+//! `plan.rs` selects the next job. `lag_pass.rs` adds a *lag pass*: the jobs that a topic's maximum
+//! compaction lag requires.
+//!
+//! **Running a job has no visible effect.** It leaves existing files unchanged, and adds at most
+//! one segment. Its result takes effect once the records that it returns are durable in the
+//! internal topic `_segments`. Only then may [`Cleaner::install`] switch readers to the segment and
+//! release the old files, which are removed after their last reader. Recovery relies on the same
+//! records.
 
 mod compact;
 mod dirty_scan;
@@ -54,18 +63,19 @@ pub use lag::LagTracker;
 pub(crate) use maintenance::JournalMaintenance;
 pub use throttle::Throttle;
 
-/// Maximum files per job, since its record lists them all.
+/// The maximum number of files in one job, whose record in `_segments` lists them all.
 const FILES_MAX: usize = 1024;
-/// A rewrite must reclaim at least this fraction of a journal file.
+/// A rewrite must reclaim at least the size of a journal file divided by this.
 const GAIN_PART: u64 = 128;
 
-/// Engine state that determines which records are still needed.
+/// The state of the engine that determines which records the cleaner must retain.
 pub struct CleanerInputs<'a> {
     /// The time of the newest entry, or a little earlier.
     pub now: Timestamp,
-    /// All views durably include the entries up to this one. Later ones are not touched.
+    /// The sequence number of the newest commit that all of the engine's views have durably
+    /// checkpointed. The cleaner does not touch later commits.
     pub views_csn: Csn,
-    /// Whether a partition needs only the last value of each key.
+    /// Returns whether a partition is compacted by key.
     pub is_compacted: &'a dyn Fn(PartitionId) -> bool,
     /// When the records of compacted partitions may be removed, and when they must be.
     pub rules: CompactionRules,
@@ -76,44 +86,46 @@ pub struct CleanerInputs<'a> {
 #[debug("Cleaner")]
 pub struct Cleaner {
     visible: Arc<VisibleLog>,
-    /// The queue of the journal's writer.
+    /// The queue of the journal's writer, through which the cleaner can ask for a new journal file.
     queue: Arc<Queue>,
     identity: StartIdentity,
     bounds: Bounds,
-    /// The size of a journal file.
+    /// The size of a journal file, in bytes.
     file_bytes: u64,
-    /// The segment size limit; reduced after the disk was full.
+    /// The current limit on the size of a segment. It is reduced after a job has found the disk
+    /// full, and grows back with each rewrite.
     segment_bytes: u64,
     on_fatal: OnFatal,
+    /// The memory in bytes for one map of keys.
     keys_bytes_max: usize,
     tombstones_kept: Duration,
-    /// The number of segments written since startup.
+    /// The number of segments that were started since startup, which makes their names unique.
     segments: u64,
-    /// The entries whose files were dropped.
+    /// The ranges of commits whose files were dropped.
     removed: RemovedRecord,
-    /// Files on which a job failed, by id.
+    /// The IDs of the files in which a job has found corruption. They are not cleaned again.
     avoided: HashSet<u64>,
     /// The offset up to which each compacted partition was scanned.
     scanned: HashMap<PartitionId, Offset>,
-    /// Superseded bytes found by scans, by file and partition.
+    /// The bytes of superseded records that scans have found, by file ID and partition.
     superseded: HashMap<(u64, PartitionId), u64>,
-    /// The keys that the last scan has collected.
+    /// The keys that the last scan has collected. They are dropped once the cleaner is idle.
     keys: Option<Arc<KeyMap>>,
-    /// The partitions of those keys.
+    /// The partitions that the last scan covered, whose keys are in `keys`.
     keyed: HashSet<PartitionId>,
-    /// Partitions with more keys than fit into the last scan.
+    /// The partitions whose last scan could hold only a sample of their keys.
     partial: Vec<PartitionId>,
     /// Whether a rewrite was done since the cleaner was last idle.
     has_rewritten: bool,
-    /// Whether a topic had a maximum lag at the last plan.
+    /// Whether any topic had a maximum compaction lag when the last job was planned.
     has_max_lags: bool,
     lags: LagTracker,
-    /// The running pass over partitions that have reached their maximum lag.
+    /// The running pass over the partitions that have reached their maximum compaction lag.
     lag_pass: Option<LagPass>,
-    /// The time of the last step of such a pass.
+    /// The time of the latest step of a lag pass.
     lag_pass_time: Option<Timestamp>,
     backlog_bytes: u64,
-    /// The change counter at the last plan.
+    /// The value of the log's change counter when the last job was planned.
     planned_at: u64,
 }
 
@@ -138,7 +150,7 @@ impl Cleaner {
             file_bytes: settings.file_bytes(),
             segment_bytes: bounds.segment_bytes,
             on_fatal: Arc::clone(&settings.on_fatal),
-            // One map is kept from the last scan; each job makes another.
+            // Two maps can exist at once: the last scan's, and the running job's.
             keys_bytes_max: settings.compaction_bytes / 2,
             tombstones_kept: settings.tombstones_kept,
             segments: 0,
@@ -163,9 +175,10 @@ impl Cleaner {
     pub fn plan(&mut self, inputs: &CleanerInputs<'_>) -> Option<Job> {
         self.planned_at = self.visible.changes();
         self.has_max_lags = inputs.rules.topics.values().any(|topic| topic.max_lag_ms.is_some());
-        let task = self.next_task(inputs);
-        let task =
-            if task.is_none() && self.needs_another_scan() { self.next_task(inputs) } else { task };
+        let mut task = self.next_task(inputs);
+        if task.is_none() && self.needs_another_scan() {
+            task = self.next_task(inputs);
+        }
         if task.is_none() {
             self.keys = None;
             self.keyed.clear();
@@ -173,12 +186,15 @@ impl Cleaner {
         task.map(Job)
     }
 
+    /// Chooses the next task, in this order of priority: dropping files, a step of a lag pass, and
+    /// then a scan or a rewrite.
     fn next_task(&mut self, inputs: &CleanerInputs<'_>) -> Option<Task> {
         let view = self.view(inputs);
         self.backlog_bytes = backlog_bytes(&view.stats);
         let bounds = Bounds { segment_bytes: self.segment_bytes, ..self.bounds };
         let planned = plan(&view.stats, bounds);
-        // A pass must not interrupt the rewrites that use the keys of the last scan.
+
+        // A lag pass must not interrupt the rewrites that use the keys of the last scan.
         let may_compact_overdue = match planned {
             Some(Planned::Drop(_)) => false,
             Some(Planned::Rewrite(_)) => self.lag_pass.is_some() || self.keys.is_none(),
@@ -187,13 +203,14 @@ impl Cleaner {
         if may_compact_overdue && let Some(task) = self.lag_task(&view, inputs, bounds) {
             return Some(task);
         }
-        // A rewrite omits only what it has the keys for, so a scan precedes it. The keys of the last
-        // scan are used before the next one runs.
-        let scans_first = match planned {
-            Some(_) if self.keys.is_some() || view.due.is_empty() => {
-                view.wasteful.iter().any(|id| !self.keyed.contains(id))
-            }
-            _ => !view.due.is_empty(),
+
+        // A rewrite omits only the records whose keys a scan has collected, so a scan precedes it.
+        // But the keys of the last scan are used up before the next one runs.
+        let is_scan_due = !view.due.is_empty();
+        let scans_first = if planned.is_some() && (self.keys.is_some() || !is_scan_due) {
+            view.wasteful.iter().any(|id| !self.keyed.contains(id))
+        } else {
+            is_scan_due
         };
         match planned {
             Some(Planned::Drop(files)) => Some(Task::Drop(self.dropping(&view, &files))),
@@ -209,8 +226,9 @@ impl Cleaner {
         }
     }
 
-    /// Whether to scan another subset of keys: the last scan could not hold all keys, and its
-    /// results led to a rewrite.
+    /// Decides whether to scan again with another sample of keys, and if so, makes those partitions
+    /// due. That is worthwhile if the last scan could not hold all keys, and its results led to a
+    /// rewrite.
     fn needs_another_scan(&mut self) -> bool {
         let partial = std::mem::take(&mut self.partial);
         let again = std::mem::take(&mut self.has_rewritten) && !partial.is_empty();
@@ -220,7 +238,7 @@ impl Cleaner {
         again
     }
 
-    /// The newest entry in the sealed files.
+    /// The sequence number of the newest commit in the sealed files; 0 if there is none.
     #[must_use]
     pub fn newest(&self) -> Csn {
         let files = self.visible.sealed.all();
@@ -241,15 +259,20 @@ impl Cleaner {
         self.backlog_bytes
     }
 
+    /// Prepares the job that drops the files at these indexes of `view`, with the records that
+    /// commit it.
     fn dropping(&self, view: &CleanerView, files: &[usize]) -> Dropping {
         let files: Vec<_> = files.iter().map(|at| Arc::clone(&view.files[*at].file)).collect();
         let mut removed = self.removed.clone();
-        files.iter().filter_map(|file| range_of(file)).for_each(|range| removed.add(range));
+        for range in files.iter().filter_map(|file| range_of(file)) {
+            removed.add(range);
+        }
         let mut records = vec![SegmentsRecord::Removed(Some(removed.clone()))];
         records.extend(files.iter().filter_map(segment_tombstone));
         Dropping { files, removed, records }
     }
 
+    /// Prepares a scan of the `due` partitions, in all sealed files without corruption.
     fn scan(
         &self,
         view: &CleanerView,
@@ -275,6 +298,8 @@ impl Cleaner {
         }
     }
 
+    /// Prepares the rewrite of adjacent `files` into one segment, with the records that commit it.
+    /// Returns `None` if they have no live data any more.
     fn rewriting(
         &mut self,
         files: Vec<Arc<LogFile>>,
@@ -284,8 +309,11 @@ impl Cleaner {
         let parts = self.parts(&ids, inputs.is_compacted);
         let first = files.first()?;
         let last = files.last()?.seal()?;
-        // Files that died since the plan are dropped by the next job.
-        parts.first()?;
+        if parts.is_empty() {
+            // The files have died since the plan, so the next job drops them.
+            return None;
+        }
+
         let prev_crc = first.seal()?.prev_crc;
         self.segments += 1;
         let epoch = self.identity.epoch;
@@ -307,14 +335,15 @@ impl Cleaner {
         Some(Rewriting { rewrite, removed, records })
     }
 
+    /// Computes which records compaction may remove now.
     fn horizon(&self, inputs: &CleanerInputs<'_>) -> Horizon {
         let CleanerInputs { now, views_csn, .. } = *inputs;
         let rules = inputs.rules.clone();
         Horizon::new(now, rules, views_csn, self.tombstones_kept, &self.visible.times)
     }
 
-    /// Installs a job's result once its records are durable. Readers switch to the new file, and
-    /// the old files are removed after their last reader.
+    /// Applies the result of a job, once its records are durable. Readers switch to the new
+    /// segment, and the old files are removed after their last reader.
     pub fn install(&mut self, cleaned: Cleaned) {
         let Report { files, bytes, segment_bytes } = cleaned.report();
         self.visible.count(|stats| {
@@ -338,10 +367,10 @@ impl Cleaner {
         }
     }
 
-    /// Discards a job's result and removes its segment after its records were rejected.
+    /// Discards the result of a job whose records were rejected, and removes its segment.
     ///
-    /// If the outcome is unknown, call neither this nor [`install`](Self::install): recovery
-    /// resolves it.
+    /// If the outcome of the commit is unknown, call neither this nor [`install`](Self::install):
+    /// recovery resolves it.
     pub fn discard(&mut self, cleaned: Cleaned) {
         self.lag_pass = None;
         if let Done::Rewritten(rewritten, _) = cleaned.result {
@@ -366,6 +395,7 @@ impl Cleaner {
         }
     }
 
+    /// Replaces what is known about the scanned partitions with the result of a new scan.
     fn apply_scan(&mut self, scanned: DirtyScanResult) {
         if let Some(pass) = &mut self.lag_pass {
             pass.apply_scan(&scanned);
@@ -384,6 +414,7 @@ impl Cleaner {
         self.keys = Some(keys);
     }
 
+    /// Switches readers from the rewritten files to their new segment, and releases the old files.
     fn replace_files(&mut self, rewritten: &Rewritten) {
         let Rewritten { old, new, summary, partitions } = rewritten;
         let ids: HashSet<u64> = old.iter().map(|file| file.id).collect();
@@ -399,7 +430,7 @@ impl Cleaner {
         self.mark_obsolete(old);
     }
 
-    /// Marks files for removal after their last reader.
+    /// Has these files removed after their last reader, and forgets the scan results for them.
     fn mark_obsolete(&mut self, files: &[Arc<LogFile>]) {
         for file in files {
             file.mark_obsolete(self.visible.files.shared_storage());
@@ -408,18 +439,22 @@ impl Cleaner {
     }
 }
 
-/// The entries that a sealed file replaces or holds.
+/// The range of commits that a sealed file holds, or that a segment replaces. Returns `None` if the
+/// file is not sealed.
 fn range_of(file: &LogFile) -> Option<CsnRange> {
     Some(CsnRange { first: file.header.first, last: file.seal()?.newest.csn })
 }
 
-/// The tombstone for a file's segment record, if the file is a segment.
+/// The tombstone that deletes a segment's record from `_segments`. Returns `None` for a journal
+/// file, which has no record.
 fn segment_tombstone(file: &Arc<LogFile>) -> Option<SegmentsRecord> {
     let is_segment = file.header.kind == FileKind::Segment;
     is_segment.then(|| SegmentsRecord::Segment(file_name(&file.path).to_owned(), None))
 }
 
-/// The records that replace these files with a segment.
+/// Builds the records of `_segments` that replace `files` with the segment `name`. The segment
+/// covers all commits in `range`, so any of them that were dropped earlier are taken out of
+/// `removed`.
 fn records_of(
     name: SegmentName,
     range: CsnRange,

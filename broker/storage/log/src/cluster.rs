@@ -1,4 +1,9 @@
-//! A broker's interface to the other brokers with which it shares logs.
+//! A broker's interface to the other brokers of its cluster.
+//!
+//! A cluster keeps its data in a shared object *store*, divided into *shards*. Each shard is one
+//! log, and has one owning broker at a time. Brokers publish their state in periodic *heartbeats*.
+//! A shard's *contents* are the facts that it publishes to the other shards, such as its tokens and
+//! end offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,8 +26,8 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     fn shard_count(&self) -> u16;
 
     /// Advertises this broker's address and starts its heartbeat, which makes it eligible for
-    /// shards. Returns once the registration is visible to the other brokers, which is never if one of
-    /// the `tasks` that it spawns panics first.
+    /// shards. The future completes once the other brokers can see this one. It never does if one
+    /// of the tasks that it spawns in `tasks` panics first.
     fn join(
         self: Arc<Self>,
         broker: BrokerAddress,
@@ -38,25 +43,27 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The dead brokers, and the shards without an owner.
     fn health(&self) -> ClusterHealth;
 
-    /// Marks a broker as drained, or removes the mark. A drained broker hands off its shards, and
-    /// takes none while another broker can. Returns false if the store did not confirm the change.
+    /// Drains a broker, or ends that. A drained broker hands off its shards, and takes none while
+    /// another broker can. Returns `false` if the store did not confirm the change.
     fn set_drained(&self, broker: u32, is_drained: bool) -> TaskFuture<'_, bool>;
 
-    /// Whether a broker of the cluster has created the token with this hash.
+    /// Whether `token` is the SHA-256 of a token that a broker of this cluster has created.
     fn accepts(&self, token: &[u8; 32]) -> bool;
 
-    /// The shards assigned to this broker. The broker opens the log of a newly assigned shard, and
-    /// closes and [releases](Self::release) that of a revoked one.
+    /// Subscribes to the shards that are assigned to this broker. The broker must open the log of a
+    /// newly assigned shard, and close and [release](Self::release) the log of one that is no
+    /// longer assigned.
     fn assigned(&self) -> watch::Receiver<BTreeSet<ShardId>>;
 
     /// The store of a shard's log.
     fn store(&self, shard: ShardId) -> Arc<dyn LogStore>;
 
-    /// Waits until no former owner still serves a shard. Call this after opening its log.
+    /// Waits until no former owner of a shard can still serve reads from it. Call this after
+    /// opening its log.
     fn settled(&self, shard: ShardId) -> TaskFuture<'_, ()>;
 
-    /// Publishes the contents of a shard that this broker owns in this epoch. Other brokers see
-    /// them about a second later.
+    /// Publishes the contents of a shard that this broker owns, with the `epoch` in which it opened
+    /// the shard's log. Other brokers see them about a second later.
     fn publish(&self, shard: ShardId, epoch: Epoch, contents: ShardContents);
 
     /// The contents of each shard, as last published by its owner.
@@ -68,8 +75,8 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// Reports evidence about the health of this broker or a peer that the store cannot provide.
     fn observe(&self, observation: Observation);
 
-    /// Why this broker cannot serve its shards at the moment; `None` if it can. An impaired broker
-    /// hands its shards off if another one is healthy.
+    /// The reason why this broker cannot serve its shards at the moment; `None` if it can. Such an
+    /// *impaired* broker hands its shards off if another one is healthy.
     fn impairment(&self) -> Option<Impairment>;
 
     /// Announces that this broker no longer owns a shard.
@@ -80,14 +87,15 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     fn leave(&self) -> TaskFuture<'_, ()>;
 }
 
-/// What a broker has found out about its own health, or about a peer.
+/// A fact that a broker has found out about its own health, or about a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Observation {
     /// This broker failed to open the shard.
     OpenFailed(ShardId),
     /// A write to this broker's data directory has failed, or is overdue.
     DataDirectoryFailed,
-    /// The ID of the peer that did not respond to the latest probe, although another peer did.
+    /// The ID of a peer that did not respond to the latest probe, although another peer did. `None`
+    /// clears an earlier report.
     UnreachablePeer(Option<u32>),
     /// A peer has responded that it sees no heartbeats of this broker.
     DeclaredDead,
@@ -110,7 +118,7 @@ pub enum Impairment {
     OpenFailed,
 }
 
-/// The contents of each shard.
+/// The published contents of each shard, such as its tokens and end offsets.
 pub type Contents = BTreeMap<ShardId, ShardContents>;
 
 /// A broker's advertised addresses and credential hashes.
@@ -122,38 +130,43 @@ pub struct BrokerAddress {
     pub kafka: Option<String>,
     /// `HOST:PORT` for health checks and metrics.
     pub http: String,
-    /// The SHA-256 of its certificate, in hexadecimal.
+    /// The SHA-256 of the broker's TLS certificate, in hexadecimal.
     pub fingerprint: String,
-    /// The SHA-256 of the token that it has created, in hexadecimal.
+    /// The SHA-256 of the access token that the broker has created, in hexadecimal; `None` if it
+    /// has created none.
     pub token: Option<String>,
-    /// The credential of its links to other brokers; None for a standalone broker.
+    /// The credential with which the broker authenticates its connections (links) to other brokers;
+    /// `None` for a standalone broker.
     pub link: Option<LinkCredential>,
 }
 
 /// The public half of the credentials with which a broker process authenticates to other brokers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkCredential {
-    /// The SHA-256 of the certificate that it presents when it accepts a link, in hexadecimal.
+    /// The SHA-256 of the certificate that the broker presents when it accepts a connection from
+    /// another broker, in hexadecimal.
     pub fingerprint: String,
-    /// The SHA-256 of the secret that it sends when it opens a link, in hexadecimal.
+    /// The SHA-256 of the secret that the broker sends when it connects to another broker, in
+    /// hexadecimal.
     pub secret_hash: String,
 }
 
-/// A live broker.
+/// A live broker, as the local broker sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerView {
-    /// Unique across brokers and restarts.
+    /// The broker's ID, which is unique in the cluster and stays the same across restarts.
     pub id: u32,
     pub address: BrokerAddress,
-    /// The shards that it owns, or is opening.
+    /// The shards that the broker owns, or is opening.
     pub shards: BTreeSet<ShardId>,
-    /// Whether it is shutting down.
+    /// Whether the broker is shutting down.
     pub is_leaving: bool,
-    /// Whether it takes shards only if no other broker can.
+    /// Whether an operator has drained the broker, so that it takes shards only if no other broker
+    /// can.
     pub is_drained: bool,
-    /// Whether it has missed a heartbeat, so that its shards are about to be taken over.
+    /// Whether the broker has missed a heartbeat, so that its shards are about to be taken over.
     pub is_suspect: bool,
-    /// Whether it is the local broker.
+    /// Whether this is the local broker.
     pub is_self: bool,
 }
 

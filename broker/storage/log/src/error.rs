@@ -16,11 +16,11 @@ pub enum Error {
     /// Another process has locked the data directory.
     #[error("another broker is using {place}; stop it, or choose another data directory")]
     Locked { place: String },
-    /// Another broker has taken over. In-flight entries have an unknown outcome; their proposers
-    /// retry on the new owner.
+    /// Another broker has taken over the log. Entries in flight have an unknown outcome, so their
+    /// writers retry on the new owner.
     #[error("another broker has taken over {place}")]
     Fenced { place: String },
-    /// A store has lost entries that a broker had. Nothing was changed.
+    /// The object store has lost entries that a broker had already committed. Nothing was changed.
     #[error(
         "{place} ends with entry {newest}, but a broker had entry {expected}: objects were deleted there, perhaps by a lifecycle rule; restore them from the bucket's versions, or stop all brokers, delete the objects below `brokers/`, and restart them to continue without the lost entries"
     )]
@@ -35,7 +35,7 @@ pub enum Error {
         "failed to sync the {site} in {path}: {source}{}; stop the broker, check the disk, and restart", advice(.source)
     )]
     Sync { site: SyncSite, path: String, source: Arc<io::Error> },
-    /// Durable bytes have changed. Nothing was changed on disk.
+    /// A file is corrupt: bytes that were durable have changed. Nothing was changed on disk.
     #[error(
         "journal file {path} is corrupt at byte {position}: {what}; keep a copy of the data directory and restore it from a backup"
     )]
@@ -58,7 +58,7 @@ pub enum Error {
         "{path} is corrupt at byte {position}: {what}; a backup cannot include unaccepted losses: restore the data directory from an older backup, or stop the broker, run `logmill inspect repair --accept-loss` on the data directory, and back up again"
     )]
     NotAccepted { path: String, position: u64, what: String },
-    /// A file has another format. Nothing was changed on disk.
+    /// A file has a storage format that this version does not support. Nothing was changed on disk.
     #[error("cannot open {path}: {mismatch}")]
     Format { path: String, mismatch: FormatMismatch },
     /// A file does not belong to this journal: it is from another cluster or a backup, or was
@@ -71,13 +71,13 @@ pub enum Error {
     )]
     Missing {
         first: Csn,
-        /// `None` when it is unknown.
+        /// The last missing entry; `None` if it is unknown.
         last: Option<Csn>,
-        /// `before` or `after`, as seen from the file.
+        /// Where the entries are missing relative to the file at `path`: `before` or `after`.
         place: &'static str,
         path: String,
-        /// The evidence that they existed, printed after "though"; empty if the evidence is the
-        /// next file.
+        /// The evidence that the entries existed, which the message prints after the word "though".
+        /// It is empty if the evidence is the next file.
         evidence: String,
     },
     /// The requested offset is before the partition's start.
@@ -89,7 +89,7 @@ pub enum Error {
     )]
     SegmentMissing {
         file: String,
-        /// The first entry that it replaced.
+        /// The first entry whose batches the segment holds.
         first: Csn,
         last: Csn,
     },
@@ -103,14 +103,14 @@ pub enum Error {
         "the backup in {place} is incomplete; run `logmill backup` to it again, or use another backup"
     )]
     IncompleteBackup { place: String },
-    /// The directory is a backup, but a file differs from when it was made. Nothing was changed on
-    /// disk.
+    /// The directory is a backup, but a file's size differs from when the backup was made. Nothing
+    /// was changed on disk.
     #[error(
         "this copy of the backup is incomplete: {path} has {bytes} bytes, but {expected} according to backup.json; copy it again, or use another backup; `logmill inspect verify` shows what is lost, and `logmill inspect repair --accept-loss` accepts the loss"
     )]
     ChangedBackup {
         path: String,
-        /// Its size; 0 when it is missing.
+        /// The file's actual size; 0 if it is missing.
         bytes: u64,
         expected: u64,
     },
@@ -122,7 +122,7 @@ pub enum Error {
     /// The backup request was rejected. Nothing was changed.
     #[error("backup failed: {0}")]
     BackupRejected(String),
-    /// An object's content is corrupt.
+    /// The content of an object, such as a module, is corrupt.
     #[error("{name} is damaged; upload it again")]
     ObjectDamaged { name: String },
     /// The operation was canceled. Nothing was changed.
@@ -167,7 +167,8 @@ impl Error {
         matches!(self, Self::Corrupt { .. } | Self::CorruptRange { .. } | Self::NotAccepted { .. })
     }
 
-    /// Whether a file of the log is missing. Its loss can be accepted.
+    /// Whether the error is about a missing or truncated file of the log, whose loss an operator
+    /// can accept.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(
             self,
@@ -198,6 +199,8 @@ fn is_full(source: &io::Error) -> bool {
     matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns a suggestion to append to the message of an I/O error, or an empty string if there is
+/// none.
 fn advice(source: &io::Error) -> &'static str {
     match source.kind() {
         _ if is_full(source) => "; free some space and restart",

@@ -1,7 +1,9 @@
-//! Log files: opens them for reading, closes the least recently used ones, and caches their
-//! indexes.
+//! Read access to the log's files: opens them on demand, closes the least recently used ones, and
+//! caches their indexes.
 //!
-//! Readers hold an open file by an `Arc`: closing it here does not affect them.
+//! A file's index has *points* for each partition, each of which locates a few adjacent batches. A
+//! *sealed* file is finished, and its index is stored next to it. Readers hold an open file through
+//! an `Arc`, so closing it here does not affect them.
 
 mod entries;
 mod index;
@@ -33,24 +35,25 @@ use crate::format::{FILE_HEADER_BYTES, FileHeader};
 use crate::storage::{Storage, StorageFile};
 use index_cache::IndexCache;
 
-/// Maximum files kept open for readers.
+/// The maximum number of files that are kept open for readers.
 const OPEN_MAX: usize = 64;
 
+/// The open file handles and cached indexes of one log.
 #[derive(Debug)]
 pub(crate) struct Files {
     storage: Arc<dyn Storage>,
     next_id: AtomicU64,
-    /// Counts reads, to find the least recently used file.
+    /// A counter of reads, which serves as the clock for finding the least recently used file.
     uses: AtomicU64,
     open: Mutex<Vec<Weak<LogFile>>>,
     points: IndexCache,
     access: Access,
-    /// Held while an index is rebuilt, so that this is not done twice. If it cannot be stored, this keeps
-    /// the last one, with the ID of its file.
+    /// The lock that is held while an index is rebuilt, so that this is not done twice. In a
+    /// read-only log, it also keeps the last rebuilt index, with the ID of its file.
     rebuilt: Mutex<Option<(u64, IndexBuilder)>>,
 }
 
-/// Whether reading a log may repair its indexes.
+/// Whether a log may store the indexes that it rebuilds while reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     ReadOnly,
@@ -82,11 +85,12 @@ impl Files {
         Arc::clone(&self.storage)
     }
 
-    /// Adds an existing file.
+    /// Creates the read handle for an existing file, with a new ID. The file is not opened yet.
     pub(crate) fn add(&self, path: &str, header: FileHeader) -> Arc<LogFile> {
         Arc::new(LogFile::new(self.next_id.fetch_add(1, Relaxed), path, header))
     }
 
+    /// Returns the open handle of a file, and opens it first if necessary.
     pub(crate) fn open(&self, file: &Arc<LogFile>) -> Result<Arc<dyn StorageFile>, Error> {
         let now = self.uses.fetch_add(1, Relaxed);
         let (handle, opened) = file.open(&*self.storage, now)?;
@@ -96,16 +100,17 @@ impl Files {
         Ok(handle)
     }
 
-    /// Tracks an open file, and closes the least recently used one if there are too many.
+    /// Adds a newly opened file to the list, and closes the least recently used one if there are
+    /// then too many.
     fn track_open(&self, opened: &Arc<LogFile>) {
         let mut open = self.open.lock();
         open.retain(|file| file.strong_count() > 0);
         open.push(Arc::downgrade(opened));
         if open.len() > OPEN_MAX {
-            let files = open.iter().enumerate();
-            let used = |file: &Weak<LogFile>| file.upgrade().map(|file| file.used.load(Relaxed));
-            let oldest = files.min_by_key(|(_, file)| used(file)).map(|(at, _)| at);
-            let oldest = oldest.and_then(|at| open.swap_remove(at).upgrade());
+            let last_use =
+                |file: &Weak<LogFile>| file.upgrade().map(|file| file.used.load(Relaxed));
+            let oldest_index = (0..open.len()).min_by_key(|index| last_use(&open[*index]));
+            let oldest = oldest_index.and_then(|index| open.swap_remove(index).upgrade());
             drop(open);
             if let Some(file) = oldest {
                 file.close();
@@ -113,7 +118,8 @@ impl Files {
         }
     }
 
-    /// The index of a partition in a sealed file.
+    /// Returns a partition's index points in a sealed file: from the cache, from the location
+    /// `range` in the stored index, or by rebuilding that index.
     pub(crate) fn points(
         &self,
         file: &Arc<LogFile>,
@@ -126,6 +132,8 @@ impl Files {
         if let Some(points) = index_file::read_points(&*self.storage, &file.path, range) {
             return Ok(self.points.put(file.id, partition, points));
         }
+
+        // Another thread may have rebuilt the index while this one waited for the lock.
         let mut rebuilt = self.rebuilt.lock();
         let points = match index_file::read_points(&*self.storage, &file.path, range) {
             Some(points) => points,
@@ -134,7 +142,8 @@ impl Files {
         Ok(self.points.put(file.id, partition, points))
     }
 
-    /// Rebuilds a missing or corrupt index of a sealed file.
+    /// Rebuilds the missing or corrupt index of a sealed file, and returns a partition's points
+    /// from it. The index is stored, or in a read-only log, left in `kept`.
     fn rebuild_index(
         &self,
         file: &Arc<LogFile>,
@@ -158,7 +167,8 @@ impl Files {
         Ok(points.unwrap_or_default())
     }
 
-    /// Indexes everything readable in a sealed file. Entries are checked, batches are not.
+    /// Builds the index of a sealed file from all its readable entries. Verifies their headers and
+    /// tables, but not their batches.
     fn scan(&self, file: &Arc<LogFile>, seal: &Seal) -> Result<IndexBuilder, Error> {
         let mut buffer = file.buffer(self.open(file)?);
         let mut index = IndexBuilder::default();
@@ -168,9 +178,13 @@ impl Files {
                 entries.skip()?;
                 continue;
             };
-            head.coverage.iter().for_each(|coverage| index.cover(coverage));
+            for coverage in &head.coverage {
+                index.cover(coverage);
+            }
             let location = EntryLocation::new(entries.position, head.header.length);
-            head.rows.iter().for_each(|row| index.add(row.partition, location, &row.envelope));
+            for row in &head.rows {
+                index.add(row.partition, location, &row.envelope);
+            }
         }
         Ok(index)
     }

@@ -25,7 +25,8 @@ pub struct MemoryLog(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Locked while completions run, so that they run in the order of entries. They read `state`.
+    /// The commits that are not durable yet. The lock is held while their completion callbacks run,
+    /// so that those run in order. It is separate from `state`, which the callbacks read.
     queue: Mutex<Queue>,
     /// Notified when the queue has changed.
     queued: Condvar,
@@ -44,7 +45,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// Offsets before this are not served.
+    /// The offset that the partition was trimmed to. Earlier offsets are not served.
     trimmed_to: Offset,
     end: Offset,
     batches: Vec<StoredBatch>,
@@ -59,18 +60,19 @@ struct Queue {
 }
 
 impl MemoryLog {
-    /// Returns the writer. A log has one at a time.
+    /// Returns a writer for the log. Only one may be in use at a time.
     #[must_use]
     pub fn writer(&self) -> Box<dyn LogWriter> {
         Box::new(MemoryWriter { log: self.clone(), last_csn: self.durable_csn() })
     }
 
-    /// Holds commits back from now on: they are neither durable nor visible.
+    /// Holds back all commits from now on, so that they are neither durable nor visible until
+    /// [`release`](Self::release).
     pub fn hold(&self) {
         self.0.queue.lock().is_held = true;
     }
 
-    /// Makes held commits durable, and later ones immediately.
+    /// Makes the held commits durable, and stops holding back later ones.
     pub fn release(&self) {
         let mut queue = self.0.queue.lock();
         queue.is_held = false;
@@ -78,7 +80,7 @@ impl MemoryLog {
         self.0.queued.notify_all();
     }
 
-    /// Waits until a commit is held.
+    /// Blocks until at least one commit is being held back.
     pub fn wait_for_held(&self) {
         self.wait_while(|queue| queue.entries.is_empty());
     }
@@ -118,6 +120,8 @@ impl MemoryLog {
         (state.durable_csn, time)
     }
 
+    /// Makes the queued commits durable and visible, and runs their callbacks, unless commits are
+    /// being held back.
     fn commit(&self, queue: &mut Queue) {
         while !queue.is_held
             && let Some((NewEntry { csn, appends, .. }, done)) = queue.entries.pop_front()
@@ -150,7 +154,7 @@ impl MemoryLog {
         Ok(self.0.times.correct_all(read.transpose()?.unwrap_or_default()))
     }
 
-    /// Applies `look` to a partition; `None` if it is unknown.
+    /// Calls `look` on a partition. Returns `None` if the partition is unknown.
     fn with<T>(&self, partition: PartitionId, look: impl FnOnce(&Partition) -> T) -> Option<T> {
         self.0.state.lock().partitions.get(&partition).map(look)
     }
@@ -163,7 +167,8 @@ impl Partition {
         batch.into_iter().chain(loss).min().unwrap_or_default().max(self.trimmed_to)
     }
 
-    /// The batches that are served, from the one that contains `from`.
+    /// The batches that are not trimmed, starting with the one that contains the offset `from`, or
+    /// else the next one.
     fn from(&self, from: Offset) -> &[StoredBatch] {
         let from = from.max(self.trimmed_to);
         let first = self.batches.partition_point(|stored| stored.envelope.end_offset() <= from);
@@ -245,7 +250,10 @@ impl Log for MemoryLog {
         from: Offset,
         bytes_max: usize,
     ) -> Option<Vec<StoredBatch>> {
-        self.read_now(partition, from, bytes_max).ok().filter(|_| !self.are_reads_slow())
+        if self.are_reads_slow() {
+            return None;
+        }
+        self.read_now(partition, from, bytes_max).ok()
     }
 
     fn read(
@@ -278,14 +286,16 @@ impl Log for MemoryLog {
 
     fn retained_from(&self, partition: PartitionId, bytes: u64) -> LogFuture<'_, Offset> {
         let find = |state: &Partition| {
-            let mut from = (state.end, 0);
+            let mut from = state.end;
+            let mut retained = 0;
             for stored in state.from(state.start()).iter().rev() {
-                if from.1 >= bytes {
-                    return from.0;
+                if retained >= bytes {
+                    return from;
                 }
-                from = (stored.envelope.base_offset, from.1 + stored.bytes() as u64);
+                from = stored.envelope.base_offset;
+                retained += stored.bytes() as u64;
             }
-            if from.1 >= bytes { from.0.max(state.start()) } else { state.start() }
+            if retained >= bytes { from.max(state.start()) } else { state.start() }
         };
         ready(Ok(self.with(partition, find).unwrap_or_default()))
     }
@@ -321,7 +331,7 @@ impl Log for MemoryLog {
         partition.losses.retain(|loss| loss.offsets.end > start);
     }
 
-    /// There is no cache.
+    /// Does nothing, since this log has no cache.
     fn invalidate_cached(&self, _: PartitionId, _: Offset) {}
 
     fn forget(&self, partition: PartitionId) {

@@ -1,4 +1,5 @@
-//! Named objects next to a log: modules, snapshots and checkpoints of module state.
+//! *Objects*: named files that are stored next to a log, such as modules, snapshots and checkpoints
+//! of module state.
 
 mod files;
 mod memory;
@@ -18,8 +19,8 @@ pub(crate) const OBJECT_DIRS: [&str; 3] = ["checkpoints", "modules", "views"];
 /// The largest size of an object, in bytes.
 pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 30;
 
-/// Objects named `DIRECTORY/NAME`. **Writes are atomic**: an object is complete or absent, whatever
-/// happens while it is written.
+/// A store of objects, whose names have the form `DIRECTORY/NAME`. **Writes are atomic**: an object
+/// is complete or absent, whatever happens while it is written.
 pub trait Objects: fmt::Debug + Send + Sync {
     /// Stores an object, replacing any with the same name. It is durable when this returns.
     ///

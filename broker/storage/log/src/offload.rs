@@ -1,4 +1,5 @@
-//! Runs a future that both computes and waits, such as a report on a million partitions.
+//! Runs a future that alternates between long computations and waits, such as a report on a million
+//! partitions, without stalling the async runtime.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -25,6 +26,7 @@ pub async fn offload<T: Send + 'static>(mut work: TaskFuture<'static, T>) -> Opt
     }
 }
 
+/// A waker that signals the task which polls the offloaded future.
 #[derive(Default)]
 struct Wakeup(Notify);
 

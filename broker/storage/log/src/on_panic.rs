@@ -1,4 +1,4 @@
-//! Guards for work that must not end unnoticed.
+//! Guards and task helpers that keep a panic in background work from going unnoticed.
 
 use std::panic::resume_unwind;
 
@@ -7,7 +7,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::TaskFuture;
 
-/// Calls a function if it is dropped by a panic. The function must not panic.
+/// A guard that calls its function if it is dropped during a panic. The function must not panic
+/// itself.
 pub struct OnPanic<F: Fn()>(pub F);
 
 impl<F: Fn()> Drop for OnPanic<F> {
@@ -18,12 +19,14 @@ impl<F: Fn()> Drop for OnPanic<F> {
     }
 }
 
-/// Spawns the tasks without which a broker cannot run, and reports their panics. Clones share the report.
+/// Spawns the tasks without which a broker cannot run, and reports the first of them that panics.
+/// Clones share that report.
 #[derive(Debug, Clone, Default)]
 pub struct EssentialTasks(watch::Sender<Option<&'static str>>);
 
 impl EssentialTasks {
-    /// Like [`spawn_logged`], but a panic also resolves [`panicked`](Self::panicked).
+    /// Spawns an essential task with the name `task`. Like [`spawn_logged`], but a panic also
+    /// resolves [`panicked`](Self::panicked).
     pub fn spawn(
         &self,
         task: &'static str,
@@ -51,7 +54,8 @@ pub fn spawn_logged(
     spawn_guarded(task, Box::pin(future), Box::new(|| ()))
 }
 
-/// Runs work on the blocking thread pool, and passes on its panic. `None` if the runtime is shutting down.
+/// Runs `work` on the blocking thread pool, and propagates its panic. Returns `None` if the runtime
+/// is shutting down.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {

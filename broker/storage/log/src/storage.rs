@@ -27,7 +27,7 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// The directory's path, for messages.
     fn place(&self) -> String;
 
-    /// The free space, in bytes.
+    /// The free space on the directory's disk, in bytes.
     fn available(&self) -> io::Result<u64>;
 
     /// Calls `show` with the path and allocated size, as `du` counts it, of everything in the
@@ -46,7 +46,7 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// The names of the files in a directory, in arbitrary order.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Creates a file.
+    /// Creates an empty file, which must not exist yet.
     ///
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`].
@@ -64,14 +64,14 @@ pub trait Storage: Send + Sync + fmt::Debug {
     /// Removes a file. Open handles can still read it.
     fn remove(&self, path: &str) -> io::Result<()>;
 
-    /// Makes the names in a directory durable; `""` is the data directory. After a failure, it is
-    /// unknown which are.
+    /// Makes the names in a directory durable; `""` is the data directory itself. After a failure,
+    /// it is unknown which names are durable. `site` identifies the caller, for fault injection.
     fn sync_dir(&self, dir: &str, site: SyncSite) -> io::Result<()>;
 }
 
-/// An open file. Readers share it, since positions are arguments.
+/// An open file. Several readers can share it, since each call takes its position as an argument.
 pub trait StorageFile: Send + Sync + fmt::Debug {
-    /// The file's size.
+    /// The file's size in bytes.
     fn bytes(&self) -> io::Result<u64>;
 
     /// Reads `length` bytes from `position`; fewer if the file ends before.
@@ -89,10 +89,10 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
 
     fn truncate(&self, bytes: u64) -> io::Result<()>;
 
-    /// Makes the file's bytes and size durable (`fdatasync`). After a failure, it is unknown what
-    /// is.
+    /// Makes the file's bytes and size durable (`fdatasync`). After a failure, it is unknown which
+    /// bytes are durable. `site` identifies the caller, for fault injection.
     fn sync(&self, site: SyncSite) -> io::Result<()>;
 }
 
-/// The ownership of a data directory, until it is dropped.
+/// The exclusive lock on a data directory, which is held until this value is dropped.
 pub trait StorageLock: Send + Sync + fmt::Debug {}

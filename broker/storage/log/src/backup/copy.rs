@@ -1,4 +1,7 @@
-//! Copies one file of the log.
+//! Copies single files of the log to a backup's *target* directory.
+//!
+//! Each file is first written as a *partial file*, with the suffix `.part`. The *active* file is
+//! the one that the log is still writing, and all others are *sealed*.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -16,7 +19,8 @@ use crate::read::VisibleLog;
 use crate::storage::{Storage, StorageFile, SyncSite};
 use crate::traits::BackupRequest;
 
-/// Copies a sealed file; returns its size.
+/// Copies and verifies a sealed file, unless the target already has an identical one. Returns its
+/// size.
 pub(super) fn sealed(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
@@ -73,7 +77,7 @@ pub(super) fn active(
     Ok(newest)
 }
 
-/// Copies an unreadable file verbatim.
+/// Copies a file whose header is corrupt, byte for byte.
 pub(super) fn headerless(
     from: &dyn Storage,
     path: &str,
@@ -98,7 +102,8 @@ pub(super) fn headerless(
     Ok(())
 }
 
-/// Copies the objects that belong to the backup, and verifies each.
+/// Copies the objects that the `request` selects, such as modules, and verifies each. Skips those
+/// that the target already has.
 pub(super) fn objects(
     from: &dyn Storage,
     target: &Target,
@@ -123,7 +128,7 @@ pub(super) fn objects(
     Ok(())
 }
 
-/// Copies a file to its partial file, without verifying or syncing it.
+/// Copies the file at `path` to its partial file in `to`, without verifying or syncing it.
 pub(super) fn verbatim(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::Result<()> {
     let source = from.open(path)?;
     let mut position = 0;
@@ -140,7 +145,8 @@ pub(super) fn verbatim(from: &dyn Storage, to: &dyn Storage, path: &str) -> io::
     Ok(())
 }
 
-/// Returns the size of the target's file at `path` if it matches the source, and syncs it.
+/// Checks whether the target's file at `path` is identical to the log's `file`. If so, syncs it and
+/// returns its size.
 fn existing_length(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
@@ -163,8 +169,9 @@ fn existing_length(
     Ok(Some(length))
 }
 
-/// A partially written file in the target.
+/// A buffered writer for a partial file in the target.
 struct Part {
+    /// The final path of the file, without the suffix of a partial file.
     path: String,
     file: Arc<dyn StorageFile>,
     position: u64,
@@ -192,7 +199,8 @@ impl Part {
         Ok(())
     }
 
-    /// Syncs the file, but not its directory entry, and returns its size.
+    /// Syncs the file, but not its directory entry, and has the target give it its final name.
+    /// Returns its size.
     fn finish(mut self, target: &Target) -> Result<u64, Error> {
         self.flush()?;
         let path = &self.path;

@@ -8,8 +8,8 @@ use super::{INCOMPLETE, MANIFEST};
 use crate::Error;
 use crate::storage::{DiskStorage, is_unused, require_format};
 
-/// Opens a directory that is empty or contains a backup. Rejects any other directory, in particular
-/// the log's own.
+/// Opens the directory `to` for a backup, and creates it if needed. It must be empty or contain a
+/// backup, and must not be inside `log`, the log's own directory.
 pub(super) fn open(to: &Path, log: &Path) -> Result<DiskStorage, Error> {
     let shown = to.display();
     let failed = |source: io::Error| {

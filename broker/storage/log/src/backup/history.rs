@@ -1,8 +1,8 @@
-//! The backup history: the last commits of the backups that were made of a log.
+//! The *backup history*: the last commit of each backup that was made of a log.
 //!
-//! It proves that the log continues such a backup after the cleaner has removed that commit. Each
-//! backup has a copy, so a restored log inherits the history up to its backup, and nothing later.
-//! Recovery does not use the file, and losing it only loses that proof.
+//! It proves that the log continues such a backup, even after the cleaner has removed that commit.
+//! Each backup has a copy of the history, so a restored log inherits it up to its own backup, and
+//! nothing later. Recovery does not use the file, and losing it only loses that proof.
 
 use logmill_model::Csn;
 use serde::{Deserialize, Serialize};
@@ -14,19 +14,20 @@ use crate::format::{CommitInfo, PART_SUFFIX};
 use crate::storage::{Storage, SyncSite};
 
 const PATH: &str = "backup-history.json";
-/// The oldest backups beyond this number are forgotten.
+/// The maximum number of backups in the history. Older ones are forgotten.
 const BACKUPS_MAX: usize = 50_000;
-/// A larger file is considered damaged and is not read.
+/// The maximum size of the history file. A larger one is considered damaged, and is not read.
 const BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct BackupHistory {
-    /// CSNs and entry CRCs, oldest first. An entry CRC covers all earlier commits.
+    /// The sequence number and checksum of each backup's last commit, oldest first. A commit's
+    /// checksum also covers all earlier commits.
     commits: Vec<(u64, u32)>,
 }
 
 impl BackupHistory {
-    /// Returns an empty history if the file does not exist.
+    /// Reads the history from a log's directory. Returns an empty one if the file does not exist.
     pub(super) fn read(storage: &dyn Storage) -> Result<Self, Error> {
         let Some(bytes) = storage.read_whole(PATH, BYTES_MAX).context("read", PATH)? else {
             return Ok(Self::default());
@@ -60,6 +61,7 @@ impl BackupHistory {
         target.add(PATH)
     }
 
+    /// Adds the `last` commit of a new backup, in place of any commits that are not older.
     fn add(&mut self, last: CommitInfo) {
         self.commits.retain(|(csn, _)| Csn(*csn) < last.csn);
         self.commits.push((last.csn.0, last.entry_crc));
@@ -68,6 +70,7 @@ impl BackupHistory {
     }
 }
 
+/// Atomically and durably replaces the history file in `storage`.
 fn replace(storage: &dyn Storage, bytes: &[u8]) -> Result<(), Error> {
     let part = format!("{PATH}{PART_SUFFIX}");
     put(storage, &part, bytes)?;

@@ -1,4 +1,4 @@
-//! The manifest: the list of files in a complete backup.
+//! The *manifest*, `backup.json`, which lists the files of a complete backup and its last commit.
 //!
 //! It is synced before it gets its name, and durably removed before a broker writes to the
 //! directory. So neither a crash nor a restored broker leaves a damaged one, and **a damaged
@@ -15,7 +15,7 @@ use crate::error::IoContext as _;
 use crate::storage::Storage;
 use crate::{Error, ExpectedEntry, ExpectedState};
 
-/// A larger manifest is considered damaged and is not read.
+/// The maximum size of a manifest. A larger one is considered damaged, and is not read.
 const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl Manifest {
         serde_json::to_vec_pretty(self).expect("numbers and strings are JSON")
     }
 
-    /// Returns `None` if the directory has no manifest.
+    /// Reads the manifest of a directory. Returns `None` if it has none.
     fn read(storage: &dyn Storage) -> Result<Option<Self>, Error> {
         let bytes = match storage.read_whole(MANIFEST, BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::FileTooLarge => return Err(damaged(error)),
@@ -58,12 +58,13 @@ impl Manifest {
         bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
     }
 
-    /// The CSN that a backup ends with; `None` without a manifest.
+    /// Reads the sequence number of a backup's last commit from its manifest. Returns `None` if
+    /// there is no manifest.
     pub(super) fn read_csn(storage: &dyn Storage) -> Result<Option<Csn>, Error> {
         Ok(Self::read(storage)?.map(|manifest| Csn(manifest.csn)))
     }
 
-    /// The last entry of the backup.
+    /// The backup's last commit, as an expectation for recovery.
     fn newest(&self) -> Result<ExpectedEntry, Error> {
         let evidence = format!("{MANIFEST} says that it ends with entry {}", self.csn);
         let cluster = self.cluster.parse().map_err(|_| damaged("the cluster ID is invalid"))?;
@@ -76,7 +77,8 @@ fn damaged(what: impl Display) -> Error {
 }
 
 impl ExpectedState {
-    /// Adds the expectations from the manifest, if the directory is a backup.
+    /// Adds what the manifest says about the last commit and the files to these expectations, if
+    /// the directory is a backup.
     ///
     /// # Errors
     /// [`Error::DamagedManifest`], [`Error::Io`].

@@ -1,14 +1,17 @@
-//! Checks that the backup in the target is a prefix of the log, before it is replaced.
+//! Checks that an existing backup in the target directory is a prefix of the log, before a new
+//! backup replaces it.
 //!
-//! A restored copy has the cluster ID of its original and reuses its CSNs and epochs, so only their
-//! entries distinguish the two. An entry CRC covers all earlier commits, so the log continues a
-//! backup if it has had the backup's last commit. **Without proof of that, the backup is kept:**
+//! A restored copy has the cluster ID of its original, and reuses its commit sequence numbers
+//! (CSNs), so only their entries distinguish the two. A commit's checksum, its *entry CRC*, also
+//! covers all earlier commits. The log therefore continues a backup if it has had the backup's last
+//! commit. **Without proof of that, the backup is kept:**
 //!
 //! 1. The backup and its manifest must be readable to the end, and it must not end after the log.
 //! 2. If the journal still has a commit with that CSN, its entry CRC decides.
 //! 3. Otherwise, the commit must be in the log's backup history (`history.rs`).
 //!
-//! An incomplete backup cannot be restored. It is checked only by its manifest, so that it resumes.
+//! An incomplete backup cannot be restored. It is checked only by its manifest, so that it can be
+//! resumed.
 
 use logmill_model::Csn;
 
@@ -20,7 +23,7 @@ use crate::format::{CommitInfo, FILE_HEADER_BYTES, FileKind, Kind};
 use crate::recover::{MissingFiles, open_read_only};
 use crate::{Error, ExpectedState};
 
-/// Why a backup must not be replaced.
+/// The reason why an existing backup must not be replaced.
 #[derive(Debug, derive_more::Display)]
 pub(super) enum Objection {
     #[display("is newer than this log (it ends with commit {backup}, the log with commit {log})")]
@@ -47,16 +50,24 @@ pub(super) enum Objection {
 
 /// The result of looking for a commit in the journal.
 enum Lookup {
-    Found { entry_crc: u32 },
+    Found {
+        entry_crc: u32,
+    },
+    /// The cleaner has removed or rewritten the commit's file.
     Cleaned,
-    Corrupt { path: String },
+    Corrupt {
+        path: String,
+    },
 }
 
-/// Rejects a target whose backup may have commits that `log` has not had. Changes nothing.
+/// Fails if the target holds a backup that may have commits which `log` has not had. Changes
+/// nothing.
 pub(super) fn require_prefix(log: &PinnedLog, target: &Target) -> Result<(), Error> {
-    let objection =
-        find_objection(log, target).unwrap_or_else(|error| Some(Objection::Incomparable { error }));
-    objection.map_or(Ok(()), |objection| Err(reject(target, &objection)))
+    match find_objection(log, target) {
+        Ok(None) => Ok(()),
+        Ok(Some(objection)) => Err(reject(target, &objection)),
+        Err(error) => Err(reject(target, &Objection::Incomparable { error })),
+    }
 }
 
 /// The error for a target whose backup must not be replaced.
@@ -67,6 +78,8 @@ pub(super) fn reject(target: &Target, objection: &Objection) -> Error {
     ))
 }
 
+/// Returns the reason why the target's backup must not be replaced with one of `log`, or `None` if
+/// it may be.
 fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>, Error> {
     let listed = match Manifest::read_csn(target.storage()) {
         Err(Error::DamagedManifest { what }) => {
@@ -74,11 +87,12 @@ fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>,
         }
         listed => listed?,
     };
-    let newer =
-        |backup: Csn| (backup > log.csn).then_some(Objection::Newer { backup, log: log.csn });
-    if let Some(objection) = listed.and_then(newer) {
-        return Ok(Some(objection));
+    if let Some(backup) = listed
+        && backup > log.csn
+    {
+        return Ok(Some(Objection::Newer { backup, log: log.csn }));
     }
+
     let Some(storage) = target.previous() else { return Ok(None) };
     let newest = match open_read_only(storage, &ExpectedState::default(), MissingFiles::Rejected) {
         Ok((_, newest)) => newest,
@@ -88,13 +102,17 @@ fn find_objection(log: &PinnedLog, target: &Target) -> Result<Option<Objection>,
     if last > newest.csn || !newest.is_chained() {
         return Ok(Some(Objection::DamagedEnd { last }));
     }
-    match newer(last) {
-        None if last > Csn::ZERO => compare(log, newest),
-        objection => Ok(objection),
+    if last > log.csn {
+        return Ok(Some(Objection::Newer { backup: last, log: log.csn }));
     }
+    if last == Csn::ZERO {
+        return Ok(None);
+    }
+    compare(log, newest)
 }
 
-/// Objects unless `log` has had the commit `newest`.
+/// Checks that `log` has had the commit `newest`, the last one of the existing backup. Returns
+/// `None` if so, and otherwise the reason to keep that backup.
 fn compare(log: &PinnedLog, newest: CommitInfo) -> Result<Option<Objection>, Error> {
     let last = newest.csn;
     let objection = match look_up(log, last)? {
@@ -108,6 +126,7 @@ fn compare(log: &PinnedLog, newest: CommitInfo) -> Result<Option<Objection>, Err
     Ok((!history.contains(newest)).then_some(objection))
 }
 
+/// Looks for the commit `csn` in the log's journal files.
 fn look_up(log: &PinnedLog, csn: Csn) -> Result<Lookup, Error> {
     let mut files = log.files.sealed.iter().chain([&log.files.active]);
     let file = files.rfind(|file| file.header.first <= csn);

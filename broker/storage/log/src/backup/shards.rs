@@ -21,7 +21,7 @@ pub struct ClusterBackup {
     pub created: Timestamp,
     /// The number of shards that topics are spread over.
     pub shard_count: u16,
-    /// All shards, each with the paths and sizes of its files.
+    /// For each shard, the relative path and the size in bytes of each of its files.
     pub shards: BTreeMap<ShardId, BTreeMap<PathBuf, u64>>,
 }
 
@@ -54,7 +54,8 @@ impl ClusterBackup {
         Ok(())
     }
 
-    /// Completes a backup whose shards are copied.
+    /// Completes a cluster's backup by writing its manifest, once all `shards` are copied to their
+    /// directories in `dir`.
     ///
     /// # Errors
     /// [`Error::BackupRejected`] if the directory cannot be used.
@@ -115,7 +116,8 @@ fn unusable(dir: &Path, error: &io::Error) -> Error {
     ))
 }
 
-/// Adds the files below `root/dir`, except spare files, and empty ones such as the lock file.
+/// Adds the paths, relative to `root`, and the sizes of all files below `root/dir` to `files`.
+/// Omits preallocated spare files, and empty files such as the lock file.
 fn list(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, u64>) -> io::Result<()> {
     for entry in fs::read_dir(root.join(dir))? {
         let entry = entry?;

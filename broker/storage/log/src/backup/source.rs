@@ -1,4 +1,5 @@
-//! Reads a source file: verifies each entry, and passes accepted corruption through verbatim.
+//! Reads a log file for a backup. Verifies each entry, passes corruption that an operator has
+//! accepted through unchanged, and fails for any other.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::format::{FILE_HEADER_BYTES, Head, Kind};
 use crate::read::VisibleLog;
 use crate::{Corruption, Error};
 
-/// Consumes bytes; returns `false` to stop reading.
+/// A callback that receives the next bytes of the file, and returns `false` to stop the reading.
 pub(super) type Take<'a> = &'a mut dyn FnMut(&[u8]) -> Result<bool, Error>;
 
 /// Sequential reader of a log file.
@@ -17,21 +18,24 @@ pub(super) struct EntryReader<'a> {
     visible: &'a VisibleLog,
     file: &'a LogFile,
     buffer: ReadBuffer,
-    /// The size of the file.
+    /// The size of the file, in bytes.
     bytes: u64,
     position: u64,
-    /// The end of its content, if known.
+    /// The file position at which the content ends and only zeros follow; `u64::MAX` if that is not
+    /// known.
     end: u64,
 }
 
+/// The result of one step of an [`EntryReader`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
+    /// An intact entry was read, other than the seal.
     Entry,
-    /// The last entry of a file.
+    /// The seal was read, which is the last entry of a file.
     Seal,
-    /// Accepted corruption.
+    /// A region of accepted corruption was passed through.
     Corruption,
-    /// The consumer stopped reading.
+    /// The callback has stopped the reading, or there is nothing more to read.
     Enough,
 }
 
@@ -43,7 +47,8 @@ impl<'a> EntryReader<'a> {
         Ok(Self { visible, file, buffer, bytes, position: FILE_HEADER_BYTES as u64, end: u64::MAX })
     }
 
-    /// The file's header. A backup gets both copies, even if one is corrupt here.
+    /// Returns the file's header, encoded anew. The backup thus gets both of its redundant copies
+    /// intact, even if one is corrupt here.
     pub(super) fn header(&mut self) -> Result<Vec<u8>, Error> {
         let header = self.file.header.encode();
         if self.buffer.at(0, FILE_HEADER_BYTES)?.get(..FILE_HEADER_BYTES) != Some(&header[..]) {
@@ -53,7 +58,7 @@ impl<'a> EntryReader<'a> {
         Ok(header.to_vec())
     }
 
-    /// Reads all of a sealed file.
+    /// Passes all of a sealed file to `take`, and returns the last step.
     pub(super) fn all(&mut self, take: Take<'_>) -> Result<Step, Error> {
         if !take(&self.header()?)? {
             return Ok(Step::Enough);
@@ -79,7 +84,7 @@ impl<'a> EntryReader<'a> {
         Ok(last)
     }
 
-    /// Reads the next entry.
+    /// Passes the next entry, or the next region of accepted corruption, to `take`.
     pub(super) fn step(&mut self, take: Take<'_>) -> Result<Step, Error> {
         let LogFile { path, header, .. } = self.file;
         let mut entries = self.buffer.entries(header.salt, self.position..self.end);
@@ -98,7 +103,8 @@ impl<'a> EntryReader<'a> {
         Ok(if self.take_raw(end, take)? { Step::Corruption } else { Step::Enough })
     }
 
-    /// Reads everything before `end`, unverified.
+    /// Passes the bytes up to the position `end` to `take`, without verifying them. Returns `false`
+    /// if `take` stops, or if the file ends earlier.
     fn take_raw(&mut self, end: u64, take: Take<'_>) -> Result<bool, Error> {
         while self.position < end {
             let wanted = usize::try_from(end - self.position).unwrap_or(usize::MAX);
@@ -113,7 +119,7 @@ impl<'a> EntryReader<'a> {
         Ok(true)
     }
 
-    /// Fails for corruption that was not accepted.
+    /// Fails unless this corruption was accepted. New corruption is also recorded in the log.
     fn accepted(&self, corruption: Corruption) -> Result<(), Error> {
         if self.visible.is_accepted(&corruption) {
             return Ok(());
@@ -122,7 +128,8 @@ impl<'a> EntryReader<'a> {
         Err(corruption.not_accepted())
     }
 
-    /// The head of the next entry. If `may_end`, the active file may end here.
+    /// Reads the header and table of the next entry, without advancing. If there is no valid entry,
+    /// returns `None` if the file `may_end` here, and otherwise fails.
     pub(super) fn peek(&mut self, may_end: bool) -> Result<Option<Head>, Error> {
         match self.buffer.head(self.position, self.file.header.salt)? {
             Ok(head) => Ok(Some(head)),

@@ -24,19 +24,22 @@ const INCOMPLETE_TEXT: &[u8] =
 #[derive(Debug)]
 pub struct Target {
     storage: Arc<dyn Storage>,
-    /// Files whose rename is deferred because a previous backup exists.
+    /// The paths of the new files that keep their temporary names until the end, because a previous
+    /// backup exists.
     waiting: Mutex<Vec<String>>,
+    /// Whether the directory held a complete backup when this one began.
     has_older: bool,
     _lock: Box<dyn StorageLock>,
 }
 
 impl Target {
-    /// Prepares a storage for a backup of `cluster`. It must be empty, or hold a backup of the same
-    /// cluster, complete or not. It is marked as incomplete, unless it holds a complete one.
+    /// Prepares a storage for a backup of `cluster`, and creates the object directories `dirs`. The
+    /// storage must be empty, or hold a backup of the same cluster, complete or not. Unless it
+    /// holds a complete one, it is flagged as incomplete.
     ///
     /// # Errors
-    /// [`Error::Locked`] when a broker or another backup uses it; [`Error::Foreign`] when it holds
-    /// something else; [`Error::BackupRejected`] when its files are unreadable or its journal is
+    /// [`Error::Locked`] if a broker or another backup uses it; [`Error::Foreign`] if it holds
+    /// something else; [`Error::BackupRejected`] if its files are unreadable or its journal is
     /// missing; [`Error::Io`], [`Error::Sync`].
     pub fn begin(
         storage: Arc<dyn Storage>,
@@ -61,8 +64,8 @@ impl Target {
         self.sync_dir("")
     }
 
-    /// Renames a file that is durable under its temporary name. Deferred if a previous backup
-    /// exists.
+    /// Gives a file that was written under its temporary name the final name `path`. If a previous
+    /// backup exists, that is deferred until [`finish`](Self::finish).
     pub(super) fn add(&self, path: &str) -> Result<(), Error> {
         if self.has_older {
             self.waiting.lock().push(path.to_owned());
@@ -80,7 +83,7 @@ impl Target {
         &*self.storage
     }
 
-    /// The storage, if it holds a complete backup.
+    /// The target's storage if it holds a complete previous backup, and otherwise `None`.
     pub(super) fn previous(&self) -> Option<&Arc<dyn Storage>> {
         self.has_older.then_some(&self.storage)
     }
@@ -112,11 +115,12 @@ impl Target {
         }
     }
 
-    /// Completes a backup: syncs the directories, removes stale files, and marks the backup as
-    /// complete. `files` lists all paths that belong to it.
+    /// Completes a backup: renames the deferred files, removes stale ones, writes the `manifest`,
+    /// and clears the flag for an incomplete backup. `files` lists all paths that belong to the
+    /// backup, and `dirs` its object directories.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Sync`]; the backup is then still marked as incomplete.
+    /// [`Error::Io`], [`Error::Sync`]; the backup is then still flagged as incomplete.
     pub fn finish(self, files: &[String], dirs: &[&str], manifest: &[u8]) -> Result<(), Error> {
         let dirs: Vec<&str> =
             [FOLDER, SEGMENT_FOLDER].into_iter().chain(dirs.iter().copied()).collect();
@@ -128,6 +132,7 @@ impl Target {
         for dir in &dirs {
             self.sync_dir(dir)?;
         }
+
         let kept: HashSet<String> =
             files.iter().flat_map(|path| [path.clone(), index_path(path)]).collect();
         for dir in &dirs {
@@ -138,6 +143,7 @@ impl Target {
                 }
             }
         }
+
         let part = format!("{MANIFEST}{PART_SUFFIX}");
         self.put(&part, manifest)?;
         self.storage.rename(&part, MANIFEST).context("rename", MANIFEST)?;
@@ -146,7 +152,7 @@ impl Target {
         self.sync_dir("")
     }
 
-    /// See [`put`].
+    /// Writes and syncs a small file in the target, but not its directory entry.
     pub(super) fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
         put(&*self.storage, path, bytes)
     }

@@ -1,13 +1,15 @@
 //! Decides which records of a compacted partition are retained.
 //!
-//! A record is removed when a newer record has the same key, so a reader that starts at the
-//! beginning always ends up with the last value of each key, regardless of cleaning progress.
-//! Records without a key are retained. A tombstone is removed once its retention has expired, every
-//! view includes it, and no older record of its key remains that could reappear.
+//! A record is *superseded*, and is removed, when a newer record has the same key. A reader that
+//! starts at the beginning therefore always ends up with the last value of each key, regardless of
+//! cleaning progress. Records without a key are retained. A tombstone is removed once its retention
+//! has expired, all of the engine's views have checkpointed it, and no older record of its key
+//! remains that could reappear.
 //!
-//! A batch is *held* while it is younger than its topic's minimum lag, or at or after the first
-//! offset of an open transaction. It then stays as it is and supersedes nothing. The records of
-//! aborted transactions never supersede others, and are removed.
+//! A batch is *held* while it is younger than its topic's minimum compaction lag, or at or after
+//! the first offset of an open transaction. It then stays as it is, and supersedes nothing. The
+//! records of aborted transactions never supersede others, and are removed. CSN stands for commit
+//! sequence number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,44 +23,48 @@ use super::keys::KeyMap;
 use crate::read::Span;
 use crate::{CompactionRules, CompactionTimes, StoredBatch, TimeCorrections};
 
-/// The entries that have reached an age.
+/// The boundary between the commits that have reached a given age and those that have not.
 #[derive(Debug, Clone, Copy)]
 struct Cutoff {
+    /// The latest time at which a commit has reached the age.
     time: Timestamp,
-    /// Entries before this one count as older, whatever their own time.
+    /// The CSN before which all commits have reached the age, whatever time they were written with,
+    /// because of a time correction.
     corrected: Csn,
 }
 
 impl Cutoff {
+    /// Whether the commit `csn`, which was written with `time`, has reached the age.
     fn includes(self, csn: Csn, time: Timestamp) -> bool {
         time <= self.time || csn < self.corrected
     }
 }
 
-/// The cutoffs of a topic.
+/// The age limits of one compacted topic.
 #[derive(Debug, Clone, Copy)]
 struct TopicCutoffs {
-    /// The batches that have reached the minimum lag, if there is one.
+    /// The batches that have reached the topic's minimum compaction lag; `None` if it has no such
+    /// lag.
     compactable: Option<Cutoff>,
     /// The tombstones that have expired.
     tombstones: Cutoff,
 }
 
-/// Retention cutoffs for records, tombstones and producer state.
+/// The rules for what compaction may remove, evaluated for one moment.
 #[derive(Debug, Clone)]
 pub(super) struct Horizon {
     rules: CompactionRules,
     topics: BTreeMap<TopicId, TopicCutoffs>,
     other_topics: TopicCutoffs,
-    /// Every view includes the entries up to this one.
+    /// The CSN up to which all of the engine's views are durably checkpointed.
     pub(super) synced: Csn,
-    /// The batches whose producer state has expired.
+    /// The batches that are so old that their producer's state has expired.
     producers: Cutoff,
 }
 
 impl Horizon {
-    /// `now` is the time of the newest entry, and `synced` the entry up to which every view is
-    /// durable.
+    /// Evaluates `rules` for the time `now`. `synced` is the commit up to which all views are
+    /// durably checkpointed, and `tombstones_kept` is the default retention of tombstones.
     pub(super) fn new(
         now: Timestamp,
         rules: CompactionRules,
@@ -84,13 +90,21 @@ impl Horizon {
         self.topics.get(&partition.topic).unwrap_or(&self.other_topics)
     }
 
-    /// Whether the batch that ends at `end` is held. If it is, so are all later ones.
+    /// Whether a batch is held, given its end offset, CSN and time. If it is, so are all later
+    /// batches of the partition.
     fn holds(&self, partition: PartitionId, end: Offset, csn: Csn, time: Timestamp) -> bool {
-        self.cutoffs(partition).compactable.is_some_and(|cutoff| !cutoff.includes(csn, time))
+        let is_too_young =
+            self.cutoffs(partition).compactable.is_some_and(|cutoff| !cutoff.includes(csn, time));
+        // The list of open transactions does not cover later commits.
+        let may_be_in_unknown_transaction =
+            csn > self.rules.transactions_csn && !partition.topic.is_internal();
+        is_too_young
+            || may_be_in_unknown_transaction
             || self.rules.transactions.first_open(partition).is_some_and(|open| end > open)
-            || (csn > self.rules.transactions_csn && !partition.topic.is_internal())
     }
 
+    /// Whether a batch of this `time` is in the recent history of the internal topic `_state`,
+    /// which replays need in full.
     fn is_state_history(&self, partition: PartitionId, time: Timestamp) -> bool {
         partition.topic == TopicId::STATE && time > self.rules.state_since.since(partition)
     }
@@ -99,13 +113,15 @@ impl Horizon {
         self.holds(partition, envelope.end_offset(), envelope.csn, envelope.append_ts)
     }
 
-    /// Whether a batch cannot supersede older records yet.
+    /// Whether a batch may not supersede older records yet, because it is held or is part of the
+    /// history of `_state`.
     pub(super) fn defers(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         self.holds_batch(partition, envelope)
             || self.is_state_history(partition, envelope.append_ts)
     }
 
-    /// Whether a span may have such a batch, so that it must be scanned later.
+    /// Whether a partition's batches in one file, its `span`, may include one that is
+    /// [deferred](Self::defers). The span must then be scanned again later.
     pub(super) fn defers_span(&self, partition: PartitionId, span: &Span) -> bool {
         let csn = span.file.seal().map_or(span.file.header.first, |seal| seal.newest.csn);
         self.holds(partition, span.end, csn, span.last_time)
@@ -116,12 +132,15 @@ impl Horizon {
         envelope.transaction.is_some() && self.rules.transactions.is_aborted(partition, envelope)
     }
 
+    /// Whether the tombstones in a batch are old enough to be removed, and all views have
+    /// checkpointed them.
     fn have_tombstones_expired(&self, partition: PartitionId, envelope: &Envelope) -> bool {
         self.cutoffs(partition).tombstones.includes(envelope.csn, envelope.append_ts)
             && envelope.csn <= self.synced
     }
 
-    /// Whether a batch has a tombstone whose later expiry starts its topic's maximum lag.
+    /// Whether a batch has a tombstone that has not expired yet, in a topic with a maximum
+    /// compaction lag. Its expiry will make another compaction due.
     pub(super) fn awaits_expiry(
         &self,
         partition: PartitionId,
@@ -135,22 +154,25 @@ impl Horizon {
     }
 }
 
-/// What is known about the keys of a partition.
+/// Decides which records of one partition are superseded, from the keys that are known.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LatestKeys<'a> {
     pub(super) partition: PartitionId,
-    /// The keys of the last scan, which has read the partition from its start.
+    /// The keys of the last scan, which has read the partition from its start; `None` if there was
+    /// no scan.
     pub(super) scanned: Option<&'a KeyMap>,
-    /// The keys in the files being rewritten.
+    /// The keys in the files that are being rewritten, if this is a rewrite.
     pub(super) here: Option<&'a KeyMap>,
-    /// From this offset on, the records that `scanned` supersedes are removed no later than these.
+    /// The offset from which all superseded records are removed no later than this batch. A
+    /// tombstone may be removed only if its key has no record before that offset.
     pub(super) cleaned_from: Offset,
     pub(super) horizon: &'a Horizon,
 }
 
 impl LatestKeys<'_> {
-    /// The retained part of a batch, with the same compression; `None` if no record is retained.
-    /// `end` is the partition's end offset.
+    /// Returns the retained part of a batch, with the same compression, or `None` if the batch can
+    /// be removed. A batch without records is kept if recovery needs its producer's state, or if it
+    /// is the last one of a user's partition. `end` is the partition's end offset.
     pub(super) fn compact(
         &self,
         envelope: Envelope,
@@ -164,6 +186,7 @@ impl LatestKeys<'_> {
         let is_aborted = self.horizon.is_aborted(partition, &envelope);
         let keeps = |record: &RecordRef<'_>| !is_aborted && self.keeps(&envelope, record);
         let kept = records.iter().filter(keeps).count();
+
         // The sequences of producers are recovered from envelopes.
         let has_producer_state = envelope.producer.is_some()
             && !self.horizon.producers.includes(envelope.csn, envelope.append_ts);
@@ -172,6 +195,7 @@ impl LatestKeys<'_> {
         if kept == 0 && !has_producer_state && !is_last {
             return None;
         }
+
         if kept == records.record_count() as usize {
             return Some(StoredBatch { partition, envelope, batch });
         }
@@ -180,7 +204,8 @@ impl LatestKeys<'_> {
         Some(StoredBatch { partition, envelope: envelope.for_batch(&batch), batch })
     }
 
-    /// The size of the superseded records of a batch, in bytes.
+    /// Estimates the bytes that compaction would remove from a batch. For a compressed batch, this
+    /// is the proportional part of its size.
     pub(super) fn superseded_bytes(&self, envelope: &Envelope, batch: &RecordBatch) -> u64 {
         let Some(records) = self.compactable(envelope, batch) else { return 0 };
         let is_aborted = self.horizon.is_aborted(self.partition, envelope);
@@ -188,15 +213,18 @@ impl LatestKeys<'_> {
         let plain: usize =
             records.iter().filter(is_superseded).map(|record| record.encoded().len()).sum();
         let compressed = plain.saturating_mul(batch.bytes().len()) / batch.records_bytes().max(1);
-        // Zero means that nothing is superseded.
+        // Round up to one byte, since zero means that nothing is superseded.
         compressed.min(batch.bytes().len()).max(plain.min(1)) as u64
     }
 
-    /// The records of a batch, unless it stays as it is.
+    /// Decompresses the records of a batch. Returns `None` if the batch must stay as it is, because
+    /// it is held or unreadable.
     fn compactable(&self, envelope: &Envelope, batch: &RecordBatch) -> Option<PlainBatch> {
         if self.horizon.holds_batch(self.partition, envelope) { None } else { readable(batch) }
     }
 
+    /// Whether a record is retained: it has no key, or it is not superseded and is not a tombstone
+    /// that can be removed.
     fn keeps(&self, envelope: &Envelope, record: &RecordRef<'_>) -> bool {
         let Some(key) = record.key else { return true };
         let offset = RecordBatch::offset_at(envelope.base_offset, record.offset_delta);
@@ -204,6 +232,7 @@ impl LatestKeys<'_> {
         if known.any(|keys| keys.newest(self.partition, key) > Some(offset)) {
             return false;
         }
+
         let leaves_no_older_record =
             |keys: &KeyMap| keys.is_between(self.partition, key, self.cleaned_from, offset);
         record.value.is_some()
@@ -218,6 +247,8 @@ fn readable(batch: &RecordBatch) -> Option<PlainBatch> {
     batch.decompressed().ok()
 }
 
+/// Adds the keys of a batch to `keys`. For a batch that is deferred, only notes that its keys are
+/// unknown.
 pub(super) fn collect_keys(
     keys: &mut KeyMap,
     horizon: &Horizon,
@@ -232,12 +263,8 @@ pub(super) fn collect_keys(
     let supersedes = !horizon.is_aborted(partition, envelope);
     for record in readable(batch).iter().flatten() {
         if let Some(key) = record.key {
-            keys.insert(
-                partition,
-                key,
-                RecordBatch::offset_at(base, record.offset_delta),
-                supersedes,
-            );
+            let offset = RecordBatch::offset_at(base, record.offset_delta);
+            keys.insert(partition, key, offset, supersedes);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Measures the superseded bytes of compacted partitions per file.
+//! The cleaner's *scan*, which measures how many bytes of compacted partitions are *superseded* by
+//! newer records with the same key, in each file.
 //!
-//! It collects the keys of all records, and compares all records against them. Nothing is carried
-//! over from earlier scans: a rewrite may have retained a superseded record, and its key may never
-//! be written again.
+//! A first pass collects the keys of all records, and a second compares all records against them.
+//! Nothing is carried over from earlier scans: a rewrite may have retained a superseded record, and
+//! its key may never be written again.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -19,14 +20,15 @@ use crate::Error;
 use crate::files::LogFile;
 use crate::read::{Span, VisibleLog};
 
+/// A scan that is ready to run.
 #[derive(Debug)]
 pub(super) struct DirtyScan {
     pub(super) visible: Arc<VisibleLog>,
-    /// Sealed, in the order of their entries.
+    /// The sealed files to read, in the order of their entries.
     pub(super) files: Vec<Arc<LogFile>>,
-    /// Compacted partitions with all their sealed batches.
+    /// The compacted partitions to scan, with their batches in those files.
     pub(super) parts: Vec<Part>,
-    /// Their batches in files that cannot be read.
+    /// The batches of those partitions in files that are skipped because of corruption.
     pub(super) avoided: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
@@ -34,19 +36,22 @@ pub(super) struct DirtyScan {
 
 #[derive(Debug)]
 pub(super) struct DirtyScanResult {
-    /// How far each partition was scanned.
+    /// The offset up to which each partition was scanned completely.
     pub(super) ends: Vec<(PartitionId, Offset)>,
-    /// The size of superseded records, by file and partition.
+    /// The size in bytes of the superseded records, by file ID and partition.
     pub(super) superseded: HashMap<(u64, PartitionId), u64>,
     pub(super) keys: Arc<KeyMap>,
-    /// The time of the oldest tombstone that has not expired, in partitions with a maximum lag.
+    /// For each partition with a maximum compaction lag, the time of its oldest tombstone that has
+    /// not expired.
     pub(super) tombstones: HashMap<PartitionId, Timestamp>,
 }
 
 impl DirtyScan {
     pub(super) fn run(self, throttle: &Throttle) -> Result<DirtyScanResult, Error> {
         let mut keys = KeyMap::new(self.keys_bytes_max);
-        self.avoided.iter().for_each(|part| keys.skip(part.partition, part.spans[0].base));
+        for part in &self.avoided {
+            keys.skip(part.partition, part.spans[0].base);
+        }
         let mut tombstones: HashMap<PartitionId, Timestamp> = HashMap::new();
         self.visit(throttle, &mut |part, _, envelope, batch| {
             let partition = part.partition;
@@ -57,6 +62,7 @@ impl DirtyScan {
                 oldest.insert(self.visible.times.time_of(envelope.csn, envelope.append_ts));
             }
         })?;
+
         let mut superseded: HashMap<(u64, PartitionId), u64> = HashMap::new();
         self.visit(throttle, &mut |part, span, envelope, batch| {
             let known = LatestKeys {
@@ -71,6 +77,7 @@ impl DirtyScan {
                 known.superseded_bytes(envelope, batch).saturating_mul(keys.sample_interval());
             *superseded.entry((span.file.id, part.partition)).or_default() += bytes;
         })?;
+
         let is_scanned = |part: &Part, span: &Span| !self.horizon.defers_span(part.partition, span);
         let end = |part: &Part| {
             let last = part.spans.iter().rfind(|span| is_scanned(part, span));
@@ -80,7 +87,7 @@ impl DirtyScan {
         Ok(DirtyScanResult { ends, superseded, keys: Arc::new(keys), tombstones })
     }
 
-    /// Visits the batches of each partition, file by file.
+    /// Calls `visit` with each untrimmed batch of the partitions, file by file.
     fn visit(
         &self,
         throttle: &Throttle,

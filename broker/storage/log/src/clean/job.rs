@@ -1,4 +1,7 @@
-//! The cleaner's jobs and their results.
+//! The log cleaner's jobs and their results.
+//!
+//! A job drops files, rewrites files into one *segment*, or scans compacted partitions. Its result
+//! takes effect only once the job's records are committed to the internal topic `_segments`.
 
 use std::sync::Arc;
 
@@ -11,24 +14,28 @@ use crate::Error;
 use crate::files::LogFile;
 use crate::journal::Queue;
 
-/// A unit of cleaner work. Nothing changes before [`run`](Self::run), and its result takes effect
-/// only once committed.
+/// A unit of the cleaner's work. Nothing changes before [`run`](Self::run), and the result takes
+/// effect only once its records are committed.
 #[derive(Debug)]
 #[must_use = "a job does nothing until it runs"]
 pub struct Job(pub(super) Task);
 
+/// The work of a [`Job`].
 #[derive(Debug)]
 pub(super) enum Task {
     Drop(Dropping),
     Scan(DirtyScan),
     Rewrite(Rewriting),
-    /// Seals the active file, and then commits these records.
+    /// Has the journal's writer seal the active file, so that it can be cleaned. These records are
+    /// committed afterward.
     Roll(Arc<Queue>, Vec<SegmentsRecord>),
 }
 
+/// Files without live data, and the records that drop them.
 #[derive(Debug)]
 pub(super) struct Dropping {
     pub(super) files: Vec<Arc<LogFile>>,
+    /// All ranges of dropped commits, including those of these files.
     pub(super) removed: RemovedRecord,
     pub(super) records: Vec<SegmentsRecord>,
 }
@@ -37,11 +44,12 @@ pub(super) struct Dropping {
 #[derive(Debug)]
 pub(super) struct Rewriting {
     pub(super) rewrite: Rewrite,
+    /// All ranges of dropped commits, without those that the new segment covers.
     pub(super) removed: RemovedRecord,
     pub(super) records: Vec<SegmentsRecord>,
 }
 
-/// The result of a job. It takes effect once its records are durable.
+/// The result of a cleaner job. It takes effect once its [records](Self::records) are durable.
 #[derive(Debug)]
 #[must_use = "the result takes effect only once its records are committed"]
 pub struct Cleaned {
@@ -49,6 +57,8 @@ pub struct Cleaned {
     pub(super) result: Done,
 }
 
+/// The change that a finished job makes. Each [`RemovedRecord`] has all ranges of dropped commits
+/// after that change.
 #[derive(Debug)]
 pub(super) enum Done {
     Dropped(Vec<Arc<LogFile>>, RemovedRecord),
@@ -58,11 +68,11 @@ pub(super) enum Done {
 }
 
 impl Job {
-    /// Runs the job. Blocks for as long as the throttle requires.
+    /// Runs the job, and blocks for as long as the throttle requires.
     ///
     /// # Errors
-    /// [`Error::Interrupted`] when the throttle was stopped; [`Error::Corrupt`]; [`Error::Io`],
-    /// which is harmless for a full disk; [`Error::Sync`], after which the broker must stop.
+    /// [`Error::Interrupted`] if the throttle was stopped; [`Error::Corrupt`]; [`Error::Io`], which
+    /// is harmless for a full disk; [`Error::Sync`], after which the broker must stop.
     pub fn run(self, throttle: &Throttle) -> Result<Cleaned, Error> {
         Ok(match self.0 {
             Task::Drop(Dropping { files, removed, records }) => {
@@ -86,11 +96,11 @@ impl Job {
 /// The space that a job reclaimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Report {
-    /// Files that are removed.
+    /// The number of files that the job removes.
     pub files: u64,
-    /// Their size.
+    /// The total size of the removed files, in bytes.
     pub bytes: u64,
-    /// The size of the segment that replaces them, if any.
+    /// The size in bytes of the segment that replaces them; 0 if there is none.
     pub segment_bytes: u64,
 }
 
@@ -101,6 +111,7 @@ impl Cleaned {
         &self.records
     }
 
+    /// Reports how much space the job reclaims.
     #[must_use]
     pub fn report(&self) -> Report {
         let sizes = |files: &[Arc<LogFile>]| {

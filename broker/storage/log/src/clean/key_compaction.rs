@@ -1,4 +1,9 @@
-//! Key compaction for logs that are not file-backed, with the same rules as the cleaner.
+//! Compaction by key for a log that is not in local files, with the same rules as the cleaner's
+//! (`compact.rs`).
+//!
+//! The caller first [adds](KeyCompaction::add) all batches of its compacted partitions. It then
+//! [compacts](KeyCompaction::compact) each batch, which removes the records that a newer one with
+//! the same key has *superseded*.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -11,19 +16,22 @@ use super::keys::KeyMap;
 use super::lag::{Checked, LagTracker};
 use crate::{LogHost, StoredBatch, TimeCorrections};
 
-/// The newest offset of each key in compacted partitions, and the retention cutoffs.
+/// One round of key compaction: the newest offset of each key in the compacted partitions, and the
+/// rules for what may be removed.
 #[derive(Debug)]
 pub struct KeyCompaction {
     keys: KeyMap,
     horizon: Horizon,
     now: Timestamp,
-    /// The time of the oldest tombstone that has not expired, in partitions with a maximum lag.
+    /// For each partition with a maximum compaction lag, the time of its oldest tombstone that has
+    /// not expired.
     tombstones: HashMap<PartitionId, Timestamp>,
 }
 
 impl KeyCompaction {
-    /// Creates an empty key map of up to `keys_bytes_max`. Keys that do not fit are not tracked,
-    /// and their records are retained. Tombstones are retained for `tombstones_kept` by default.
+    /// Starts a round with the current rules of `host`, and at most `keys_bytes_max` of memory for
+    /// keys. Keys that do not fit are not tracked, and their records are retained. Tombstones are
+    /// retained for `tombstones_kept`, unless their topic has its own setting.
     pub fn new(
         host: &dyn LogHost,
         times: &TimeCorrections,
@@ -36,8 +44,9 @@ impl KeyCompaction {
         Self { keys: KeyMap::new(keys_bytes_max), horizon, now, tombstones: HashMap::new() }
     }
 
-    /// Adds the keys of a batch. A partition's batches must be added in order. Returns `false` if
-    /// this batch and all newer ones of the partition cannot supersede records yet.
+    /// Adds the keys of a batch. A partition's batches must be added in order. Returns `false`, and
+    /// adds nothing, if this batch and all newer ones of the partition may not supersede records
+    /// yet.
     pub fn add(&mut self, stored: &StoredBatch) -> bool {
         let StoredBatch { partition, envelope, batch } = stored;
         if envelope.csn > self.horizon.synced || self.horizon.defers(*partition, envelope) {
@@ -52,14 +61,15 @@ impl KeyCompaction {
         true
     }
 
-    /// One in this many keys is tracked, so a pass removes that part of the superseded records.
+    /// The sampling interval of the keys: one in this many is tracked, so a round removes only that
+    /// part of the superseded records. It is 1 if all keys fit in memory.
     #[must_use]
     pub fn sample_interval(&self) -> u64 {
         self.keys.sample_interval()
     }
 
-    /// What is known about lags once these keys are applied. `ends` has the offset up to which the
-    /// batches of each partition were added.
+    /// Returns the state of the compaction lags once this round is applied. `ends` has the offset
+    /// up to which the batches of each partition were added.
     #[must_use]
     pub fn lags(&self, ends: &[(PartitionId, Offset)]) -> LagTracker {
         let has_all_keys = self.keys.sample_interval() == 1;
@@ -71,8 +81,12 @@ impl KeyCompaction {
         LagTracker(ends.iter().map(checked).collect())
     }
 
-    /// The retained part of a batch; `None` if no record is retained. `from_first` means that all
-    /// older batches of the partition are compacted at the same time. `end` is its end offset.
+    /// Returns a batch without its superseded records and expired tombstones, or `None` if the
+    /// whole batch can be removed.
+    ///
+    /// `from_first` states that all older batches of the partition are compacted at the same time,
+    /// so that removing a tombstone cannot uncover an older value. `end` is the partition's end
+    /// offset.
     #[must_use]
     pub fn compact(
         &self,

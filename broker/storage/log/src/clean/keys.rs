@@ -1,8 +1,8 @@
-//! The oldest and newest offset of each key, in bounded memory.
+//! The oldest and newest offset of each record key, for compaction, in bounded memory.
 //!
 //! A key is identified by a 128-bit keyed hash, so clients cannot provoke collisions. When the map
-//! is full, it drops half of the key space, selected by one bit of the hash. Lookups then remain
-//! correct, but some keys are unknown. The next map uses a new hash key and therefore drops
+//! is full, it drops half of the key space, selected by one more bit of the hash. Lookups then
+//! remain correct, but some keys are unknown. The next map uses a new hash key, and therefore drops
 //! different keys.
 
 use std::collections::HashMap;
@@ -10,17 +10,17 @@ use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
 
 use logmill_model::{Offset, PartitionId};
 
-/// The size of a key while the table grows: entry and control byte at a load of at least 7/16, and
-/// the table of half the size that it grows from.
+/// The peak memory in bytes for one key. An entry and its control byte take 33 bytes, the hash
+/// table is at least 7/16 full, and while it grows, the old table of half the size still exists.
 const KEY_BYTES: usize = 33 * 16 / 7 * 3 / 2;
 
 type KeyHash = [[u8; 8]; 2];
 
-/// Where the records of a key are.
+/// The offsets of the oldest and the newest record of a key.
 #[derive(Debug, Clone, Copy)]
 struct Offsets {
     oldest: Offset,
-    /// Zero while no record supersedes others.
+    /// The offset of the newest record that supersedes earlier ones; 0 while there is none.
     newest: Offset,
 }
 
@@ -28,11 +28,12 @@ struct Offsets {
 #[derive(Debug)]
 pub(crate) struct KeyMap {
     offsets: HashMap<KeyHash, Offsets, BuildHasherDefault<FirstHalf>>,
-    /// The first offset of each partition whose key was not added.
+    /// For each partition that has records whose keys were skipped, the first such offset.
     gaps: HashMap<PartitionId, Offset>,
     hashers: [RandomState; 2],
     keys_max: usize,
-    /// Only hashes whose second half has zeros in these bits are kept.
+    /// The bit mask that selects the tracked keys: only hashes whose second half has zeros in these
+    /// bits are kept.
     left_out: u64,
 }
 
@@ -51,8 +52,9 @@ impl KeyMap {
         self.hashers.each_ref().map(|hasher| hasher.hash_one((partition, key)).to_le_bytes())
     }
 
-    /// Adds a record, and whether it supersedes older ones. Records of a partition come in the
-    /// order of their offsets.
+    /// Adds the record at `offset` with this key. `supersedes` is `false` for a record that does
+    /// not replace older ones, such as an aborted one. The records of a partition must be added in
+    /// the order of their offsets.
     pub(crate) fn insert(&mut self, id: PartitionId, key: &[u8], offset: Offset, supersedes: bool) {
         let hash = self.hash(id, key);
         while self.keeps(&hash) {
@@ -64,28 +66,32 @@ impl KeyMap {
                 }
                 return;
             }
+            // The map is full, so halve the sample. This key may then no longer be in it.
             self.left_out = self.left_out << 1 | 1;
             let left_out = self.left_out;
             self.offsets.retain(|hash, _| u64::from_le_bytes(hash[1]) & left_out == 0);
         }
     }
 
-    /// Notes that records from `offset` on are omitted, so that they may have any key.
+    /// Notes that some of a partition's records from `offset` on are not added, so that they may
+    /// have any key.
     pub(crate) fn skip(&mut self, partition: PartitionId, offset: Offset) {
         let gap = self.gaps.entry(partition).or_insert(offset);
         *gap = offset.min(*gap);
     }
 
+    /// Whether the key with this hash is in the sample that is tracked.
     fn keeps(&self, hash: &KeyHash) -> bool {
         u64::from_le_bytes(hash[1]) & self.left_out == 0
     }
 
-    /// The newest offset of a key; `None` when it is unknown.
+    /// The offset of the newest record with this key; `None` if the key is not tracked.
     pub(crate) fn newest(&self, partition: PartitionId, key: &[u8]) -> Option<Offset> {
         Some(self.offsets.get(&self.hash(partition, key))?.newest)
     }
 
-    /// Whether a key is known to have no record before `first`, and its newest at `last`.
+    /// Whether a key is known to have no record before the offset `first`, and its newest one at
+    /// `last`.
     pub(crate) fn is_between(
         &self,
         id: PartitionId,
@@ -104,7 +110,7 @@ impl KeyMap {
     }
 }
 
-/// Uses the first half of a [`KeyHash`] as its hash.
+/// A hasher that passes on the first half of a [`KeyHash`], which is already random.
 #[derive(Debug, Default)]
 struct FirstHalf(Option<u64>);
 
@@ -117,7 +123,7 @@ impl Hasher for FirstHalf {
         }
     }
 
-    /// Array lengths add nothing.
+    /// Ignores the length prefixes that hashing an array writes.
     fn write_usize(&mut self, _: usize) {}
 
     fn finish(&self) -> u64 {

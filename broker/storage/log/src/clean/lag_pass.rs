@@ -1,9 +1,11 @@
-//! Compacts the partitions that have reached the maximum lag of their topic.
+//! The cleaner's *lag pass*, which compacts the partitions that have reached their topic's maximum
+//! compaction lag.
 //!
-//! A pass seals the active file if it has batches of them, scans all their keys, and rewrites every
-//! file with a record to remove, oldest first. That order lets it remove an expired tombstone
-//! without rewriting all earlier files at once. It also rewrites journal files that were sealed
-//! less than half full, since they occupy their full size.
+//! A pass first *rolls* the journal, which seals the active file, if that has batches of those
+//! partitions. It then scans all their keys, and rewrites every file with a record to remove,
+//! oldest first. That order lets it remove an expired tombstone without rewriting all earlier files
+//! at once. It also rewrites journal files that were sealed less than half full, since they occupy
+//! their full size.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,24 +22,30 @@ use super::stats::CleanerView;
 use super::{Cleaner, CleanerInputs};
 use crate::CompactionTimes;
 
-/// The minimum pause between passes, which bounds their cost.
+/// The minimum pause between two passes in milliseconds, which bounds their cost.
 const PAUSE_MS: u64 = 60_000;
-/// One roll seals the batches, and another lets their file be cleaned. The third is for an active
-/// file that had no commit yet.
+/// The most rolls of the journal in one pass. One seals the batches, and another lets their file be
+/// cleaned, since the newest sealed file never is. The third is for an active file that had no
+/// commit yet.
 const ROLLS_MAX: u8 = 3;
 
+/// The state of a running lag pass.
 #[derive(Debug)]
 pub(super) struct LagPass {
+    /// When the pass began.
     time: Timestamp,
-    /// The partitions, each with its settings when the pass began.
+    /// The partitions that the pass compacts, each with its topic's settings when the pass began.
     partitions: HashMap<PartitionId, CompactionTimes>,
+    /// The number of rolls so far.
     rolls: u8,
-    /// The result of the scan, which applies once all files are rewritten.
+    /// The result of the pass's scan for each partition; `None` until the scan has run. It takes
+    /// effect once all files are rewritten.
     scanned: Option<HashMap<PartitionId, Checked>>,
 }
 
 impl LagPass {
-    fn mark(&self, parts: &mut [Part]) {
+    /// Flags those of `parts` that this pass compacts as being cleaned in the order of their files.
+    fn flag_cleaned_in_order(&self, parts: &mut [Part]) {
         for part in parts {
             part.is_cleaned_in_order = self.partitions.contains_key(&part.partition);
         }
@@ -55,25 +63,33 @@ impl LagPass {
 }
 
 impl Cleaner {
-    /// The next step of a pass, if one is running or due.
+    /// Returns the next step of the running lag pass, or the first step of one that is due. Returns
+    /// `None` if there is neither.
     pub(super) fn lag_task(
         &mut self,
         view: &CleanerView,
         inputs: &CleanerInputs<'_>,
         bounds: Bounds,
     ) -> Option<Task> {
-        // With an earlier time or other settings, a step may retain what later ones assume is gone.
-        let running = self.lag_pass.take().filter(|_| self.lag_pass_time <= Some(inputs.now));
+        // With an earlier time or other settings, a step may retain what later steps assume is gone.
+        // So the pass is abandoned if the time went back, and partitions with new settings leave it.
+        let mut running = self.lag_pass.take();
+        if self.lag_pass_time > Some(inputs.now) {
+            running = None;
+        }
         let mut pass = running.or_else(|| self.begin_pass(inputs))?;
         self.lag_pass_time = Some(inputs.now);
         pass.partitions.retain(|id, times| {
             (inputs.is_compacted)(*id) && inputs.rules.topics.get(&id.topic) == Some(&*times)
         });
+
         let task = self.next_step(&mut pass, view, inputs, bounds);
         self.lag_pass = task.is_some().then_some(pass);
         task
     }
 
+    /// Starts a pass over all overdue partitions. Returns `None` if there are none, or if the last
+    /// pass was too recent.
     fn begin_pass(&mut self, inputs: &CleanerInputs<'_>) -> Option<LagPass> {
         let CleanerInputs { now, rules, .. } = inputs;
         let is_paused = self.lag_pass_time.is_some_and(|last| now.0.abs_diff(last.0) < PAUSE_MS);
@@ -93,6 +109,8 @@ impl Cleaner {
         (!pass.partitions.is_empty()).then_some(pass)
     }
 
+    /// Returns the next task of `pass`: a roll, its scan, or the rewrite of the oldest file that
+    /// needs one. Returns `None` when the pass is over.
     fn next_step(
         &mut self,
         pass: &mut LagPass,
@@ -107,11 +125,13 @@ impl Cleaner {
                 return self.roll(pass);
             }
             let mut scan = self.scan(view, &ids, inputs);
-            pass.mark(&mut scan.parts);
+            pass.flag_cleaned_in_order(&mut scan.parts);
             return Some(Task::Scan(scan));
         }
+
         let needs_rewrite = |at: &usize| {
-            let (file, stats) = (view.files[*at].file.id, &view.stats[*at]);
+            let file = view.files[*at].file.id;
+            let stats = &view.stats[*at];
             let has_garbage =
                 |id: &PartitionId| self.superseded.get(&(file, *id)).is_some_and(|size| *size > 0);
             ids.iter().any(has_garbage)
@@ -127,18 +147,20 @@ impl Cleaner {
         let run = joined(&view.stats, at..at + 1, bounds);
         let files = view.files[run].iter().map(|sealed| Arc::clone(&sealed.file)).collect();
         let mut rewriting = self.rewriting(files, inputs)?;
-        pass.mark(&mut rewriting.rewrite.parts);
+        pass.flag_cleaned_in_order(&mut rewriting.rewrite.parts);
         Some(Task::Rewrite(rewriting))
     }
 
-    /// Seals the active file. The job's record changes nothing, but gives the next file a commit,
-    /// so that it can be sealed too.
+    /// Returns a task that seals the active file, or `None` after [`ROLLS_MAX`] rolls. The task's
+    /// record changes nothing, but gives the next file a commit, so that it can be sealed too.
     fn roll(&self, pass: &mut LagPass) -> Option<Task> {
         pass.rolls += 1;
         let records = vec![SegmentsRecord::Removed(Some(self.removed.clone()))];
         (pass.rolls <= ROLLS_MAX).then(|| Task::Roll(Arc::clone(&self.queue), records))
     }
 
+    /// Records that the partitions of `pass` are compacted, and stops serving their removed records
+    /// from the cache.
     fn finish_pass(&mut self, pass: &LagPass) {
         for id in pass.partitions.keys() {
             let unscanned = Checked { time: pass.time, end: Offset::ZERO, tombstone: None };

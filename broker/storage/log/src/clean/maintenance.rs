@@ -1,8 +1,10 @@
-//! Maintenance of a file-backed log: reclaims space, one job at a time, and scrubs for corruption.
+//! The background maintenance of a file-backed log: runs the *cleaner*, which reclaims space one
+//! job at a time, and the *scrubber*, which looks for corruption.
 //!
-//! A job takes effect through a commit to `_segments`, like any other durable change. It has three
-//! steps: sync its segment, commit its records, switch readers to the segment. If the broker stops
-//! before the second, the work is lost; before the third, recovery completes it.
+//! A job takes effect through a commit to the internal topic `_segments`, like any other durable
+//! change. It has three steps: sync its new segment file, commit its records, and switch readers to
+//! the segment. If the broker stops before the second step, the work is lost; if it stops before
+//! the third, recovery completes it.
 //!
 //! So the cleaner can continue after a panic in the first step. After one in the others, only
 //! recovery knows which files are current.
@@ -25,31 +27,34 @@ use crate::{
     Settings, run_blocking,
 };
 
-/// How often the cleaner looks for work.
+/// How often an idle cleaner checks whether the log has changed.
 const CLEAN_EVERY: Duration = Duration::from_millis(200);
-/// How often it plans without any change in the log, since tombstones expire.
+/// How often the cleaner plans a job although the log has not changed, since tombstones expire with
+/// time.
 const CLEAN_AGAIN_EVERY: Duration = Duration::from_secs(600);
-/// The same while a topic has a maximum compaction lag.
+/// Replaces [`CLEAN_AGAIN_EVERY`] while any topic has a maximum compaction lag.
 const CHECK_LAGS_EVERY: Duration = Duration::from_secs(5);
-/// How long it waits after a failure, such as a full disk.
+/// How long the cleaner waits after a failure, such as a full disk.
 const CLEAN_FAILED_WAIT: Duration = Duration::from_secs(5);
 
 /// The cleaner and the scrubber of an open log.
 #[derive(Debug)]
 pub(crate) struct JournalMaintenance {
-    /// Only one step at a time uses it, so the lock is never contended.
+    /// The cleaner. Only one step at a time uses it, so the lock is never contended.
     cleaner: Arc<Mutex<Cleaner>>,
-    /// Whether the cleaner may have missed a committed job. It must not run again then.
+    /// Whether the cleaner may have missed a committed job, after a panic. It must then not run
+    /// again.
     is_inconsistent: AtomicBool,
     scrubber: Scrubber,
     throttle: Arc<Throttle>,
     stats: watch::Sender<CleanerStats>,
+    /// The preallocated journal files, whose number shows whether the disk is full.
     pool: Arc<FilePool>,
     bytes_per_second: u64,
     segment_bytes: u64,
 }
 
-/// The outcome of one iteration.
+/// The outcome of one attempt to plan and run a job.
 enum Outcome {
     /// A job was completed; there may be more.
     Done,
@@ -103,6 +108,8 @@ impl JournalMaintenance {
         }
     }
 
+    /// The cleaner's main loop: runs jobs while there are any, and then waits for a change. Ends
+    /// when `stop` is canceled or the log has failed.
     async fn clean(&self, host: &Arc<dyn LogHost>, stop: &CancellationToken) {
         let mut policies = host.policies();
         while !self.is_inconsistent.load(Ordering::Relaxed) {
@@ -114,6 +121,7 @@ impl JournalMaintenance {
                 Outcome::Failed => CLEAN_FAILED_WAIT,
                 Outcome::Ended => return,
             };
+
             // When idle, run again once something has changed, or once enough time has passed for
             // records to expire.
             let begin = Instant::now();
@@ -136,16 +144,17 @@ impl JournalMaintenance {
         }
     }
 
-    /// Plans and runs one job.
+    /// Plans one job, and runs and commits it if there is one.
     async fn run_once(&self, host: &Arc<dyn LogHost>) -> Outcome {
         let newest = self.cleaner.lock().newest();
-        // The entry after a checkpoint is the checkpoint itself: without `next`, every restart
-        // would write another one.
+        // The commit after the checkpointed one is the checkpoint itself. Without `next`, every
+        // restart would write another one.
         if newest > host.checkpointed_csn().next()
             && let Err(outcome) = checkpoint(&**host).await
         {
             return outcome;
         }
+
         let planner = Arc::clone(host);
         let cleaner = Arc::clone(&self.cleaner);
         let Some(job) = run_blocking(move || plan(&cleaner, &*planner)).await else {
@@ -155,6 +164,7 @@ impl JournalMaintenance {
         self.stats.send_modify(|stats| stats.backlog_bytes = backlog_bytes);
         self.throttle.set_pace(self.pace(backlog_bytes));
         let Some(job) = job else { return Outcome::Idle };
+
         let begin = Instant::now();
         let throttle = Arc::clone(&self.throttle);
         match run_blocking(move || job.run(&throttle)).await {
@@ -169,8 +179,8 @@ impl JournalMaintenance {
         }
     }
 
-    /// The rate grows with the backlog to keep it bounded. On a full disk there is no limit, since
-    /// no writes compete with the cleaner.
+    /// The cleaner's I/O rate in bytes per second. It grows with the backlog, to keep that bounded.
+    /// On a full disk there is no limit, since no writes compete with the cleaner.
     fn pace(&self, backlog_bytes: u64) -> u64 {
         if self.pool.level() != DiskLevel::Normal {
             return u64::MAX;
@@ -179,6 +189,8 @@ impl JournalMaintenance {
         self.bytes_per_second.saturating_mul(1 + segments_behind)
     }
 
+    /// Commits the records of a finished job, and installs its result if that succeeds. `begin` is
+    /// when the job started.
     async fn commit(&self, cleaned: Cleaned, host: &dyn LogHost, begin: Instant) -> Outcome {
         let on_fatal = Arc::clone(&self.cleaner.lock().on_fatal);
         let _guard = OnPanic(|| {
@@ -206,6 +218,7 @@ impl JournalMaintenance {
         }
     }
 
+    /// Adds a committed job to the statistics, and logs it if it removed files.
     fn count(&self, report: Report, begin: Instant) {
         let Report { files, bytes, segment_bytes } = report;
         let reclaimed_bytes = bytes.saturating_sub(segment_bytes);
@@ -223,7 +236,8 @@ impl JournalMaintenance {
     }
 }
 
-/// Checkpoints the producers, so that the sealed files they were recovered from can be deleted.
+/// Checkpoints the state of the producers, so that recovery no longer needs the sealed files to
+/// rebuild it. On failure, returns the outcome with which this attempt ends.
 async fn checkpoint(host: &dyn LogHost) -> Result<(), Outcome> {
     host.checkpoint().await.map_err(|error| match error {
         NotCommitted::Unknown => Outcome::Ended,

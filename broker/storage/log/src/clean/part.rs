@@ -1,4 +1,8 @@
-//! The data of one partition in a run of files.
+//! The data of one partition in the files that a cleaner job reads.
+//!
+//! A *span* locates the partition's batches in one file. A journal file is *dense*: it has no gaps
+//! in a partition's offsets. A *segment*, which the cleaner writes, may have gaps where compaction
+//! removed records.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,18 +15,20 @@ use crate::files::{Files, LogFile};
 use crate::format::{Coverage, FileKind};
 use crate::read::{Span, points_from};
 
+/// One partition's share of a cleaner job.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) partition: PartitionId,
-    /// In the files of the run, in order; at least one.
+    /// The partition's spans in the job's files, in order. There is at least one.
     pub(super) spans: Vec<Span>,
     /// The partition's start offset; earlier records are not needed.
     pub(super) start: Offset,
     /// The partition's end offset.
     pub(super) end: Offset,
-    /// Whether a [pass](super::lag_pass) removes its superseded records in the order of the files.
+    /// Whether a [lag pass](super::lag_pass) removes the partition's superseded records from all
+    /// files, oldest first.
     pub(super) is_cleaned_in_order: bool,
-    /// Whether only the last value of each key is needed.
+    /// Whether the partition is compacted by key.
     pub(super) compacted: bool,
 }
 
@@ -31,7 +37,7 @@ impl Part {
         self.spans.iter().map(|span| span.bytes).sum()
     }
 
-    /// The offsets of the partition that the segment will cover.
+    /// The partition's offsets and times that the new segment will cover.
     pub(super) fn coverage(&self) -> Option<Coverage> {
         let first = self.spans.first()?;
         let last = self.spans.last()?;
@@ -45,7 +51,8 @@ impl Part {
         })
     }
 
-    /// The offset from which superseded records are gone after a rewrite that begins with this span.
+    /// The offset from which no superseded record remains after a rewrite that begins with the span
+    /// `first`. In a lag pass, that is 0, since all earlier files have been cleaned.
     pub(super) fn cleaned_from(&self, first: &Span) -> Offset {
         if self.is_cleaned_in_order { Offset::ZERO } else { first.base }
     }
@@ -55,7 +62,8 @@ impl Part {
     }
 }
 
-/// The byte ranges of a file that hold the retained batches of these partitions.
+/// The byte ranges of a file that hold the untrimmed batches of these partitions, sorted and
+/// merged.
 pub(super) fn byte_ranges<'a>(
     files: &Files,
     file: &Arc<LogFile>,
@@ -72,12 +80,12 @@ pub(super) fn byte_ranges<'a>(
     Ok(joined(ranges))
 }
 
-/// Checks the order of a partition's batches, and that journal files have no gap: a partial copy
-/// would lose data.
+/// Checks that a partition's batches are read in order, and that none is missing from a journal
+/// file. A rewrite that missed some would lose data.
 #[derive(Debug)]
 pub(super) struct ContinuityCheck<'a> {
     part: &'a Part,
-    /// The file being read, and where its next batch must begin.
+    /// The ID of the file that is being read, and the offset after the last batch from it.
     reading: Option<(u64, Offset)>,
 }
 
@@ -86,7 +94,7 @@ impl<'a> ContinuityCheck<'a> {
         Self { part, reading: None }
     }
 
-    /// Checks the next batch of this file.
+    /// Checks the partition's next batch, which has this envelope and is in `file`.
     pub(super) fn next(&mut self, file: &LogFile, envelope: &Envelope) -> Result<(), Error> {
         let span = self
             .part
@@ -95,7 +103,7 @@ impl<'a> ContinuityCheck<'a> {
         let base = envelope.base_offset;
         let is_in_order = match self.reading {
             Some((id, next)) if id == file.id => is_next(file, next, base),
-            // The first batches may not be needed.
+            // This is the first batch that is read from the file. Trimmed ones may precede it.
             _ => {
                 envelope.end_offset() > span.base
                     && (!is_dense(file) || base <= span.base.max(self.part.start))
@@ -111,7 +119,8 @@ impl<'a> ContinuityCheck<'a> {
         Ok(())
     }
 
-    /// Checks that nothing is missing at the end of a file.
+    /// Checks that none of the partition's batches is missing at the end of `file`, after all were
+    /// read.
     pub(super) fn end(&self, file: &LogFile) -> Result<(), Error> {
         let Some(span) = self.part.span_in(file) else { return Ok(()) };
         let is_complete = match self.reading {
@@ -131,6 +140,7 @@ fn is_dense(file: &LogFile) -> bool {
     file.header.kind == FileKind::Journal
 }
 
+/// Whether a batch at the offset `base` may follow one that ended at `next` in this file.
 fn is_next(file: &LogFile, next: Offset, base: Offset) -> bool {
     if is_dense(file) { base == next } else { base >= next }
 }

@@ -1,42 +1,47 @@
-//! Decides which files to drop or rewrite, based on their statistics.
+//! Decides which files the cleaner drops or rewrites, based on their statistics.
 //!
-//! A file without live data is dropped. Adjacent files that are more than half dead become one
-//! segment. Small segments are merged where that is cheap: a neighbor no larger than the rest at
-//! most doubles the bytes written, so write amplification is logarithmic in the segment's size.
+//! *Dead* bytes are no longer needed, and the others are *live*. A file without live data is
+//! dropped. A *run* of adjacent files that are more than half dead is rewritten into one *segment*.
+//! Small segments are merged where that is cheap: a neighbor no larger than the rest at most
+//! doubles the bytes written, so write amplification is logarithmic in the segment's size.
 
 use std::ops::Range;
 
-/// A sealed file. Files are in the order of their entries.
+/// The statistics of a sealed file. Lists of them are in the order of the files' entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileStats {
     pub(crate) bytes: u64,
-    /// Estimated bytes that are no longer needed.
+    /// The estimated bytes that are no longer needed.
     pub(crate) dead_bytes: u64,
-    /// Upper bound of the bytes that a rewrite keeps.
+    /// An upper bound for the bytes that a rewrite keeps.
     pub(crate) live_bytes_max: u64,
     /// Whether the file certainly has no live data.
     pub(crate) is_dead: bool,
     pub(crate) is_segment: bool,
     /// Whether the file may be cleaned now.
     pub(crate) cleanable: bool,
-    /// Whether its first entry corrects the time, so that it cannot share a segment with earlier
-    /// entries.
+    /// Whether the file's first entry sets the log's time back, so that it cannot share a segment
+    /// with earlier entries.
     pub(crate) corrects_time: bool,
 }
 
+/// The limits on one cleaner job.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bounds {
-    /// The largest target size of a segment.
+    /// The largest estimated size of a new segment, in bytes.
     pub(crate) segment_bytes: u64,
-    /// Minimum bytes that a rewrite must reclaim.
+    /// The fewest bytes that a rewrite must reclaim. A segment with no more live bytes than this
+    /// counts as small.
     pub(crate) gain_bytes_min: u64,
     /// Maximum files per job.
     pub(crate) files_max: usize,
 }
 
-/// Hard limit of a segment's size in case estimates are wrong: positions are 32 bits.
+/// The limit on a segment's size in the worst case, if the estimates are wrong. File positions have
+/// 32 bits.
 const SEGMENT_BYTES_HARD_MAX: u64 = 3 << 30;
 
+/// The cleaner's next job, with its files as indexes into the list of [`FileStats`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Planned {
     Drop(Vec<usize>),
@@ -46,10 +51,10 @@ pub(crate) enum Planned {
 impl Bounds {
     /// Whether one segment can hold these files.
     fn hold(&self, files: &[FileStats]) -> bool {
-        let most: u64 = files.iter().map(|file| file.live_bytes_max).sum();
+        let worst_case_bytes: u64 = files.iter().map(|file| file.live_bytes_max).sum();
         !files.iter().skip(1).any(|file| file.corrects_time)
             && live_bytes(files) <= self.segment_bytes
-            && most <= SEGMENT_BYTES_HARD_MAX
+            && worst_case_bytes <= SEGMENT_BYTES_HARD_MAX
             && files.len() <= self.files_max
     }
 }
@@ -59,20 +64,23 @@ impl FileStats {
         self.bytes.saturating_sub(self.dead_bytes)
     }
 
+    /// Whether the file may be cleaned now, and more than half of it is dead.
     pub(super) fn is_half_dead(&self) -> bool {
         self.cleanable && self.dead_bytes > self.live_bytes()
     }
 }
 
-/// The next step for these files, if one is worthwhile.
+/// Chooses the next job for these files, if one is worthwhile: dropping dead files, or else
+/// rewriting the run with the best gain, or else merging small segments.
 pub(crate) fn plan(files: &[FileStats], bounds: Bounds) -> Option<Planned> {
     let is_droppable = |at: &usize| files[*at].is_dead && files[*at].cleanable;
     let dead: Vec<usize> = (0..files.len()).filter(is_droppable).take(bounds.files_max).collect();
     if !dead.is_empty() {
         return Some(Planned::Drop(dead));
     }
-    let runs = half_dead_runs(files, bounds).max_by_key(|run| gain(&files[run.clone()]));
-    runs.or_else(|| mergeable(files, bounds)).map(Planned::Rewrite)
+
+    let best_run = half_dead_runs(files, bounds).max_by_key(|run| gain(&files[run.clone()]));
+    best_run.or_else(|| mergeable(files, bounds)).map(Planned::Rewrite)
 }
 
 /// The bytes that cleaning these files would reclaim.
@@ -90,11 +98,13 @@ fn live_bytes(files: &[FileStats]) -> u64 {
     files.iter().map(FileStats::live_bytes).sum()
 }
 
-/// Dead bytes for each KiB written to reclaim them.
+/// The dead bytes that rewriting these files reclaims for each KiB that it writes.
 fn gain(files: &[FileStats]) -> u64 {
     dead_bytes(files) / (live_bytes(files) / 1024 + 1)
 }
 
+/// Lists the runs of half-dead files that fit in one segment and reclaim enough, each extended by
+/// small neighboring segments.
 fn half_dead_runs(files: &[FileStats], bounds: Bounds) -> impl Iterator<Item = Range<usize>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -118,7 +128,8 @@ fn half_dead_runs(files: &[FileStats], bounds: Bounds) -> impl Iterator<Item = R
     })
 }
 
-/// The run, extended by small neighboring segments.
+/// Extends a `run` of files by the neighboring segments that are no larger than the run so far, as
+/// long as all fit in one segment.
 pub(crate) fn joined(files: &[FileStats], mut run: Range<usize>, bounds: Bounds) -> Range<usize> {
     let joins = |at: usize, run: &Range<usize>| {
         let file = &files[at];
@@ -139,7 +150,8 @@ pub(crate) fn joined(files: &[FileStats], mut run: Range<usize>, bounds: Bounds)
     }
 }
 
-/// Two small adjacent segments, as left behind when the files between them are dropped.
+/// Finds two small adjacent segments to merge, as are left behind when the files between them are
+/// dropped. Returns them together with any small neighbors.
 fn mergeable(files: &[FileStats], bounds: Bounds) -> Option<Range<usize>> {
     let is_small = |file: &FileStats| {
         file.cleanable && file.is_segment && file.live_bytes() <= bounds.gain_bytes_min

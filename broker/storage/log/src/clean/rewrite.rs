@@ -1,10 +1,10 @@
-//! Rewrites a run of files into one segment: the live batches of each partition, in order, with
-//! their envelopes.
+//! Rewrites adjacent log files into one *segment*, which holds the live batches of each partition,
+//! in order, with their envelopes.
 //!
-//! Partitions are copied in groups that fit a buffer: one pass over the files gathers their
+//! Partitions are copied in *groups* that fit a buffer: one pass over the files gathers their
 //! batches, which are then written partition by partition. A partition that exceeds the buffer is
-//! copied alone and unbuffered, since its batches come in order. So memory is bounded, and no file
-//! is read more than once per group.
+//! copied alone and unbuffered, since its batches come in order. So memory is bounded. A group with
+//! compacted partitions reads the files once more beforehand, to collect their keys.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,23 +21,26 @@ use crate::files::{LogFile, Summary, index_file};
 use crate::read::VisibleLog;
 use crate::{Error, OnPanic, StoredBatch};
 
-/// The largest size of a group of partitions, in bytes.
+/// The largest total size of the batches in a group of several partitions, in bytes.
 const GROUP_BYTES: u64 = 16 * 1024 * 1024;
 
+/// A rewrite that is ready to run.
 #[derive(Debug)]
 pub(super) struct Rewrite {
     pub(super) visible: Arc<VisibleLog>,
     pub(super) origin: Origin,
-    /// Sealed, in the order of their entries; at least one.
+    /// The sealed files to rewrite, in the order of their entries. There is at least one.
     pub(super) files: Vec<Arc<LogFile>>,
-    /// Ordered by partition.
+    /// The data of each partition in those files, ordered by partition.
     pub(super) parts: Vec<Part>,
     pub(super) horizon: Horizon,
     pub(super) keys_bytes_max: usize,
-    /// The keys of the last scan.
+    /// The keys that the cleaner's last scan has collected, if there was one.
     pub(super) scanned: Option<Arc<KeyMap>>,
 }
 
+/// The result of a rewrite: a durable segment that is not yet part of the log, and the files that
+/// it will replace.
 #[derive(Debug)]
 pub(super) struct Rewritten {
     pub(super) old: Vec<Arc<LogFile>>,
@@ -48,7 +51,7 @@ pub(super) struct Rewritten {
 }
 
 impl Rewrite {
-    /// Writes the segment. After a failure, it is removed.
+    /// Writes the segment and its index. If that fails, the partial file is removed.
     pub(super) fn run(self, throttle: &Throttle) -> Result<Rewritten, Error> {
         let visible = Arc::clone(&self.visible);
         let storage = visible.files.storage();
@@ -72,6 +75,8 @@ impl Rewrite {
         }
     }
 
+    /// Writes the index of the finished segment, and registers the segment as pending, so that a
+    /// backup includes it.
     fn rewritten(self, written: Written) -> Rewritten {
         let Written { path, header, seal, index } = written;
         let files = &self.visible.files;
@@ -84,6 +89,7 @@ impl Rewrite {
         Rewritten { old: self.files, new, summary, partitions }
     }
 
+    /// Copies all partitions to `writer`, group by group.
     fn copy(&self, writer: &mut SegmentWriter<'_>, throttle: &Throttle) -> Result<(), Error> {
         let mut rest = &self.parts[..];
         while !rest.is_empty() {
@@ -101,14 +107,16 @@ impl Rewrite {
     }
 }
 
+/// Partitions that are copied in one pass over the files.
 struct Group<'a> {
     rewrite: &'a Rewrite,
-    /// Ordered by partition.
+    /// The group's partitions, in order.
     parts: &'a [Part],
     throttle: &'a Throttle,
 }
 
 impl Group<'_> {
+    /// Writes the retained batches of the group's partitions to the segment.
     fn copy(&self, writer: &mut SegmentWriter<'_>) -> Result<(), Error> {
         let here = self.keys()?;
         let mut gathered: Vec<Vec<StoredBatch>> = vec![Vec::new(); self.parts.len()];
@@ -123,7 +131,8 @@ impl Group<'_> {
         gathered.iter().flatten().try_for_each(|batch| writer.push(batch))
     }
 
-    /// The retained part of a batch.
+    /// Returns the retained part of a batch of the partition `self.parts[at]`, or `None` if
+    /// compaction removes all of it. `here` has the keys in the files that are being rewritten.
     fn kept(
         &self,
         here: &KeyMap,
@@ -147,7 +156,8 @@ impl Group<'_> {
         known.compact(envelope, batch, part.end)
     }
 
-    /// The keys of the compacted partitions.
+    /// Collects the keys of the group's compacted partitions from the files that are being
+    /// rewritten.
     fn keys(&self) -> Result<KeyMap, Error> {
         let mut keys = KeyMap::new(self.rewrite.keys_bytes_max);
         self.visit(&|part| part.compacted, &mut |at, envelope, batch| {
@@ -158,7 +168,9 @@ impl Group<'_> {
         Ok(keys)
     }
 
-    /// Visits the batches of some of the partitions, in the order of the files.
+    /// Calls `visit` with each untrimmed batch of the `wanted` partitions, in the order of the
+    /// files, and with its partition's index in the group. Fails if a batch is missing or out of
+    /// order.
     fn visit(
         &self,
         wanted: &dyn Fn(&Part) -> bool,
@@ -169,7 +181,7 @@ impl Group<'_> {
             .filter(|at| wanted(&self.parts[*at]))
             .map(|at| (self.parts[at].partition, at))
             .collect();
-        let mut orders: Vec<ContinuityCheck<'_>> =
+        let mut checks: Vec<ContinuityCheck<'_>> =
             self.parts.iter().map(ContinuityCheck::new).collect();
         for file in &self.rewrite.files {
             let parts = self.parts.iter().filter(|part| wanted(part));
@@ -180,15 +192,15 @@ impl Group<'_> {
                 &|partition| chosen.contains_key(&partition),
                 &mut |row, batch| {
                     let at = chosen[&row.partition];
-                    // It lies between needed batches of other partitions.
+                    // A trimmed batch can lie between needed batches of other partitions.
                     if row.envelope.end_offset() <= self.parts[at].start {
                         return Ok(());
                     }
-                    orders[at].next(file, &row.envelope)?;
+                    checks[at].next(file, &row.envelope)?;
                     visit(at, &row.envelope, batch)
                 },
             )?;
-            chosen.values().try_for_each(|at| orders[*at].end(file))?;
+            chosen.values().try_for_each(|at| checks[*at].end(file))?;
         }
         Ok(())
     }

@@ -1,8 +1,12 @@
-//! Writes a segment: blocks of batches sorted by partition, their coverage, and the seal.
+//! Writes a *segment*: the file into which the cleaner rewrites older *source files*.
 //!
-//! The file has its final name from the beginning, but becomes live only once its record in
-//! `_segments` is durable. That record is committed after [`SegmentWriter::finish`] returns; a file
-//! left by an earlier crash is garbage, which recovery removes.
+//! It consists of *blocks*, which are entries with the batches of one partition, then the
+//! *coverage*, which lists the offsets of each partition that it covers, and finally a *seal*.
+//!
+//! The file has its final name from the beginning, but becomes part of the log only once its record
+//! in the internal topic `_segments` is durable. That record is committed after
+//! [`SegmentWriter::finish`] returns. A file that a crash has left before then is garbage, which
+//! recovery removes.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -23,23 +27,25 @@ use crate::{Error, StoredBatch};
 
 /// The target size of a block, in bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// The size of headers, unless a segment covers many partitions.
+/// An estimate of the bytes that a segment needs besides its blocks, unless it covers many
+/// partitions.
 const HEADERS_BYTES: u64 = 16 * 1024;
-/// The bytes between two syncs: other syncs wait while these are written.
+/// The bytes that are written between two syncs of a segment. This is small because the journal's
+/// syncs wait while these bytes go to the disk.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
 const _: () =
     assert!(BLOCK_BYTES + ROW_BYTES_MAX + limits::BATCH_BYTES_MAX < limits::COMMIT_BYTES_MAX);
 const _: () = assert!(BLOCK_BYTES / ROW_BYTES_MAX < limits::APPENDS_MAX);
 
-/// The source of a segment, and the broker run that writes it.
+/// The identity of a new segment, and its place in the chain of commits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Origin {
     pub(super) identity: StartIdentity,
     pub(super) name: SegmentName,
-    /// The entry CRC of the commit before the first of the files.
+    /// The checksum of the last commit before the source files.
     pub(super) prev_crc: u32,
-    /// The last commit of the files.
+    /// The last commit of the source files.
     pub(super) newest: CommitInfo,
 }
 
@@ -51,16 +57,19 @@ pub(super) struct SegmentWriter<'a> {
     header: FileHeader,
     origin: Origin,
     position: u64,
+    /// The file position up to which the segment has been synced.
     synced: u64,
     block: Block,
     index: IndexBuilder,
 }
 
+/// The batches of one partition that are collected for the next block.
 #[derive(Default)]
 struct Block {
-    /// Copies, so that they do not keep the buffers in memory that they were read from.
+    /// Copies of the batches. The originals would keep the large buffers that they were read from
+    /// in memory.
     appends: Vec<StoredBatch>,
-    /// An upper bound for the size of its table and batches.
+    /// An upper bound for the size of the block's table and batches.
     bytes: usize,
 }
 
@@ -74,7 +83,8 @@ pub(super) struct Written {
 }
 
 impl<'a> SegmentWriter<'a> {
-    /// Creates the file, for at most this many bytes of batches.
+    /// Creates the segment's file and writes its header. `batches_bytes` is an upper bound for the
+    /// size of its batches.
     pub(super) fn create(
         storage: &'a dyn Storage,
         origin: Origin,
@@ -113,7 +123,8 @@ impl<'a> SegmentWriter<'a> {
         Ok(writer)
     }
 
-    /// Adds a batch. Partitions follow one another, each with its batches in order.
+    /// Adds a batch to the segment. Partitions must follow one another, each with its batches in
+    /// order.
     pub(super) fn push(&mut self, stored: &StoredBatch) -> Result<(), Error> {
         let StoredBatch { partition, envelope, batch } = stored;
         if self.block.is_full() || self.block.partition() != Some(*partition) {
@@ -125,15 +136,19 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    /// Completes the file. It is durable, including its directory entry, when this returns.
+    /// Writes the last block, the `coverage` and the seal. The file is durable, including its
+    /// directory entry, when this returns.
     pub(super) fn finish(mut self, coverage: &[Coverage]) -> Result<Written, Error> {
         self.flush()?;
         for part in coverage.chunks(limits::APPENDS_MAX) {
             let mut table = Vec::with_capacity(part.len() * COVERAGE_BYTES);
-            part.iter().for_each(|row| row.encode(&mut table));
+            for row in part {
+                row.encode(&mut table);
+                self.index.cover(row);
+            }
             self.write_entry(Kind::Coverage, &table, &[])?;
-            part.iter().for_each(|row| self.index.cover(row));
         }
+
         let newest = self.origin.newest;
         let reason = SealReason::Cleaned;
         self.write(&[&control_entry(Kind::Seal(reason), newest, newest.csn, &self.header)])?;
@@ -146,6 +161,7 @@ impl<'a> SegmentWriter<'a> {
         Ok(Written { path: self.path, header: self.header, seal, index: self.index })
     }
 
+    /// Writes the collected batches as a block, if there are any.
     fn flush(&mut self) -> Result<(), Error> {
         let Block { appends, .. } = std::mem::take(&mut self.block);
         if appends.is_empty() {
@@ -162,7 +178,8 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    /// Writes an entry. `batches` includes the padding.
+    /// Writes a block or a coverage entry, and returns its location. `batches` includes the
+    /// padding.
     fn write_entry(
         &mut self,
         kind: Kind,
@@ -189,6 +206,7 @@ impl<'a> SegmentWriter<'a> {
         Ok(location)
     }
 
+    /// Appends `parts` to the file at the throttle's rate, and syncs after every [`SYNC_BYTES`].
     fn write(&mut self, parts: &[&[u8]]) -> Result<(), Error> {
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
         self.throttle.take(bytes)?;

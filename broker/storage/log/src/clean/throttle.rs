@@ -6,7 +6,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
 
-/// Rate limiter for the bytes that the cleaner reads and writes.
+/// A rate limiter for the bytes that the log cleaner reads and writes.
 #[derive(Debug)]
 pub struct Throttle {
     state: Mutex<State>,
@@ -21,7 +21,7 @@ struct State {
 }
 
 impl Throttle {
-    /// Allows `bytes_per_second`, read and written bytes together.
+    /// Creates a throttle that allows `bytes_per_second`, for reads and writes together.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         let pace = Pace { bytes_per_second, free_at: None };
@@ -39,13 +39,14 @@ impl Throttle {
         self.wake.notify_all();
     }
 
-    /// Total bytes acquired.
+    /// The total bytes that have been read and written through this throttle.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.state.lock().bytes
     }
 
-    /// Acquires budget for bytes that are about to be read or written, blocking if necessary.
+    /// Accounts for `bytes` of I/O, and blocks until the rate allows them. Fails with
+    /// [`Error::Interrupted`] once the throttle is stopped.
     pub(crate) fn take(&self, bytes: u64) -> Result<(), Error> {
         let mut state = self.state.lock();
         state.bytes += bytes;
@@ -68,11 +69,12 @@ impl Throttle {
 #[derive(Debug)]
 struct Pace {
     bytes_per_second: u64,
+    /// When the bytes so far will have been paid for; `None` before the first.
     free_at: Option<Instant>,
 }
 
 impl Pace {
-    /// How long these bytes must wait for earlier ones.
+    /// Schedules `bytes`, and returns how long they must wait for the earlier ones.
     fn take(&mut self, bytes: u64, now: Instant) -> Duration {
         let begin = self.free_at.map_or(now, |at| at.max(now));
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second.max(1));
@@ -83,6 +85,7 @@ impl Pace {
     }
 }
 
+/// The longest delay that one request for bytes can cause, which is an hour.
 const WAIT_NANOS_MAX: u64 = 3_600_000_000_000;
 
 #[cfg(test)]

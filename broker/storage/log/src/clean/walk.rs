@@ -1,4 +1,5 @@
-//! Reads the batches of some partitions from parts of a file, in order, and checks each.
+//! Reads the batches of some partitions from byte ranges of a log file for the cleaner, in order,
+//! and verifies each.
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -11,7 +12,7 @@ use crate::Error;
 use crate::files::{Files, LogFile};
 use crate::format::Row;
 
-/// Merges ranges that overlap or touch. Ranges begin and end where entries do.
+/// Sorts byte ranges, and merges those that overlap or touch.
 pub(super) fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut joined: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
@@ -24,10 +25,10 @@ pub(super) fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     joined
 }
 
-/// Receives each batch.
+/// A callback that receives each batch, with the row of its entry's table that describes it.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&Row, RecordBatch) -> Result<(), Error>;
 
-/// Throttled reader of a file.
+/// A reader of one log file, whose rate the throttle limits.
 pub(super) struct Walk<'a> {
     pub(super) files: &'a Files,
     pub(super) file: &'a Arc<LogFile>,
@@ -35,7 +36,8 @@ pub(super) struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Visits each batch of a wanted partition in these ranges of the file.
+    /// Calls `visit` with each batch of a `wanted` partition in these byte ranges, which must begin
+    /// and end where entries do. Fails at the first corruption.
     pub(super) fn visit(
         &self,
         ranges: &[Range<u64>],

@@ -1,5 +1,6 @@
-//! Losses that an operator has accepted. They are recorded in `_segments`, and their offsets read
-//! as gaps.
+//! The losses that an operator has accepted. A *loss* is a range of offsets that corruption has
+//! made unreadable. Acceptances are recorded in the internal topic `_segments`, and the offsets
+//! then read as gaps.
 
 use std::collections::HashMap;
 
@@ -8,7 +9,7 @@ use logmill_model::internal::{AcceptedRange, AcceptedRecord, CsnRange, SegmentsR
 
 use crate::{Corruption, OffsetRange};
 
-/// Accepted losses by file path and position of the corruption.
+/// The accepted losses, by the file path and position of their corruption.
 #[derive(Debug, Default)]
 pub(crate) struct AcceptedLosses(HashMap<(String, u64), AcceptedRecord>);
 
@@ -17,7 +18,7 @@ impl AcceptedLosses {
         self.0.insert((path, position), record);
     }
 
-    /// The offsets that read as gaps.
+    /// All offset ranges whose loss was accepted.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = OffsetRange> + '_ {
         self.0.values().flat_map(|record| &record.lost).map(|range| {
             let partition = PartitionId::new(range.topic, range.index);
@@ -25,7 +26,7 @@ impl AcceptedLosses {
         })
     }
 
-    /// Entries that were lost completely.
+    /// The ranges of commits that were lost completely, and whose loss was accepted.
     pub(crate) fn csns(&self) -> impl Iterator<Item = CsnRange> + '_ {
         self.0.values().filter_map(|record| record.csns)
     }
@@ -34,17 +35,19 @@ impl AcceptedLosses {
         self.0.get(&(corruption.path.clone(), corruption.position))
     }
 
-    /// Whether the corruption was accepted and has not grown since, regardless of its offsets.
+    /// Whether this corruption was accepted, and has not grown since. Its lost offsets are not
+    /// compared.
     pub(crate) fn has(&self, corruption: &Corruption) -> bool {
         self.get(corruption).is_some_and(|record| {
-            let has = |lost| record.csns.is_some_and(|csns| csns.contains(lost));
-            // Missing entries take no bytes.
+            let was_accepted = |lost| record.csns.is_some_and(|csns| csns.contains(lost));
+            // Entries that are missing take no bytes, so their numbers must be compared instead.
             corruption.bytes <= record.bytes
-                && (corruption.bytes > 0 || corruption.csns.is_none_or(has))
+                && (corruption.bytes > 0 || corruption.csns.is_none_or(was_accepted))
         })
     }
 
-    /// The record that accepts a corruption, merged with any earlier acceptance.
+    /// Builds the record of `_segments` that accepts a corruption, merged with any earlier
+    /// acceptance of it.
     pub(crate) fn record_of(&self, corruption: &Corruption) -> SegmentsRecord {
         let range = |lost: &OffsetRange| AcceptedRange {
             topic: lost.partition.topic,

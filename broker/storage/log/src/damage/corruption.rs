@@ -1,7 +1,9 @@
-//! Corruption: durable bytes that have changed, and the resulting losses.
+//! *Corruption*: durable bytes of a log file that have changed, and the offsets that are *lost* as
+//! a result.
 //!
-//! **A file with corruption is quarantined**: the cleaner never touches it, not even after the loss
-//! was accepted.
+//! An *entry* is the log's record of one commit, and is numbered by its commit sequence number
+//! (CSN). **A file with corruption is quarantined**: the cleaner never touches it, not even after
+//! an operator has accepted the loss.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -14,22 +16,24 @@ use super::accepted::AcceptedLosses;
 use crate::format::{ENTRY_HEADER_BYTES, ROW_BYTES_MIN};
 use crate::{Error, OffsetRange};
 
-/// Maximum recorded corruptions; a failing disk would add them without bound.
+/// The maximum number of corruptions that are recorded. A failing disk would add them without
+/// bound.
 const CORRUPTIONS_MAX: usize = 1000;
-/// Maximum recorded lost ranges per corruption.
+/// The maximum number of lost offset ranges that are recorded for one corruption.
 const LOST_MAX: usize = 16 * 1024;
-/// The largest size of a range in a record, in bytes.
+/// The largest encoded size of a lost range in the record that accepts it, in bytes.
 const RANGE_BYTES_MAX: usize = 53;
 // One record must hold both the new and the previously accepted ranges.
 const _: () = assert!(2 * LOST_MAX * RANGE_BYTES_MAX < limits::SHARED_BATCH_BYTES_MAX * 9 / 10);
-/// Upper bound of the size of missing files whose size is unknown, in bytes.
+/// The assumed upper bound for the size of files that are missing, in bytes.
 pub(crate) const MISSING_BYTES_MAX: u64 = 1 << 40;
 /// The most offsets that one corruption is assumed to hide in a partition: two years of a million records per second. Offsets
 /// must stay far below 2^52 even after many losses, since producer IDs derive from them, and JavaScript's numbers end at 2^53.
 const HIDDEN_OFFSETS_MAX: u64 = 1 << 46;
 /// The size of the smallest entry with a record.
 const ENTRY_BYTES_MIN: u64 = (ENTRY_HEADER_BYTES + ROW_BYTES_MIN + BATCH_BYTES_MIN) as u64;
-/// The size of the smallest batch: its packed header, which has two tags and the version.
+/// The size of the smallest stored batch: its packed header, which has two tag bytes and the
+/// version.
 const BATCH_BYTES_MIN: usize = 3;
 
 /// A corrupt region of a file.
@@ -39,19 +43,21 @@ pub struct Corruption {
     pub position: u64,
     /// The number of unreadable bytes.
     pub bytes: u64,
-    /// Entries that were lost completely; `None` when there are none or it is unknown.
+    /// The entries that were lost completely; `None` if there are none, or if that is unknown.
     pub csns: Option<CsnRange>,
     /// A description of the problem.
     pub what: String,
-    /// The offsets that are lost, or that lost records may have had.
+    /// The offsets that are lost, or that the lost records may have had.
     pub lost: Vec<OffsetRange>,
-    /// Whether partitions without any other batch in the log may have lost records.
+    /// Whether partitions that have no other batch in the log may also have lost records.
     pub may_hide_partitions: bool,
-    /// Whether the file is truncated, so that the number of lost bytes is unknown.
+    /// Whether the file is truncated or missing, so that the number of lost bytes is unknown.
     pub(crate) is_cut: bool,
 }
 
 impl Corruption {
+    /// Creates a corruption of `bytes` bytes at `position` in the file at `path`, with no known
+    /// losses yet.
     pub(crate) fn at(path: &str, position: u64, bytes: u64, what: impl Display) -> Self {
         Self {
             path: path.to_owned(),
@@ -71,7 +77,7 @@ impl Corruption {
         Error::NotAccepted { path, position, what }
     }
 
-    /// Logs it for the operator.
+    /// Logs the corruption as an error, with advice for the operator.
     pub(crate) fn report(&self) {
         let Self { path, position, bytes, what, .. } = self;
         tracing::error!(
@@ -83,6 +89,7 @@ impl Corruption {
         );
     }
 
+    /// The number of entries that were lost completely, at most.
     pub(crate) fn entries_max(&self) -> u64 {
         match self.csns {
             Some(CsnRange { first, last }) => last.0 - first.0 + 1,
@@ -104,8 +111,8 @@ impl Corruption {
     }
 }
 
-/// Upper bound of the entries in this many bytes. Unless a later entry proves the newest CSN, it
-/// advances by this much.
+/// An upper bound for the number of entries in this many bytes. Unless a later entry shows the
+/// newest CSN, it advances by this much, so that none is reused.
 pub(crate) fn entries_in(bytes: u64) -> u64 {
     bytes / ENTRY_BYTES_MIN + 1
 }
@@ -114,12 +121,13 @@ pub(crate) fn entries_in(bytes: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(crate) struct Corruptions {
     known: Mutex<Vec<Corruption>>,
-    /// Set once, when the log is opened.
+    /// The losses that were accepted when the log was opened; unset until recovery has finished.
     accepted: OnceLock<AcceptedLosses>,
 }
 
 impl Corruptions {
-    /// Records a corruption, or extends a known one; returns whether it is new.
+    /// Records a corruption, or extends the known one at the same position. Returns whether it was
+    /// recorded as a new one.
     pub(crate) fn add(&self, corruption: Corruption) -> bool {
         let mut corruptions = self.known.lock();
         if let Some(known) =
@@ -136,6 +144,7 @@ impl Corruptions {
         true
     }
 
+    /// Adds a lost range to the known corruption at `position` in the file at `path`.
     pub(crate) fn add_lost(&self, path: &str, position: u64, lost: OffsetRange) {
         if let Some(known) = self.known.lock().iter_mut().find(|known| known.is_at(path, position))
         {
@@ -143,6 +152,7 @@ impl Corruptions {
         }
     }
 
+    /// Removes the lost ranges of a partition whose topic was deleted.
     pub(crate) fn forget(&self, partition: PartitionId) {
         for corruption in self.known.lock().iter_mut() {
             corruption.lost.retain(|lost| lost.partition != partition);
@@ -160,7 +170,7 @@ impl Corruptions {
         self.known.lock().clone()
     }
 
-    /// Whether a file is quarantined.
+    /// Whether the file at `path` has known corruption, and so is quarantined.
     pub(crate) fn is_in(&self, path: &str) -> bool {
         self.known.lock().iter().any(|known| known.path == path)
     }

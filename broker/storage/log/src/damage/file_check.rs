@@ -1,7 +1,7 @@
-//! Reads a log file sequentially and finds all corruption.
+//! Reads a log file sequentially, and finds all corruption in it.
 //!
-//! It does not classify: damage at the end of the last file may be a torn write. It keeps one entry
-//! and the end of each partition in memory.
+//! It does not tell corruption from a torn write, which damage at the end of the last file may be.
+//! It keeps only one entry and the end offset of each partition in memory.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -14,20 +14,24 @@ use crate::files::{Entries, ReadBuffer};
 use crate::format::{FILE_HEADER_BYTES, FileHeader, Head, Kind, Row};
 use crate::{Corruption, Error, OffsetRange};
 
+/// The result of checking one log file.
 #[derive(Debug, Default)]
 pub(crate) struct FileCheck {
     pub(crate) corruptions: Vec<Corruption>,
+    /// The number of entries whose header and table are intact.
     pub(crate) entries: u64,
-    /// Where the last intact entry ends.
+    /// The file position at which the last intact entry ends.
     pub(crate) end: u64,
     pub(crate) is_sealed: bool,
+    /// The end offset of each partition so far.
     ends: HashMap<PartitionId, Offset>,
+    /// The commit sequence number in the last intact entry; `None` before the first.
     newest: Option<Csn>,
 }
 
 impl FileCheck {
-    /// Reads the file with this header and visits each intact entry with its position and bytes.
-    /// Returns `None` if `visit` breaks.
+    /// Checks the file with this `header`, and calls `visit` with each intact entry, its position
+    /// and its bytes. Returns `None` if `visit` breaks.
     pub(crate) fn run(
         buffer: &mut ReadBuffer,
         path: &str,
@@ -59,17 +63,22 @@ impl FileCheck {
         Ok(Some(check))
     }
 
+    /// Accounts for an entry whose header and table are intact. `damage` describes its corrupt
+    /// batches, if it has any.
     fn take(&mut self, head: &Head, damage: Option<Corruption>) {
         self.entries += 1;
         self.is_sealed = matches!(head.header.kind, Kind::Seal(_));
         self.count(head);
-        if header_is_dense(head) {
-            head.rows.iter().for_each(|row| self.follow(row));
+        // Only the offsets of commits are contiguous. A segment may have gaps.
+        if head.header.kind == Kind::Commit {
+            for row in &head.rows {
+                self.follow(row);
+            }
         }
         self.corruptions.extend(damage);
     }
 
-    /// Assigns the missing entries before this one to the last corruption.
+    /// Attributes any commits that are missing before this entry to the last corruption.
     fn count(&mut self, head: &Head) {
         let csn = head.header.csn;
         let before =
@@ -83,7 +92,7 @@ impl FileCheck {
         self.newest = Some(csn);
     }
 
-    /// Assigns the missing offsets before this batch to the last corruption.
+    /// Attributes any offsets that are missing before this batch to the last corruption.
     fn follow(&mut self, Row { partition, envelope, .. }: &Row) {
         let base = envelope.base_offset;
         let end = envelope.end_offset();
@@ -95,20 +104,16 @@ impl FileCheck {
     }
 }
 
-/// Whether the entry's batches have contiguous offsets. Segments may have gaps.
-fn header_is_dense(head: &Head) -> bool {
-    head.header.kind == Kind::Commit
-}
-
 /// An entry whose header and table are intact.
 pub(crate) struct EntryRead {
     pub(crate) head: Head,
     pub(crate) entry: Bytes,
-    /// Its corrupt batches, if any.
+    /// The corruption of the entry's batches; `None` if all are intact.
     pub(crate) damage: Option<Corruption>,
 }
 
-/// Reads the next entry, or else the corrupt region up to the next entry or the end.
+/// Reads and verifies the next entry. If its header or table is unreadable, skips to the next valid
+/// entry and returns the region as the inner error. Returns `None` at the end of the file.
 pub(crate) fn read_entry(
     entries: &mut Entries<'_>,
     path: &str,

@@ -1,4 +1,5 @@
-//! Inspects a data directory that no broker has open. Accepting a loss is the only change it makes.
+//! The implementation of `logmill inspect`, which examines a data directory that no broker has
+//! open. Accepting a loss is the only change that it makes.
 
 mod dump;
 mod expect;
@@ -15,7 +16,8 @@ use crate::Error;
 use crate::format::{FOLDER, SEGMENT_FOLDER, SEGMENT_SUFFIX, SUFFIX};
 use crate::storage::{Storage, StorageLock};
 
-/// Locks the directory against brokers, unless it is read-only.
+/// Locks the directory against brokers. Returns `None` if it is on a read-only file system, and so
+/// cannot be locked.
 fn own(storage: &dyn Storage) -> Result<Option<Box<dyn StorageLock>>, Error> {
     match storage.own() {
         Err(Error::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => Ok(None),
@@ -23,7 +25,7 @@ fn own(storage: &dyn Storage) -> Result<Option<Box<dyn StorageLock>>, Error> {
     }
 }
 
-/// The paths of all files of the log, in order.
+/// The paths of all files in the directories for journal files and segments, sorted by name.
 fn paths(storage: &dyn Storage) -> Result<Vec<String>, Error> {
     let mut paths = Vec::new();
     for dir in [FOLDER, SEGMENT_FOLDER] {

@@ -1,6 +1,8 @@
-//! Reads sealed files at a limited rate, to find corruption before the data is needed.
+//! The *scrubber*: a thread that reads all sealed files at a limited rate, to find corruption
+//! before the data is needed.
 //!
-//! The thread changes nothing on disk, and starts a new pass some time after finishing one.
+//! It changes nothing on disk. One *pass* reads each file once, and the next one starts after a
+//! pause.
 
 use std::any::Any;
 use std::ops::ControlFlow;
@@ -19,10 +21,10 @@ use crate::{Error, JournalLog};
 
 /// The time between two passes over all files.
 const PAUSE: Duration = Duration::from_secs(3600);
-/// The bytes between two waits, rounded up to whole entries.
+/// The bytes that the scrubber reads between two waits, rounded up to whole entries.
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// The scrubber's thread. Dropping it stops the thread.
+/// The handle of the scrubber's thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub struct Scrubber {
     stop: Arc<Stop>,
@@ -30,9 +32,10 @@ pub struct Scrubber {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The panic of a pass, until it is passed on.
+/// The payload of a panic in a pass, until it is propagated.
 type LastPanic = Mutex<Option<Box<dyn Any + Send>>>;
 
+/// The signal that stops the scrubber's thread.
 #[derive(Debug, Default)]
 struct Stop {
     stopped: Mutex<bool>,
@@ -40,7 +43,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// Waits this long; breaks when stopped.
+    /// Sleeps for `time`. Returns `Break`, possibly earlier, if the scrubber is stopped.
     fn wait(&self, time: Duration) -> ControlFlow<()> {
         let mut stopped = self.stopped.lock();
         self.wake.wait_while_for(&mut stopped, |stopped| !*stopped, time);
@@ -75,7 +78,8 @@ impl Scrubber {
         Ok(Self { stop, panic, thread: Mutex::new(thread) })
     }
 
-    /// Passes on the panic of a pass, if there was one since the last call. The thread continues.
+    /// Propagates the panic of a pass to the caller, if there was one since the last call. The
+    /// scrubber's thread keeps running.
     pub(crate) fn resume_panic(&self) {
         let payload = self.panic.lock().take();
         if let Some(payload) = payload {
@@ -83,6 +87,7 @@ impl Scrubber {
         }
     }
 
+    /// Stops the scrubber's thread, and waits until it has exited.
     pub fn stop(&self) {
         *self.stop.stopped.lock() = true;
         self.stop.wake.notify_all();
@@ -100,17 +105,25 @@ impl Drop for Scrubber {
     }
 }
 
-/// Runs passes until one breaks. After a panic, the next one follows after the usual pause.
+/// Runs `pass` repeatedly until it returns `Break`. A panic is stored in `panic`, and the next pass
+/// follows after the usual pause.
 fn repeat(stop: &Stop, panic: &LastPanic, pass: impl Fn() -> ControlFlow<()>) {
-    let pause = |payload| {
-        *panic.lock() = Some(payload);
-        stop.wait(PAUSE)
-    };
-    while catch_unwind(AssertUnwindSafe(&pass)).unwrap_or_else(pause).is_continue() {}
+    loop {
+        let flow = match catch_unwind(AssertUnwindSafe(&pass)) {
+            Ok(flow) => flow,
+            Err(payload) => {
+                *panic.lock() = Some(payload);
+                stop.wait(PAUSE)
+            }
+        };
+        if flow.is_break() {
+            return;
+        }
+    }
 }
 
-/// Reads all sealed files once; breaks when stopped. It holds one file at a time, since a removed
-/// file keeps its space while it is open.
+/// Reads all sealed files once, and then pauses. Returns `Break` if the scrubber is stopped. Holds
+/// only one file at a time, since a removed file keeps its space while it is open.
 fn pass(visible: &VisibleLog, bytes_per_second: u64, stop: &Stop) -> ControlFlow<()> {
     let mut throttle = Throttle { bytes_per_second, bytes: 0, stop };
     let mut next = Csn::ZERO;
@@ -124,6 +137,8 @@ fn pass(visible: &VisibleLog, bytes_per_second: u64, stop: &Stop) -> ControlFlow
     stop.wait(PAUSE)
 }
 
+/// Checks one file, and records any corruption in it. Gives up on a file that the cleaner has
+/// replaced meanwhile. Returns `Break` if the scrubber is stopped.
 fn scrub(
     visible: &VisibleLog,
     file: &Arc<LogFile>,
@@ -144,11 +159,14 @@ fn scrub(
 /// Limits the rate of reading.
 struct Throttle<'a> {
     bytes_per_second: u64,
+    /// The bytes that were read since the last wait.
     bytes: u64,
     stop: &'a Stop,
 }
 
 impl Throttle<'_> {
+    /// Accounts for `bytes` that were read, and sleeps once enough have accumulated. Returns
+    /// `Break` if the scrubber is stopped.
     fn take(&mut self, bytes: u32) -> ControlFlow<()> {
         self.bytes += u64::from(bytes);
         if self.bytes < CHUNK_BYTES.min(self.bytes_per_second) {

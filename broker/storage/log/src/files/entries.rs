@@ -1,4 +1,5 @@
-//! Sequential reader of a file's entries.
+//! Reads the entries of a log file sequentially. An entry's *head* is its header and its table of
+//! batches.
 
 use std::ops::Range;
 
@@ -9,29 +10,32 @@ use super::resync::next_entry;
 use crate::Error;
 use crate::format::{EntryError, Head, Salt};
 
-/// The entries in a byte range of a file. The range starts at an entry boundary.
+/// A cursor over the entries in a byte range of a file. The range must start where an entry does.
 pub(crate) struct Entries<'a> {
     pub(crate) buffer: &'a mut ReadBuffer,
     salt: Salt,
     /// The position of the entry that was read last, or failed to be read.
     pub(crate) position: u64,
+    /// The file position of the next entry.
     next: u64,
     end: u64,
 }
 
-/// The next item, or why it is unreadable; `None` at the end.
+/// The result of reading the next entry. The outer error is an I/O failure, `None` is the end of
+/// the range, and the inner error says why the entry is unreadable.
 type Next<T> = Result<Option<Result<T, EntryError>>, Error>;
 
 impl ReadBuffer {
-    /// The entries in this range of a file with this salt.
+    /// Returns a cursor over the entries in this byte range of the file. `salt` is from the file's
+    /// header.
     pub(crate) fn entries(&mut self, salt: Salt, Range { start, end }: Range<u64>) -> Entries<'_> {
         Entries { buffer: self, salt, position: start, next: start, end }
     }
 }
 
 impl Entries<'_> {
-    /// The header and table of the next entry, or why there is none. After the latter,
-    /// [`skip`](Self::skip) continues.
+    /// Reads the header and table of the next entry. If the entry is unreadable, the cursor stays
+    /// there until [`skip`](Self::skip) is called.
     pub(crate) fn next_head(&mut self) -> Next<Head> {
         self.position = self.next;
         if self.position >= self.end {
@@ -44,10 +48,13 @@ impl Entries<'_> {
         Ok(Some(head))
     }
 
-    /// Like [`next_head`](Self::next_head), with all bytes of the entry.
+    /// Like [`next_head`](Self::next_head), but also returns all bytes of the entry.
     pub(crate) fn next_entry(&mut self) -> Next<(Head, Bytes)> {
-        let Some(head) = self.next_head()? else { return Ok(None) };
-        let Ok(head) = head else { return Ok(Some(head.map(|head| (head, Bytes::new())))) };
+        let head = match self.next_head()? {
+            None => return Ok(None),
+            Some(Err(error)) => return Ok(Some(Err(error))),
+            Some(Ok(head)) => head,
+        };
         let Some(bytes) = self.buffer.entry(self.position, &head)? else {
             self.next = self.position;
             return Ok(Some(Err(EntryError::Truncated)));

@@ -65,9 +65,10 @@ use crate::format::{CommitInfo, Coverage, Salt, SealReason};
 
 pub(crate) use codec::{SUMMARY_HEADER_BYTES, decode_points, decode_summary, summary_bytes};
 
-/// The largest distance that one point covers, in bytes, unless it is a single entry.
+/// The most bytes of a file that one point covers, unless it is a single entry.
 const POINT_SPAN_BYTES: u64 = 32 * 1024;
 
+/// The position and size of an entry in its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryLocation {
     pub(crate) position: u32,
@@ -86,15 +87,20 @@ impl EntryLocation {
     }
 }
 
-/// Neighboring batches of one partition in a file.
+/// A *point* of an index: the location of some adjacent batches of one partition in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
+    /// The offset of the first of the batches.
     pub(crate) base: Offset,
+    /// The append time of the first of the batches.
     pub(crate) time: Timestamp,
+    /// The file position of the entry that holds the first of the batches.
     pub(crate) position: u32,
-    /// The length of the part of the file that has the batches. It also has those of other partitions.
+    /// The length of the part of the file that holds the batches. That part may also hold batches
+    /// of other partitions.
     pub(crate) bytes: u32,
-    /// The size of the batches, by [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the batches, as counted by
+    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
     pub(crate) batch_bytes: u32,
 }
 
@@ -103,7 +109,7 @@ impl IndexEntry {
         u64::from(self.position)
     }
 
-    /// Where its last entry ends.
+    /// The file position at which the point's last entry ends.
     pub(crate) fn end(self) -> u64 {
         u64::from(self.position) + u64::from(self.bytes)
     }
@@ -115,7 +121,8 @@ pub(crate) struct PartitionIndex {
     pub(crate) base: Offset,
     pub(crate) end: Offset,
     pub(crate) records: u64,
-    /// By [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+    /// The total size of the partition's batches in the file, as counted by
+    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
     pub(crate) bytes: u64,
     pub(crate) first_time: Timestamp,
     pub(crate) last_time: Timestamp,
@@ -123,7 +130,8 @@ pub(crate) struct PartitionIndex {
 }
 
 impl PartitionIndex {
-    /// The empty index of a partition whose first batch is about to be added.
+    /// Creates the empty index of a partition whose first batch, with this envelope, is about to be
+    /// added.
     pub(crate) fn before(envelope: &Envelope) -> Self {
         Self {
             base: envelope.base_offset,
@@ -136,7 +144,7 @@ impl PartitionIndex {
         }
     }
 
-    /// Adds a batch of this entry. Entries come in the order of the file.
+    /// Adds a batch that is in the given `entry`. Batches must be added in the order of the file.
     pub(crate) fn add(&mut self, entry: EntryLocation, envelope: &Envelope) {
         self.end = envelope.end_offset();
         self.records += u64::from(envelope.records);
@@ -163,14 +171,15 @@ impl PartitionIndex {
     }
 }
 
-/// The index of a file that is being written or read.
+/// The index of a file, while that file is being written or scanned.
 #[derive(Debug, Default)]
 pub(crate) struct IndexBuilder {
     partitions: HashMap<PartitionId, PartitionIndex>,
 }
 
 impl IndexBuilder {
-    /// Adds a batch of this entry. Entries come in the order of the file.
+    /// Adds a partition's batch that is in the given `entry`. Batches must be added in the order of
+    /// the file.
     pub(crate) fn add(
         &mut self,
         partition: PartitionId,
@@ -183,7 +192,8 @@ impl IndexBuilder {
             .add(entry, envelope);
     }
 
-    /// Adds the coverage of a partition in a segment, after its batches.
+    /// Sets the offsets and times of a partition to those that a segment's `coverage` states, which
+    /// include compacted records. Must be called after the partition's batches were added.
     pub(crate) fn cover(&mut self, coverage: &Coverage) {
         let Coverage { partition, base, end, first_time, last_time } = *coverage;
         let index = self.partitions.entry(partition).or_insert_with(|| PartitionIndex {
@@ -195,12 +205,15 @@ impl IndexBuilder {
             last_time,
             points: Vec::new(),
         });
-        // Its first batch may begin earlier, if retention has removed its first records.
-        (index.base, index.end) = (base, end);
-        (index.first_time, index.last_time) = (first_time, last_time);
+        // The first batch may begin before the coverage, if retention has trimmed its first records.
+        index.base = base;
+        index.end = end;
+        index.first_time = first_time;
+        index.last_time = last_time;
     }
 
-    /// Where the batches of each partition begin and end in the file.
+    /// For each partition, the file positions at which its first entry begins and its last one
+    /// ends.
     pub(crate) fn extents(&self) -> HashMap<PartitionId, (u64, u64)> {
         let extent = |(id, index): (&PartitionId, &PartitionIndex)| {
             let first = index.points.first()?;
@@ -215,15 +228,15 @@ impl IndexBuilder {
     }
 }
 
-/// The end of a sealed file.
+/// The description of how a sealed (finished) file ends, and of its place in the chain of commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) reason: SealReason,
-    /// The entry CRC of the commit before its first.
+    /// The checksum of the last commit before this file.
     pub(crate) prev_crc: u32,
-    /// Its last commit, or the one before its first if it has none.
+    /// The file's last commit, or the last one before it if it has none.
     pub(crate) newest: CommitInfo,
-    /// The file's size.
+    /// The file's size in bytes, including the seal.
     pub(crate) end: u64,
 }
 
@@ -233,7 +246,7 @@ pub(crate) struct Summary {
     pub(crate) salt: Salt,
     pub(crate) first: Csn,
     pub(crate) seal: Seal,
-    /// Ordered by partition.
+    /// One row for each partition with data in the file, ordered by partition.
     pub(crate) partitions: Vec<PartitionSummary>,
 }
 

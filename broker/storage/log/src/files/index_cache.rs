@@ -1,4 +1,5 @@
-//! A cache of recently used indexes, limited in bytes.
+//! A cache of the indexes of sealed log files, limited in bytes. It holds the *points* of one
+//! partition in one file as a unit; each point locates a few adjacent batches.
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use super::index::IndexEntry;
 /// Memory overhead per cache entry, in bytes.
 const OVERHEAD_BYTES: usize = 192;
 
+/// The ID of a log file, and a partition in it.
 type Key = (u64, PartitionId);
 
 #[derive(Debug)]
@@ -19,7 +21,7 @@ struct State {
     bytes: usize,
 }
 
-/// Points by file and partition. The least recently used ones are dropped first.
+/// The cached index points, by file and partition. The least recently used ones are evicted first.
 #[derive(Debug)]
 pub(crate) struct IndexCache {
     state: Mutex<State>,
@@ -35,7 +37,8 @@ impl IndexCache {
         self.state.lock().points.get(&(file, partition)).cloned()
     }
 
-    /// Caches the points, if they fit, and returns them.
+    /// Caches a partition's points in the file with the ID `file`, unless they exceed the whole
+    /// cache, and returns them.
     pub(crate) fn put(
         &self,
         file: u64,
@@ -61,6 +64,7 @@ impl IndexCache {
     }
 }
 
+/// The memory in bytes that a cache entry with these points takes.
 fn cost(points: &[IndexEntry]) -> usize {
     OVERHEAD_BYTES + size_of_val(points)
 }

@@ -1,5 +1,8 @@
-//! Reads and writes index files. **Nothing here fails**: a corrupt index is rebuilt, and one that
-//! cannot be written is treated as missing.
+//! Reads and writes the *index file* that is stored next to each sealed (finished) log file.
+//!
+//! An index begins with a *summary* of the file and its partitions, followed by each partition's
+//! *points*, which locate its batches. **Nothing here fails**: a corrupt index is rebuilt, and one
+//! that cannot be written is treated as missing.
 
 use std::io::{self, IoSlice};
 
@@ -15,8 +18,8 @@ use crate::format::{
 };
 use crate::storage::{Storage, StorageFile};
 
-/// The summary of the sealed file at `path`; `None` unless it is intact and matches the file's
-/// salt, size and seal.
+/// Reads the summary for the sealed log file at `path`. Returns `None` unless it is intact and
+/// matches that file's header, size and seal.
 pub(crate) fn read_summary(
     storage: &dyn Storage,
     path: &str,
@@ -28,7 +31,8 @@ pub(crate) fn read_summary(
     is_of_file.then_some(summary)
 }
 
-/// The summary of the file at `path` as it was when sealed, whatever the file holds now.
+/// Reads the summary for the log file at `path`, which describes that file as it was sealed,
+/// whatever it holds now. Returns `None` unless it is intact and matches the file's header.
 pub(crate) fn read_as_sealed(
     storage: &dyn Storage,
     path: &str,
@@ -38,7 +42,7 @@ pub(crate) fn read_as_sealed(
     ((summary.salt, summary.first) == (header.salt, header.first)).then_some(summary)
 }
 
-/// The last commit of the missing journal file that the index at `path` belongs to.
+/// Reads the last commit of a missing journal file from that file's index, which is at `path`.
 pub(crate) fn last_csn_of_missing_file(storage: &dyn Storage, path: &str) -> Option<Csn> {
     let stem = file_name(path).strip_suffix(INDEX_SUFFIX)?;
     let name: FileName = format!("{stem}{SUFFIX}").parse().ok()?;
@@ -46,7 +50,8 @@ pub(crate) fn last_csn_of_missing_file(storage: &dyn Storage, path: &str) -> Opt
     (summary.first == name.first).then_some(summary.seal.newest.csn)
 }
 
-/// The summary of the index at `path`, if it is intact.
+/// Reads the summary from the index file at `path`. Returns `None` unless it is intact and the
+/// index has its full size.
 fn read_whole(storage: &dyn Storage, path: &str) -> Option<Summary> {
     let index = storage.open(path).ok()?;
     let begin = read_exactly(&*index, 0, SUMMARY_HEADER_BYTES)?;
@@ -56,7 +61,8 @@ fn read_whole(storage: &dyn Storage, path: &str) -> Option<Summary> {
     decode_summary(&bytes).filter(|summary| summary.index_bytes() == index_bytes)
 }
 
-/// Whether the file ends with the seal of the summary.
+/// Whether a log file ends with the seal that the summary describes. Returns `None` if its last
+/// entry is unreadable.
 fn has_seal(
     file: &dyn StorageFile,
     header: &FileHeader,
@@ -73,7 +79,8 @@ fn has_seal(
     )
 }
 
-/// A partition's points in the sealed file at `path`; `None` unless they are intact.
+/// Reads one partition's points from the index of the log file at `path`. Returns `None` unless
+/// they are intact.
 pub(crate) fn read_points(
     storage: &dyn Storage,
     path: &str,
@@ -92,8 +99,9 @@ fn read_exactly(file: &dyn StorageFile, position: u64, length: usize) -> Option<
     file.read_at(position, length).ok().filter(|bytes| bytes.len() == length)
 }
 
-/// The first corrupt position in the index of the file at `path`; `None` if the index is intact,
-/// missing, or belongs to a corrupt file.
+/// Verifies the index of the log file at `path`, and returns the position of its first corrupt
+/// part. Returns `None` if the index is intact or missing, or if its summary is
+/// [hidden](hide_summary).
 pub(crate) fn first_bad(
     storage: &dyn Storage,
     path: &str,
@@ -111,14 +119,14 @@ pub(crate) fn first_bad(
     bad.map(|range| u64::from(range.position))
 }
 
-/// Erases the summary from the index of a corrupt file. Its points stay usable, but every recovery
-/// must scan the file and find the corruption again.
+/// Erases the summary from the encoded index of a corrupt log file. The points stay usable, but
+/// every recovery must scan the file, and so finds the corruption again.
 pub(crate) fn hide_summary(index: &mut [u8]) {
     index[..SUMMARY_HEADER_BYTES].fill(0);
 }
 
-/// Writes the index of the sealed file at `path` without syncing. Returns whether it succeeded, and
-/// logs failures.
+/// Writes the index for the sealed log file at `path`, without syncing it. Returns whether that
+/// succeeded, and logs a failure.
 pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
     let path = index_path(path);
     let written = storage.replace(&path).and_then(|file| file.write_at(&[IoSlice::new(bytes)], 0));
@@ -135,6 +143,7 @@ pub(crate) fn write(storage: &dyn Storage, path: &str, bytes: &[u8]) -> bool {
     }
 }
 
+/// Removes the index of the log file at `path`, if there is one.
 pub(crate) fn remove(storage: &dyn Storage, path: &str) {
     // Best effort: startup removes leftovers.
     let _ = storage.remove(&index_path(path));

@@ -1,4 +1,5 @@
-//! Read-side handle to a log file, shared through an `Arc`.
+//! The readers' handle to one journal file or segment, which is shared through an `Arc`. A file is
+//! *sealed* once it is finished.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -15,17 +16,18 @@ use crate::storage::{Storage, StorageFile};
 
 #[derive(Debug)]
 pub(crate) struct LogFile {
-    /// Unique while the log is open.
+    /// An ID that is unique among the log's files while the log is open.
     pub(crate) id: u64,
     pub(crate) path: String,
     pub(crate) header: FileHeader,
-    /// Set when the file is sealed.
+    /// The description of the file's end; unset until it is sealed.
     seal: OnceLock<Seal>,
     /// The open file, if it was read recently.
     handle: Mutex<Option<Arc<dyn StorageFile>>>,
-    /// The time of its last read.
+    /// The value of the log's read counter at the file's last read.
     pub(crate) used: AtomicU64,
-    /// Set when the file is no longer needed: the last reader removes it.
+    /// Set once the file is no longer part of the log. Dropping the last handle then removes it
+    /// from this storage.
     obsolete: OnceLock<Arc<dyn Storage>>,
 }
 
@@ -50,22 +52,23 @@ impl LogFile {
         self.seal.get()
     }
 
-    /// The size of a sealed file.
+    /// The size of the file in bytes if it is sealed, and otherwise 0.
     pub(crate) fn sealed_bytes(&self) -> u64 {
         self.seal().map_or(0, |seal| seal.end)
     }
 
-    /// Removes the file and its index after its last reader.
+    /// Has the file and its index removed once the last handle is dropped.
     pub(crate) fn mark_obsolete(&self, storage: Arc<dyn Storage>) {
         self.obsolete.get_or_init(|| storage);
     }
 
-    /// Whether the file is marked for removal.
+    /// Whether the file will be removed once the last handle is dropped.
     pub(crate) fn is_obsolete(&self) -> bool {
         self.obsolete.get().is_some()
     }
 
-    /// The open file, and whether this call opened it.
+    /// Returns the open file, and whether this call had to open it. Records `now` as the time of
+    /// its last read.
     pub(crate) fn open(
         &self,
         storage: &dyn Storage,
@@ -81,7 +84,7 @@ impl LogFile {
         Ok((file, true))
     }
 
-    /// Closes the file after its current readers.
+    /// Closes the file once its current readers are done with it.
     pub(crate) fn close(&self) {
         let handle = self.handle.lock().take();
         drop(handle);

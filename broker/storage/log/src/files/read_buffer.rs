@@ -8,19 +8,24 @@ use crate::Error;
 use crate::format::{DecodedHead, ENTRY_HEADER_BYTES, EntryError, Head, Salt};
 use crate::storage::StorageFile;
 
-/// The size of one read, in bytes. Batches of recovered entries share such buffers.
+/// The default size of one read from a file, in bytes. The batches that are read share such
+/// buffers.
 pub(crate) const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Most of a preallocated file is zeros. Comparing whole pages skips them at the speed of `memcmp`.
+/// A page of zeros. Most of a preallocated file is zeros, and comparing whole pages skips them at
+/// the speed of `memcmp`.
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
 
+/// A reader of one file, which buffers the most recently read chunk.
 pub(crate) struct ReadBuffer {
     path: String,
     file: Arc<dyn StorageFile>,
     chunk: Bytes,
+    /// The file position of the first byte of `chunk`.
     chunk_at: u64,
+    /// The number of bytes to read at once, unless more are requested.
     chunk_bytes: usize,
-    /// Where reads end; `None` for the end of the file.
+    /// The file position beyond which nothing is read; `None` for the end of the file.
     end: Option<u64>,
 }
 
@@ -41,18 +46,20 @@ impl ReadBuffer {
         self.chunk_bytes = bytes;
     }
 
-    /// Limits read-ahead to `end`.
+    /// Limits all further reads to the bytes before the file position `end`.
     pub(crate) fn read_ahead_to(&mut self, end: u64) {
         self.end = Some(end);
     }
 
-    /// The file's bytes from `position`: at least `length`, unless it ends earlier.
+    /// Returns the file's bytes from `position` on: at least `length` of them unless the file ends
+    /// earlier, and possibly more.
     pub(crate) fn at(&mut self, position: u64, length: usize) -> Result<Bytes, Error> {
         let skip = self.fill(position, length)?;
         Ok(self.chunk.slice(skip..))
     }
 
-    /// Buffers `length` bytes from `position`, unless the file ends earlier. Returns where they begin in the chunk.
+    /// Makes sure that `length` bytes from `position` are buffered, unless the file ends earlier.
+    /// Returns their index in the chunk.
     fn fill(&mut self, position: u64, length: usize) -> Result<usize, Error> {
         let skip = position
             .checked_sub(self.chunk_at)
@@ -61,6 +68,7 @@ impl ReadBuffer {
         if let Some(skip) = skip {
             return Ok(skip);
         }
+
         let failed = |error| Error::io("read", &self.path, error);
         let ahead = match self.end {
             Some(end) => end.saturating_sub(position),
@@ -73,7 +81,8 @@ impl ReadBuffer {
         Ok(0)
     }
 
-    /// The header and table of the entry at `position`, or why there is none.
+    /// Reads the header and table of the log entry at `position`. The outer error is an I/O
+    /// failure; the inner one says why there is no valid entry.
     pub(crate) fn head(
         &mut self,
         position: u64,
@@ -94,21 +103,24 @@ impl ReadBuffer {
         }
     }
 
-    /// All bytes of the entry with this head; `None` when the file ends within it.
+    /// Reads all bytes of the entry at `position`, whose `head` was already read. Returns `None` if
+    /// the file ends within the entry.
     pub(crate) fn entry(&mut self, position: u64, head: &Head) -> Result<Option<Bytes>, Error> {
         let length = head.header.length as usize;
         let bytes = self.at(position, length)?;
         Ok((bytes.len() >= length).then(|| bytes.slice(..length)))
     }
 
-    /// The position where the trailing zeros begin. Scans backward.
+    /// Finds the position after the file's last byte that is not zero, by scanning backward from
+    /// its end.
     pub(crate) fn zeros_from_end(&mut self) -> Result<u64, Error> {
         let failed = |error| Error::io("read", &self.path, error);
         let mut end = self.file.bytes().map_err(failed)?;
         while end > 0 {
             let begin = end.saturating_sub(CHUNK_BYTES as u64);
-            let bytes = self.at(begin, usize::try_from(end - begin).unwrap_or(CHUNK_BYTES))?;
-            let length = bytes.len().min(usize::try_from(end - begin).unwrap_or(CHUNK_BYTES));
+            let wanted = usize::try_from(end - begin).unwrap_or(CHUNK_BYTES);
+            let bytes = self.at(begin, wanted)?;
+            let length = bytes.len().min(wanted);
             if let Some(last) = last_nonzero(&bytes[..length]) {
                 return Ok(begin + last as u64 + 1);
             }
@@ -117,7 +129,8 @@ impl ReadBuffer {
         Ok(0)
     }
 
-    /// The position where the trailing zeros begin, scanning forward from `position`.
+    /// Finds the position after the file's last byte that is not zero, by scanning forward from
+    /// `position`. Returns `position` if only zeros follow it.
     pub(crate) fn zeros_from(&mut self, position: u64) -> Result<u64, Error> {
         let mut zeros_from = position;
         let mut at = position;

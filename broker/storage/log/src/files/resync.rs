@@ -1,7 +1,8 @@
-//! Finds intact entries after an unreadable region.
+//! Finds the intact entries after an unreadable region of a log file, by searching for their
+//! headers.
 //!
-//! Entries cannot be forged, since their checksums include the file's salt. A valid header
-//! therefore proves that an entry was written there.
+//! Record contents cannot forge a header, since its checksum includes the file's secret *salt*. A
+//! valid header therefore proves that an entry was written there.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +10,8 @@ use super::read_buffer::{ReadBuffer, leading_zero_pages};
 use crate::Error;
 use crate::format::{ALIGNMENT, ENTRY_HEADER_BYTES, EntryHeader, MAGIC, Salt, array_at};
 
-/// Visits the valid headers from `position` on, wherever they are, until `visit` breaks.
+/// Searches the file from `position` on, and calls `visit` with each valid entry header and its
+/// position. Returns the value with which `visit` breaks, or `None` at the end of the file.
 pub(crate) fn find_headers<B>(
     buffer: &mut ReadBuffer,
     salt: Salt,
@@ -21,6 +23,8 @@ pub(crate) fn find_headers<B>(
         if bytes.len() < ENTRY_HEADER_BYTES {
             return Ok(None);
         }
+
+        // Advance to the next aligned magic number, or past all bytes that are buffered.
         let zeros = leading_zero_pages(&bytes);
         position += zeros as u64;
         let bytes = &bytes[zeros..];
@@ -30,6 +34,7 @@ pub(crate) fn find_headers<B>(
         if found.is_none() {
             continue;
         }
+
         let bytes = buffer.at(position, ENTRY_HEADER_BYTES)?;
         if bytes.len() < ENTRY_HEADER_BYTES {
             return Ok(None);
@@ -43,7 +48,7 @@ pub(crate) fn find_headers<B>(
     }
 }
 
-/// The first valid header after `bad_at` and before `end`.
+/// The position of the first valid entry header after `bad_at` and before `end`, if there is one.
 pub(crate) fn next_entry(
     buffer: &mut ReadBuffer,
     salt: Salt,

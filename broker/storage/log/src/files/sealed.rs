@@ -1,5 +1,8 @@
-//! The sealed files of the log, in the order of their entries, including those that no partition
-//! needs.
+//! The list of the log's files, in the order of their entries, including those that no partition
+//! needs any more.
+//!
+//! All files but the *active* one, which is being written, are *sealed*. A *segment* that the
+//! cleaner has written is *pending* until the record that makes it part of the log is committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,65 +13,62 @@ use parking_lot::Mutex;
 use super::index::Summary;
 use super::log_file::LogFile;
 
-/// A sealed file with the size of all its batches, needed or not, by
-/// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
+/// A sealed file, with the size of its batches.
 #[derive(Debug, Clone)]
 pub(crate) struct SealedFile {
     pub(crate) file: Arc<LogFile>,
+    /// The total size of the file's batches, needed or not, as counted by
+    /// [`StoredBatch::bytes`](crate::StoredBatch::bytes).
     pub(crate) data_bytes: u64,
 }
 
-/// Locked only for a lookup or an insert.
+/// The files of a log. The lock is held only for a lookup or an update, never for I/O.
 #[derive(Debug, Default)]
 pub(crate) struct SealedFiles(Mutex<All>);
 
 #[derive(Debug, Default)]
 struct All {
+    /// The sealed files, by the sequence number of their first commit.
     sealed: BTreeMap<Csn, SealedFile>,
     active: Option<Arc<LogFile>>,
-    /// Durable segments whose records are being committed.
+    /// The durable segments whose records are being committed.
     pending: Vec<Arc<LogFile>>,
-    /// Paths of unreadable files, which stay as they are.
+    /// The paths of the files whose header is corrupt. They cannot be read, and are never changed.
     headerless: Vec<String>,
 }
 
 /// All files of the log at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct FileSnapshot {
-    /// In the order of their entries, without the active file.
+    /// The sealed files in the order of their entries, without the active file.
     pub(crate) sealed: Vec<Arc<LogFile>>,
     pub(crate) active: Arc<LogFile>,
-    /// Uncommitted segments that may replace some of the sealed files.
+    /// The segments whose records are being committed, and that may replace some of the sealed
+    /// files.
     pub(crate) pending: Vec<Arc<LogFile>>,
-    /// Paths of unreadable files.
+    /// The paths of the files whose header is corrupt.
     pub(crate) headerless: Vec<String>,
 }
 
 impl FileSnapshot {
     /// Whether another snapshot has the same files.
     pub(crate) fn has_same_files(&self, other: &Self) -> bool {
-        let all = |files: &Self| {
-            files
-                .sealed
-                .iter()
-                .chain([&files.active])
-                .chain(&files.pending)
-                .map(Arc::as_ptr)
-                .collect()
+        let pointers = |files: &Self| -> Vec<_> {
+            let all = files.sealed.iter().chain([&files.active]).chain(&files.pending);
+            all.map(Arc::as_ptr).collect()
         };
-        let (mine, others): (Vec<_>, Vec<_>) = (all(self), all(other));
-        mine == others
+        pointers(self) == pointers(other)
     }
 }
 
 impl SealedFiles {
-    /// Adds a file whose batches are visible.
+    /// Adds a sealed file whose batches are visible to readers.
     pub(crate) fn add(&self, file: &Arc<LogFile>, summary: &Summary) {
         self.0.lock().add(file, summary);
     }
 
-    /// Adds a segment whose records are about to be committed: it may become live before the
-    /// cleaner is notified.
+    /// Adds a segment whose records are about to be committed. It may become part of the log before
+    /// the cleaner learns of that, so a backup must include it.
     pub(crate) fn add_pending(&self, segment: &Arc<LogFile>) {
         self.0.lock().pending.push(Arc::clone(segment));
     }
@@ -77,7 +77,7 @@ impl SealedFiles {
         self.0.lock().remove_pending(segment);
     }
 
-    /// Replaces these files with a committed segment.
+    /// Replaces the `old` files with a segment whose records are committed.
     pub(crate) fn replace(&self, old: &[Arc<LogFile>], segment: &Arc<LogFile>, summary: &Summary) {
         let mut all = self.0.lock();
         all.remove(old);
@@ -89,7 +89,7 @@ impl SealedFiles {
         self.0.lock().sealed.values().cloned().collect()
     }
 
-    /// The first file whose entries begin at this one or later.
+    /// The first sealed file that begins with the commit `csn` or a later one.
     pub(crate) fn first_from(&self, csn: Csn) -> Option<Arc<LogFile>> {
         self.0.lock().sealed.range(csn..).next().map(|(_, sealed)| Arc::clone(&sealed.file))
     }
@@ -102,7 +102,8 @@ impl SealedFiles {
         self.0.lock().headerless = paths;
     }
 
-    /// All files at one moment; `None` before any is written.
+    /// Returns all files at one moment, or `None` if the log has no active file, as when it is
+    /// read-only.
     pub(crate) fn snapshot(&self) -> Option<FileSnapshot> {
         let all = self.0.lock();
         let active = Arc::clone(all.active.as_ref()?);

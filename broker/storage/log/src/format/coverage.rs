@@ -25,14 +25,17 @@ use super::layout::{u32_at, u64_at};
 pub(crate) const COVERAGE_BYTES: usize = 80;
 const FIELDS_BYTES: usize = 48;
 
-/// What a segment covers of one partition.
+/// The offsets of one partition that a segment covers, whether or not compaction has kept their
+/// records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Coverage {
     pub(crate) partition: PartitionId,
     pub(crate) base: Offset,
     pub(crate) end: Offset,
-    /// Of the original batches, kept or not, so that times can be compared between files.
+    /// The append time of the first original batch, whether or not it was kept, so that times can
+    /// be compared between files.
     pub(crate) first_time: Timestamp,
+    /// The append time of the last original batch, whether or not it was kept.
     pub(crate) last_time: Timestamp,
 }
 
@@ -48,7 +51,7 @@ impl Coverage {
         out.resize(end, 0);
     }
 
-    /// `None` when the bytes are invalid.
+    /// Decodes a row of a coverage entry. Returns `None` if it is invalid.
     pub(crate) fn decode(bytes: &[u8; COVERAGE_BYTES]) -> Option<Self> {
         let base = Offset(u64_at(bytes, 16));
         let end = Offset(u64_at(bytes, 24));

@@ -58,7 +58,7 @@ pub(crate) use row::{EntryStamp, ROW_BYTES_MAX, ROW_BYTES_MIN, Row};
 
 /// The size of an entry's header. Control entries consist of only a header.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 64;
-/// Entries begin at multiples of this.
+/// The alignment of entries in a file, in bytes.
 pub(crate) const ALIGNMENT: usize = 8;
 pub(crate) const MAGIC: [u8; 4] = *b"LMEN";
 const VERSION: u8 = 1;
@@ -74,31 +74,33 @@ pub const fn entry_bytes_max(appends: usize, batch_bytes: usize) -> usize {
     (ENTRY_HEADER_BYTES + appends * ROW_BYTES_MAX + batch_bytes).next_multiple_of(ALIGNMENT)
 }
 
+/// The kind of an entry in a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// One commit, with the batches that it appends.
     Commit,
-    /// Proves the last commit of an idle journal durable.
+    /// A checkpoint, which proves the last commit of an idle journal durable.
     Checkpoint,
-    /// Ends the file.
+    /// A seal, which ends the file.
     Seal(SealReason),
-    /// Everything that this file supersedes has been copied.
+    /// A recovery's completion record: everything that this file supersedes has been copied to it.
     Recovered,
-    /// Appends of older commits to one partition.
+    /// In a segment, the batches that older commits appended to one partition.
     Block,
-    /// The offsets of each partition that a segment covers.
+    /// In a segment, the offsets of each partition that it covers.
     Coverage,
 }
 
-/// Why a file was sealed.
+/// The reason why a file was sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SealReason {
-    /// It was full, and the next file exists.
+    /// The journal moved on to a new file, which already exists.
     Rolled,
     /// The broker was shut down.
     Stopped,
-    /// A recovery copied the rest into a newer file.
+    /// A recovery copied the rest of the file into a newer one.
     Superseded,
-    /// The segment is complete.
+    /// The file is a segment, which the cleaner has completed.
     Cleaned,
 }
 
@@ -125,16 +127,19 @@ impl Kind {
     }
 }
 
+/// The decoded header of an entry. The module's documentation has its layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) kind: Kind,
     pub(crate) shard: ShardId,
+    /// The entry CRC of the commit before this entry.
     pub(crate) prev_crc: u32,
     pub(crate) length: u32,
     pub(crate) table_bytes: u32,
     pub(crate) csn: Csn,
     pub(crate) epoch: Epoch,
     pub(crate) time: Timestamp,
+    /// The newest commit that was known to be durable when this entry was written.
     pub(crate) durable_csn: Csn,
     pub(crate) table_crc: u32,
 }
@@ -143,7 +148,8 @@ pub(crate) struct EntryHeader {
 pub(crate) const EMPTY_TABLE_CRC: u32 = 0;
 
 impl EntryHeader {
-    /// The header's bytes and the entry CRC.
+    /// Encodes the header for the file with this `salt`. Also returns the entry CRC, which
+    /// identifies the commit.
     pub(crate) fn encode(&self, salt: Salt) -> ([u8; ENTRY_HEADER_BYTES], u32) {
         let mut bytes = [0; ENTRY_HEADER_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
@@ -163,7 +169,8 @@ impl EntryHeader {
         (bytes, entry_crc(&bytes))
     }
 
-    /// Reads a header with the entry CRC, and checks everything that doesn't need the table.
+    /// Decodes a header from the file with this `salt`, and checks everything that does not need
+    /// the table. Also returns the entry CRC.
     pub(crate) fn decode(
         raw: &[u8; ENTRY_HEADER_BYTES],
         salt: Salt,
@@ -193,6 +200,8 @@ impl EntryHeader {
         Ok((header, entry_crc(raw)))
     }
 
+    /// Checks that the lengths of the entry and its table are within their limits, and suit its
+    /// kind.
     fn check_lengths(&self) -> Result<(), EntryError> {
         let length = self.length as usize;
         if length > limits::COMMIT_BYTES_MAX || !length.is_multiple_of(ALIGNMENT) {
@@ -211,7 +220,7 @@ impl EntryHeader {
         }
     }
 
-    /// The size of header and table.
+    /// The size of the entry's header and table, in bytes.
     fn head_bytes(&self) -> usize {
         ENTRY_HEADER_BYTES + self.table_bytes as usize
     }
@@ -221,7 +230,10 @@ impl EntryHeader {
     }
 }
 
-// These two gather their input, since a call of the checksum costs more than copying a header.
+// Both checksums first copy their input into one buffer, since each call of the checksum function
+// costs more than copying a header.
+
+/// Computes the entry CRC, which covers the header without the fields that differ between copies.
 fn entry_crc(header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
     let mut input = [0; 52];
     input[..8].copy_from_slice(&header[..8]);
@@ -230,6 +242,7 @@ fn entry_crc(header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
     crc32c::crc32c(&input)
 }
 
+/// Computes the header CRC, which covers the file's salt and all of the header but that CRC.
 fn header_crc(salt: Salt, header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
     let mut input = [0; 76];
     input[..16].copy_from_slice(&salt.0);
@@ -243,9 +256,9 @@ fn header_crc(salt: Salt, header: &[u8; ENTRY_HEADER_BYTES]) -> u32 {
 pub(crate) struct Head {
     pub(crate) header: EntryHeader,
     pub(crate) entry_crc: u32,
-    /// The appends of a commit or a block.
+    /// The partition and envelope of each batch, if the entry is a commit or a block.
     pub(crate) rows: Vec<Row>,
-    /// The table of a coverage entry.
+    /// The covered offsets of each partition, if this is a coverage entry.
     pub(crate) coverage: Vec<Coverage>,
 }
 
@@ -274,10 +287,11 @@ pub(crate) enum EntryError {
     Table,
 }
 
+/// The result of decoding an entry's header and table from bytes that may be incomplete.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DecodedHead {
     Head(Head),
-    /// This many bytes are needed to decide.
+    /// The input is too short; at least this many bytes are needed.
     Needs(usize),
     Bad(EntryError),
 }

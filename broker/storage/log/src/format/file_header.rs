@@ -37,6 +37,7 @@ pub(crate) const FILE_HEADER_BYTES: usize = 4096;
 const MAGIC: [u8; 8] = *b"LOGMILLJ";
 const FIELDS_BYTES: usize = 80;
 const CRC_AT: usize = 76;
+/// The positions of the two copies of the fields in the header.
 const COPIES_AT: [usize; 2] = [0, 2048];
 
 const _: () = assert!(COPIES_AT[1] + FIELDS_BYTES <= FILE_HEADER_BYTES);
@@ -49,7 +50,7 @@ pub(crate) struct StartIdentity {
     pub(crate) epoch: Epoch,
 }
 
-/// 128 random bits of one file.
+/// A file's 128 secret random bits, which are part of the checksum of each of its entry headers.
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
 #[debug("Salt")]
 pub(crate) struct Salt(pub(crate) [u8; 16]);
@@ -61,6 +62,7 @@ impl Salt {
     }
 }
 
+/// Generates 16 random bytes. `path` is only used in the error message.
 pub(crate) fn random_bytes(path: &str) -> Result<[u8; 16], Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
@@ -71,9 +73,10 @@ pub(crate) fn random_bytes(path: &str) -> Result<[u8; 16], Error> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
-    /// Commits, in order.
+    /// A journal file, which holds commits in order.
     Journal = 0,
-    /// Records that the cleaner retained from older files, sorted by partition.
+    /// A segment, which holds the records that the cleaner retained from older files, sorted by
+    /// partition.
     Segment = 1,
 }
 
@@ -83,8 +86,11 @@ pub(crate) struct FileHeader {
     pub(crate) shard: ShardId,
     pub(crate) cluster: ClusterId,
     pub(crate) salt: Salt,
+    /// The sequence number of the file's first commit.
     pub(crate) first: Csn,
+    /// The run of the broker that created the file.
     pub(crate) epoch: Epoch,
+    /// The commit from which this file replaces all older files, if a recovery created it.
     pub(crate) supersedes: Option<Csn>,
 }
 
@@ -92,7 +98,7 @@ pub(crate) struct FileHeader {
 pub(crate) enum DecodedFileHeader {
     Header(FileHeader),
     OtherFormat(FormatMismatch),
-    /// Neither copy is valid.
+    /// Neither copy of the header is valid.
     Bad,
 }
 
@@ -117,7 +123,8 @@ impl FileHeader {
         bytes
     }
 
-    /// Decodes the first bytes of a file. `bytes` may be shorter than a header.
+    /// Decodes the header from the first bytes of a file, using its second copy if the first is not
+    /// valid. `bytes` may be shorter than a header.
     pub(crate) fn decode(bytes: &[u8]) -> DecodedFileHeader {
         let copies = COPIES_AT.map(|at| match bytes.get(at..at + FIELDS_BYTES) {
             Some(fields) => Self::decode_copy(fields),

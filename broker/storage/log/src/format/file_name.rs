@@ -10,22 +10,24 @@ use logmill_model::{Csn, Epoch};
 /// The directory of journal files.
 pub(crate) const FOLDER: &str = "journal";
 pub(crate) const SUFFIX: &str = ".journal";
-/// Added to a file's name for the bytes that recovery truncated.
+/// The suffix that is added to a file's name for the file that keeps the bytes which recovery cut
+/// off it.
 pub(crate) const TORN_SUFFIX: &str = ".torn";
 /// The directory of segments.
 pub(crate) const SEGMENT_FOLDER: &str = "segments";
 pub(crate) const SEGMENT_SUFFIX: &str = ".segment";
-/// Replaces the suffix of a file in the name of its index.
+/// The suffix that replaces a log file's own suffix in the name of its index.
 pub(crate) const INDEX_SUFFIX: &str = ".index";
-/// Added to the name of a file in a backup until it is complete.
+/// The suffix that is added to the name of a file in a backup until that file is complete.
 pub(crate) const PART_SUFFIX: &str = ".part";
-/// The file that marks a backup as incomplete.
+/// The name of the file whose presence flags a backup as incomplete.
 pub const INCOMPLETE: &str = "backup-incomplete";
-/// The file that describes a complete backup.
+/// The name of the manifest, which lists the files of a complete backup.
 pub const MANIFEST: &str = "backup.json";
 const DIGITS: usize = 20;
 
-/// Ordered by epoch, then by first CSN: the order in which files were created.
+/// The name of a journal file. Names are ordered by epoch (broker run) and then by first CSN, which
+/// is the order in which the files were created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display("{first:020}-{epoch:020}{SUFFIX}")]
 pub(crate) struct FileName {
@@ -39,11 +41,12 @@ impl FileName {
     }
 }
 
-/// The name of a file in its directory.
+/// The last component of a path.
 pub(crate) fn file_name(path: &str) -> &str {
     path.rsplit_once('/').map_or(path, |(_, name)| name)
 }
 
+/// The path of the index that belongs to the log file at `path`.
 pub(crate) fn index_path(path: &str) -> String {
     let stem = path.rsplit_once('.').map_or(path, |(stem, _)| stem);
     format!("{stem}{INDEX_SUFFIX}")

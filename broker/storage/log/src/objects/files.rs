@@ -23,7 +23,8 @@ const PARTIAL: &str = ".partial";
 #[derive(Debug, Clone)]
 pub struct ObjectFiles {
     storage: Arc<dyn Storage>,
-    /// The directories whose names are durable. Locked while a file is written.
+    /// The object directories that are known to exist durably. The lock is held during each write,
+    /// so writes never overlap.
     dirs: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -33,6 +34,7 @@ impl ObjectFiles {
         Self { storage, dirs: Arc::default() }
     }
 
+    /// Stores an object durably. Creates its directory again if that has been deleted.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         let mut dirs = self.dirs.lock();
         let dir = name.split_once('/').map_or("", |(dir, _)| dir);
@@ -46,6 +48,8 @@ impl ObjectFiles {
         }
     }
 
+    /// Writes an object under a temporary name in `dir`, syncs it, and renames it. First creates
+    /// `dir`, unless it is in `dirs`.
     fn write_in(
         &self,
         dirs: &mut BTreeSet<String>,
@@ -78,7 +82,8 @@ impl ObjectFiles {
 }
 
 impl Objects for ObjectFiles {
-    /// An existing file is written again: after a failed sync, it may only be in the page cache.
+    /// Writes the file even if it already exists, since after a failed sync, it may be only in the
+    /// page cache.
     fn put(&self, name: &str, bytes: Bytes) -> LogFuture<'_, ()> {
         let files = self.clone();
         let name = name.to_owned();

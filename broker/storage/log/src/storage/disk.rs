@@ -12,10 +12,11 @@ use rustix::io::Errno;
 use super::{Storage, StorageFile, StorageLock, SyncSite};
 
 pub(super) const LOCK_FILE: &str = "lock";
-/// Maximum buffers per `pwritev` call (`IOV_MAX`).
+/// The maximum number of buffers in one `pwritev` call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
-/// The most bytes of one write. For a larger one, Linux takes larger blocks of free memory as page cache. A
-/// virtual machine may have returned those to its host, which makes them several times as slow to fill.
+/// The most bytes in one write call. For a larger write, Linux takes larger blocks of free memory
+/// as page cache. A virtual machine may have returned those to its host, which makes them several
+/// times as slow to fill.
 const WRITE_BYTES_MAX: usize = 256 << 10;
 /// The unit of `st_blocks`, whatever the file system's own block size is.
 const BLOCK_BYTES: u64 = 512;
@@ -73,11 +74,13 @@ impl DiskStorage {
     }
 }
 
+/// The readable entries of a directory. Errors are ignored.
 fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(dir).into_iter().flatten().flatten()
 }
 
-/// Visits a file, or a directory and everything in it.
+/// Calls `show` with the path, relative to `root`, and the allocated size of a file, or of a
+/// directory and everything in it.
 fn visit(entry: &DirEntry, root: &Path, show: &mut dyn FnMut(&Path, u64)) {
     // This doesn't follow links.
     let Ok(metadata) = entry.metadata() else { return };
@@ -92,6 +95,8 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// The options for opening a file to read and write. A file that they create is private to its
+/// owner.
 fn read_write() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
@@ -203,12 +208,13 @@ impl StorageFile for DiskFile {
         let mut parts: Vec<_> = parts.map(io::IoSlice::new).collect();
         let mut rest = &mut parts[..];
         while !rest.is_empty() {
+            // Take as many parts as one call allows. The first always fits.
             let ends = rest.iter().take(PARTS_MAX).scan(0, |end, part| {
                 *end += part.len();
                 Some(*end)
             });
-            let some = &rest[..ends.take_while(|end| *end <= WRITE_BYTES_MAX).count()];
-            match rustix::io::pwritev(&self.file, some, position) {
+            let count = ends.take_while(|end| *end <= WRITE_BYTES_MAX).count();
+            match rustix::io::pwritev(&self.file, &rest[..count], position) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(bytes) => {
                     position += bytes as u64;

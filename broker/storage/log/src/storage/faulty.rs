@@ -3,7 +3,8 @@
 //! It models the page cache and the disk separately: bytes reach the disk only when their file is
 //! synced, and names only when their directory is. [`FaultyStorage::power_cut`] loses an arbitrary
 //! subset of the unsynced pages, and tears pages in the middle. As on Linux, a failed sync marks
-//! pages clean that never reached the disk.
+//! pages clean that never reached the disk. A test can also *hold* syncs, which blocks them until
+//! they are released. A *site* is the place in the log's code that syncs.
 //!
 //! Faults depend only on a seed and the number of the operation, so that a run can be repeated.
 //! Operations on preallocated files are not counted, since another thread does them at any time.
@@ -35,7 +36,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Waits while the syncs of this site are held.
+    /// Blocks a sync at `site` for as long as the test holds such syncs.
     fn pass_sync(&self, site: SyncSite) {
         let mut disk = self.disk.lock();
         if disk.held_site.is_some_and(|held| held != site) {
@@ -65,74 +66,79 @@ impl FaultyStorage {
         self.release_syncs();
     }
 
-    /// Restarts the process; the page cache stays. Otherwise like [`power_cut`](Self::power_cut).
+    /// Simulates a restart of the process, in which the page cache survives. Otherwise like
+    /// [`power_cut`](Self::power_cut).
     pub fn restart(&self) {
         self.shared.disk.lock().restart();
         self.release_syncs();
     }
 
-    /// Stops the machine at the `n`th change from now (1 is the next one): a write happens partly,
-    /// by the seed, other changes don't. Everything fails until [`power_cut`](Self::power_cut) or
+    /// Makes the simulated machine crash at the `n`th modifying operation from now, where 1 is the
+    /// next one. If that is a write, `seed` decides how much of it happens; any other has no
+    /// effect. Everything then fails until [`power_cut`](Self::power_cut) or
     /// [`restart`](Self::restart).
     pub fn stop_at_operation(&self, n: u64, seed: u64) {
         let mut disk = self.shared.disk.lock();
         disk.stop_at = Some((disk.operations + n, seed));
     }
 
-    /// Whether the machine has stopped.
+    /// Whether the simulated machine has crashed at a planned operation or sync.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
         let disk = self.shared.disk.lock();
         disk.check_power(disk.generation).is_err()
     }
 
-    /// Stops the machine at the `n`th sync from now (1 is the next one), until
-    /// [`power_cut`](Self::power_cut) or [`restart`](Self::restart).
+    /// Makes the simulated machine crash at the `n`th sync from now, where 1 is the next one.
+    /// Everything then fails until [`power_cut`](Self::power_cut) or [`restart`](Self::restart).
     pub fn stop_at_sync(&self, n: u64) {
         let mut disk = self.shared.disk.lock();
         disk.stop_at_sync = Some(disk.syncs() + n);
     }
 
-    /// Fails the `n`th sync from now (1 is the next one) with `EIO`. Later ones return success
-    /// without effect.
+    /// Fails the `n`th sync from now with `EIO`, where 1 is the next one. Later syncs succeed, but
+    /// do not write the pages that this one has dropped.
     pub fn fail_sync(&self, n: u64) {
         let mut disk = self.shared.disk.lock();
         disk.fail_sync = Some(disk.syncs() + n);
     }
 
-    /// Syncs at this site succeed without effect.
+    /// Makes all syncs at this site report success without any effect.
     pub fn switch_off(&self, site: SyncSite) {
         self.shared.disk.lock().switched_off.insert(site);
     }
 
-    /// Syncs of files succeed without effect.
+    /// Makes all syncs of files report success without any effect.
     pub fn switch_off_data_syncs(&self) {
         self.shared.disk.lock().data_syncs_off = true;
     }
 
-    /// Syncs of directories succeed without effect.
+    /// Makes all syncs of directories report success without any effect.
     pub fn switch_off_dir_syncs(&self) {
         self.shared.disk.lock().dir_syncs_off = true;
     }
 
-    /// Holds syncs from now on, until [`release_syncs`](Self::release_syncs).
+    /// Blocks all syncs from now on, until [`release_syncs`](Self::release_syncs) is called.
     pub fn hold_syncs(&self) {
         self.shared.disk.lock().hold_syncs = true;
     }
 
-    /// Like [`hold_syncs`](Self::hold_syncs), but only those of one site.
+    /// Like [`hold_syncs`](Self::hold_syncs), but blocks only the syncs at one site.
     pub fn hold_syncs_at(&self, site: SyncSite) {
         let mut disk = self.shared.disk.lock();
-        (disk.hold_syncs, disk.held_site) = (true, Some(site));
+        disk.hold_syncs = true;
+        disk.held_site = Some(site);
     }
 
+    /// Lets all held syncs proceed, and stops holding new ones.
     pub fn release_syncs(&self) {
         let mut disk = self.shared.disk.lock();
-        (disk.hold_syncs, disk.held_site) = (false, None);
+        disk.hold_syncs = false;
+        disk.held_site = None;
         self.shared.syncs.notify_all();
     }
 
-    /// Waits until a sync is held.
+    /// Waits until a thread is blocked in a sync that is being held.
     pub fn wait_for_held_sync(&self) {
         let mut disk = self.shared.disk.lock();
         while disk.waiting_syncs == 0 || !disk.hold_syncs {
@@ -140,7 +146,8 @@ impl FaultyStorage {
         }
     }
 
-    /// Limits the size of all files together; more fails with `ENOSPC`.
+    /// Limits the total size of all files, beyond which writes fail with `ENOSPC`. `None` removes
+    /// the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.shared.disk.lock().capacity = bytes;
     }
@@ -150,7 +157,7 @@ impl FaultyStorage {
         self.shared.disk.lock().renames_rejected = reject;
     }
 
-    /// How many changes were made, including syncs.
+    /// The number of modifying operations so far, including syncs.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.shared.disk.lock().operations
@@ -264,7 +271,8 @@ impl FaultyStorage {
     }
 }
 
-/// The lock of one run; it does not release that of a later one.
+/// The directory's lock in one run of the process. Dropping it after a restart does not release the
+/// new run's lock.
 #[derive(Debug)]
 struct FaultyLock {
     shared: Arc<Shared>,
@@ -282,7 +290,7 @@ impl Drop for FaultyLock {
     }
 }
 
-/// A file opened in one run, and invalid in the next.
+/// An open file, which becomes invalid at the next simulated restart or power cut.
 #[derive(Debug)]
 struct FaultyFile {
     shared: Arc<Shared>,

@@ -42,10 +42,11 @@ pub fn require_format(storage: &dyn Storage) -> Result<(), Error> {
 }
 
 impl dyn Storage + '_ {
-    /// Takes the lock of the directory.
+    /// Checks the directory's format, and takes its exclusive lock.
     ///
     /// # Errors
-    /// [`Error::Locked`] when another process has it; [`Error::Format`], without creating the lock file.
+    /// [`Error::Locked`] if another process holds the lock; [`Error::Format`], without creating the
+    /// lock file.
     pub(crate) fn own(&self) -> Result<Box<dyn StorageLock>, Error> {
         require_format(self)?;
         match self.lock() {
@@ -56,7 +57,7 @@ impl dyn Storage + '_ {
         }
     }
 
-    /// The names of the files in a directory; none when it is missing.
+    /// The names of the files in a directory. The list is empty if the directory is missing.
     pub(crate) fn names(&self, dir: &str) -> Result<Vec<String>, Error> {
         match self.list(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -71,7 +72,8 @@ impl dyn Storage + '_ {
         }
     }
 
-    /// All bytes of a file; `None` when it is missing.
+    /// Reads all bytes of a file. Returns `None` if it is missing, and fails if it is larger than
+    /// `bytes_max`.
     pub(crate) fn read_whole(&self, path: &str, bytes_max: usize) -> io::Result<Option<Bytes>> {
         let file = match self.open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -91,7 +93,7 @@ impl dyn Storage + '_ {
         }
     }
 
-    /// A new, empty file in place of an existing one.
+    /// Creates an empty file at `path`, and first removes any existing one.
     pub(crate) fn replace(&self, path: &str) -> io::Result<Arc<dyn StorageFile>> {
         self.remove_if_exists(path)?;
         self.create(path)
@@ -104,7 +106,7 @@ impl dyn Storage + '_ {
 }
 
 impl dyn StorageFile + '_ {
-    /// Makes the file at `path` durable.
+    /// Makes this file durable. `path` and `site` describe the sync in the error.
     pub(crate) fn sync_as(&self, path: &str, site: SyncSite) -> Result<(), Error> {
         self.sync(site).map_err(|error| Error::sync(site, path, error))
     }

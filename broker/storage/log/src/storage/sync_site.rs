@@ -1,9 +1,9 @@
-//! All call sites that sync. `tests/syncs.rs` disables each one and asserts that durable data is
-//! then lost.
+//! The *sync sites*: all places at which the log syncs a file or a directory. `tests/syncs.rs`
+//! disables each one in turn, and asserts that durable data is then lost.
 
 use derive_more::Display;
 
-/// A call site that syncs. Its name identifies it in tests and errors.
+/// A place at which the log syncs. Its name identifies it in tests and in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Display)]
 pub struct SyncSite(&'static str);
 
@@ -13,7 +13,7 @@ macro_rules! sync_sites {
         impl SyncSite {
             $($(#[doc = $doc])* pub const $name: Self = Self($text);)+
 
-            /// All of them.
+            /// All sync sites.
             pub const ALL: &[Self] = &[$(Self::$name),+];
         }
     };
@@ -25,13 +25,13 @@ sync_sites! {
     SEAL = "seal";
     HEADER = "file header";
     JOURNAL_FOLDER = "journal directory";
-    /// The names of the directories in the data directory.
+    /// The sync of the data directory itself, which makes the names in it durable.
     ROOT_FOLDER = "data directory";
-    /// Recovery's copies of unproven entries.
+    /// The sync of recovery's copies of the entries that were not proven durable.
     COPIES = "recovered entries";
-    /// The record that marks recovery's copies as complete.
+    /// The sync of the record that declares recovery's copies complete.
     COMPLETION = "recovery's completion record";
-    /// The bytes that recovery truncated.
+    /// The sync of the file that keeps the bytes which recovery cuts off the journal.
     TORN = "torn bytes";
     SEGMENT = "segment";
     SEGMENT_FOLDER = "segments directory";

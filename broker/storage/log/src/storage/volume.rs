@@ -8,7 +8,8 @@ use super::disk::LOCK_FILE;
 /// Directories that file systems keep in the root of a volume: ext4, NFS appliances and ZFS.
 const VOLUME_ENTRIES: [&str; 3] = ["lost+found", ".snapshot", ".zfs"];
 
-/// Whether a directory entry belongs to the file system. Often only root may read it.
+/// Whether the directory entry with this name belongs to the file system itself, such as
+/// `lost+found`. Often only root may read such an entry.
 #[must_use]
 pub fn is_volume_entry(name: &str) -> bool {
     VOLUME_ENTRIES.contains(&name)

@@ -1,4 +1,5 @@
-//! Dumps the log, entry by entry.
+//! Lists the entries in the files of a log, for `logmill inspect`. CSN stands for commit sequence
+//! number.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,20 +14,20 @@ use crate::files::ReadBuffer;
 use crate::format::{DecodedFileHeader, FILE_HEADER_BYTES, FileHeader, Head, Kind};
 use crate::storage::Storage;
 
-/// An intact entry of a file.
+/// An entry of a log file whose header and table are intact.
 #[derive(Debug)]
 pub struct DumpedEntry {
     pub path: String,
     pub position: u64,
     pub bytes: u32,
-    /// The kind of entry.
+    /// The kind of entry: `commit`, `checkpoint`, `seal`, `recovered`, `block` or `coverage`.
     pub kind: &'static str,
-    /// Its CSN; for entries other than commits, that of the previous commit.
+    /// The entry's CSN if it is a commit, and otherwise the previous commit's.
     pub csn: Csn,
-    /// The epoch in which it was first written.
+    /// The run of the broker in which the entry was first written.
     pub epoch: Epoch,
     pub time: Timestamp,
-    /// The newest commit that was durable when it was written.
+    /// The newest commit that was durable when the entry was written.
     pub durable_csn: Csn,
     pub batches: Vec<DumpedBatch>,
 }
@@ -35,7 +36,7 @@ pub struct DumpedEntry {
 pub struct DumpedBatch {
     pub partition: PartitionId,
     pub envelope: Envelope,
-    /// Its records; `None` when they are corrupt.
+    /// The batch with its records; `None` if it is corrupt.
     pub batch: Option<RecordBatch>,
 }
 
@@ -63,7 +64,7 @@ pub fn dump(
     Ok(())
 }
 
-/// The header of a file, if it is intact.
+/// Reads the header of a log file. Returns `None` if it is corrupt or has another format.
 pub(super) fn read_header(buffer: &mut ReadBuffer) -> Result<Option<FileHeader>, Error> {
     let bytes = buffer.at(0, FILE_HEADER_BYTES)?;
     Ok(match FileHeader::decode(&bytes[..bytes.len().min(FILE_HEADER_BYTES)]) {

@@ -1,5 +1,7 @@
-//! Determines which partitions exist, so that losses are also reported for partitions without any
-//! remaining batch.
+//! Determines from the catalog which partitions exist, so that losses are also reported for
+//! partitions that have no remaining batch.
+//!
+//! The ID of a topic or deployment derives from the offset of the catalog record that created it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,8 +14,9 @@ use crate::{Error, JournalLog, Log as _};
 /// The size of one read of the catalog, in bytes.
 const READ_BYTES: usize = 1024 * 1024;
 
-/// Declares all existing partitions to a log, as a starting broker does: internal ones, and those
-/// of topics and deployments in the catalog. `known` replaces lost parts of the catalog.
+/// Declares all existing partitions to a log, as a starting broker does: the internal ones, and
+/// those of the topics and deployments in the catalog. `known` has catalog records from a snapshot,
+/// which make up for lost parts of the catalog.
 pub(super) fn expect_all(log: &JournalLog, known: &[CatalogRecord]) -> Result<(), Error> {
     PartitionId::INTERNAL.iter().for_each(|partition| log.ensure_partition(*partition));
     let mut existing = Existing::default();
@@ -23,9 +26,10 @@ pub(super) fn expect_all(log: &JournalLog, known: &[CatalogRecord]) -> Result<()
     Ok(())
 }
 
-/// The id of a topic or deployment, and its partitions.
+/// The ID of a topic or deployment, and its partitions.
 type Item = (u64, Vec<PartitionId>);
 
+/// The topics and deployments that exist according to the catalog records read so far.
 #[derive(Default)]
 struct Existing {
     topics: HashMap<TopicName, Item>,
@@ -33,7 +37,7 @@ struct Existing {
 }
 
 impl Existing {
-    /// Reads the catalog, skipping lost ranges.
+    /// Applies all readable records of the log's catalog, and skips the lost ranges.
     fn read(&mut self, log: &JournalLog) -> Result<(), Error> {
         let mut next = log.start_offset(PartitionId::CATALOG);
         loop {
@@ -60,7 +64,7 @@ impl Existing {
         }
     }
 
-    /// Applies a record at this offset of the catalog.
+    /// Applies a record that is at the offset `at` of the catalog.
     fn take(&mut self, at: Offset, record: CatalogRecord) {
         match record {
             CatalogRecord::Topic(name, topic) => {
@@ -82,8 +86,9 @@ impl Existing {
     }
 }
 
-/// Replaces or deletes the item of a name, unless a newer one is known. Ids follow the offsets of
-/// the catalog: a deleted item has a lower id than one created at the offset of its deletion, `at`.
+/// Sets the `item` with this name, or deletes it if that is `None`, unless a newer one is known.
+/// `at` is the ID that an item created by this record would have, so a deletion applies only to
+/// lower IDs.
 fn update<K: Eq + Hash>(items: &mut HashMap<K, Item>, name: K, at: u64, item: Option<Item>) {
     let known = items.get(&name).map(|(id, _)| *id);
     match item {

@@ -1,5 +1,6 @@
-//! Accepts losses. Corrupt bytes stay as they are: a record in `_segments` makes the lost offsets
-//! read as gaps.
+//! Accepts the *losses* in a log: the offsets that corruption has made unreadable. The corrupt
+//! bytes stay as they are, but a record in the internal topic `_segments` makes those offsets read
+//! as gaps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,8 +48,8 @@ pub fn accept_losses(
     Ok(corruptions.into_iter().chain(manifest).collect())
 }
 
-/// Removes the indexes of these files, so that recovery scans the files themselves. The index of a
-/// truncated file is kept, since it proves the loss.
+/// Removes the indexes of the files at these `paths`, so that recovery scans the files and finds
+/// their corruption. The index of a truncated file is kept, since it proves the loss.
 fn remove_indexes(storage: &dyn Storage, paths: &BTreeSet<String>) -> Result<(), Error> {
     let _lock = own(storage)?;
     for path in paths {
@@ -65,7 +66,7 @@ fn remove_indexes(storage: &dyn Storage, paths: &BTreeSet<String>) -> Result<(),
     Ok(())
 }
 
-/// Appends the accepted losses to `_segments`, and closes the log.
+/// Commits records to `_segments` that accept the `corruptions`, and closes the log.
 fn record(opened: Opened, corruptions: &[Corruption]) -> Result<(), Error> {
     let Opened { log, mut journal, recovered, .. } = opened;
     let mut csn = recovered.last_csn;
@@ -85,6 +86,8 @@ fn record(opened: Opened, corruptions: &[Corruption]) -> Result<(), Error> {
     journal.close()
 }
 
+/// Wraps a batch for `_segments` at the offset `base` in the commit `csn`, with the time of the
+/// log's last commit.
 fn stored(batch: RecordBatch, base: Offset, csn: Csn, recovered: &crate::Recovered) -> StoredBatch {
     let envelope = Envelope {
         base_offset: base,

@@ -1,4 +1,7 @@
-//! Reads every byte of every file and reports everything that has changed.
+//! Verifies a data directory: reads every byte of every log file, and reports everything that has
+//! changed.
+//!
+//! A *loss* is data that is unreadable as a result, and that an operator can *accept*.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -22,9 +25,9 @@ use crate::{Corruption, Error, ExpectedState, JournalLog};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileReport {
     pub path: String,
-    /// The number of intact entries.
+    /// The number of intact entries in the file.
     pub entries: u64,
-    /// Its size, without preallocated space.
+    /// The file's size in bytes, without preallocated space.
     pub bytes: u64,
     /// The problems found, ordered by position.
     pub findings: Vec<Finding>,
@@ -40,7 +43,8 @@ pub struct Finding {
     pub bytes: u64,
     pub what: String,
     pub cost: Cost,
-    /// The data that is unreadable as a result, if any.
+    /// The corruption behind the finding, with the offsets that it has made unreadable; `None` if
+    /// no data is known to be affected.
     pub corruption: Option<Corruption>,
 }
 
@@ -52,7 +56,7 @@ pub enum Cost {
     /// A broker cannot start on the directory, and accepting a loss would not help. The finding
     /// describes the remedy.
     Rejected,
-    /// A loss that an operator has accepted.
+    /// Data is unreadable, but an operator has accepted the loss.
     Accepted,
     /// A torn write at the end of the journal, left by a power cut. No data known to be durable is
     /// lost.
@@ -61,8 +65,9 @@ pub enum Cost {
     Nothing,
 }
 
-/// Verifies all files of a directory and reports each, followed by log-wide problems. Returns the
-/// number of unaccepted findings. `known` is the expected state from a snapshot.
+/// Verifies all files of a directory. Passes a report on each to `report_file`, followed by reports
+/// on problems of the whole log. Returns the number of findings, not counting accepted losses and
+/// torn writes. `known` is the expected state from a snapshot.
 ///
 /// # Errors
 /// [`Error::Locked`] while a broker has the directory open; [`Error::Io`].
@@ -79,6 +84,7 @@ pub fn verify(
         known => (known?, None),
     };
     let known = &known;
+
     let paths = paths(&**storage)?;
     let last = paths.iter().rfind(|path| path.ends_with(SUFFIX)).cloned();
     let opened = open_log(storage, known);
@@ -88,6 +94,7 @@ pub fn verify(
         findings += report.findings.iter().filter(counts).count() as u64;
         report_file(report);
     };
+
     let mut changed = known.changed_files(&**storage)?;
     for path in &paths {
         if is_log_file(path) {
@@ -102,6 +109,7 @@ pub fn verify(
             report_file(verify_index(storage, path, &paths)?);
         }
     }
+
     for (path, bytes, expected) in changed {
         let mut report =
             FileReport { path: path.to_owned(), entries: 0, bytes, findings: Vec::new() };
@@ -117,7 +125,8 @@ pub fn verify(
     Ok(findings)
 }
 
-/// Opens the log as a broker would, treating the loss of missing files as accepted if necessary.
+/// Opens the log read-only, as a broker would find it. If files are missing, treats their entries
+/// as lost instead of failing.
 fn open_log(storage: &Arc<dyn Storage>, known: &ExpectedState) -> Result<JournalLog, Error> {
     let (log, _) = match open_read_only(storage, known, MissingFiles::Rejected) {
         Err(error) if error.is_missing() => open_read_only(storage, known, MissingFiles::Accepted)?,
@@ -137,7 +146,8 @@ fn damaged_manifest(storage: &dyn Storage, what: &str) -> Result<FileReport, Err
     Ok(report)
 }
 
-/// Reports an error that would prevent a broker from starting.
+/// Converts an error that would prevent a broker from starting into a report. Other errors, such as
+/// I/O failures, are returned.
 fn rejected(error: Error) -> Result<FileReport, Error> {
     let (path, position) = match &error {
         Error::Corrupt { path, position, .. } => (path.clone(), *position),
@@ -152,6 +162,8 @@ fn rejected(error: Error) -> Result<FileReport, Error> {
     Ok(report)
 }
 
+/// Verifies one journal file or segment by itself. `is_last` is set for the newest journal file,
+/// whose end may be a torn write.
 fn verify_file(storage: &Arc<dyn Storage>, path: &str, is_last: bool) -> Result<FileReport, Error> {
     let file = storage.open(path).context("open", path)?;
     let mut buffer = ReadBuffer::new(path, file);
@@ -167,23 +179,23 @@ fn verify_file(storage: &Arc<dyn Storage>, path: &str, is_last: bool) -> Result<
         }
         return Ok(report);
     };
+
     if let Some(position) = bad_header_byte(&mut buffer, &header)? {
         let what = "one copy of the file's header is corrupt; the other is used, and a backup will have both";
         report.push(Corruption::at(path, position, 1, what), Cost::Nothing);
     }
+
     let checked = FileCheck::run(&mut buffer, path, &header, |_, _, _| ControlFlow::Continue(()))?;
     let Some(checked) = checked else { return Ok(report) };
     report.entries = checked.entries;
     let mut is_ended = checked.is_sealed || is_last;
     for corruption in checked.corruptions {
         let is_at_end = !checked.is_sealed && corruption.position >= checked.end;
-        match is_last && is_at_end {
-            false => report.push_corruption(corruption),
-            true if bytes > corruption.position => {
-                let what = "no whole entry follows, and nothing proves that this was durable: the next start cuts it off and keeps it in a .torn file";
-                report.push(Corruption { what: what.to_owned(), ..corruption }, Cost::Torn);
-            }
-            true => {}
+        if !(is_last && is_at_end) {
+            report.push_corruption(corruption);
+        } else if bytes > corruption.position {
+            let what = "no whole entry follows, and nothing proves that this was durable: the next start cuts it off and keeps it in a .torn file";
+            report.push(Corruption { what: what.to_owned(), ..corruption }, Cost::Torn);
         }
         is_ended |= is_at_end;
     }
@@ -194,11 +206,13 @@ fn verify_file(storage: &Arc<dyn Storage>, path: &str, is_last: bool) -> Result<
 }
 
 impl FileReport {
+    /// Adds a finding with the location and description of `at`, but without lost offsets.
     fn push(&mut self, at: Corruption, cost: Cost) {
         let Corruption { path, position, bytes, what, .. } = at;
         self.findings.push(Finding { path, position, bytes, what, cost, corruption: None });
     }
 
+    /// Adds a finding for a corruption that has made data unreadable.
     fn push_corruption(&mut self, corruption: Corruption) {
         self.push(corruption.clone(), Cost::Loss);
         if let Some(last) = self.findings.last_mut() {
@@ -206,13 +220,14 @@ impl FileReport {
         }
     }
 
+    /// Adds a finding for a file of a backup whose size differs from the one in the manifest.
     fn add_changed(&mut self, path: &str, bytes: u64, expected: u64) {
         let what = format!("it has {bytes} bytes, but {expected} according to backup.json");
         self.push(Corruption::at(path, bytes.min(expected), 0, what), Cost::Loss);
     }
 
-    /// Adds findings that require the whole log: the impact of lost entries, accepted losses, and
-    /// missing entries.
+    /// Completes this file's findings with what only the whole `opened` log shows: the offsets that
+    /// lost entries held, which losses are accepted, and missing entries.
     fn add_opened(&mut self, opened: &JournalLog) {
         let path = self.path.clone();
         for known in
@@ -240,13 +255,15 @@ impl FileReport {
     }
 }
 
-/// The first byte of the file's header that is wrong.
+/// The position of the first byte in the file's header that differs from a correct encoding of
+/// `header`, if there is one.
 fn bad_header_byte(buffer: &mut ReadBuffer, header: &FileHeader) -> Result<Option<u64>, Error> {
     let bytes = buffer.at(0, FILE_HEADER_BYTES)?;
     let mut pairs = bytes.iter().zip(header.encode());
     Ok(pairs.position(|(a, b)| *a != b).map(|at| at as u64))
 }
 
+/// Verifies the index at `path` against its log file, which is looked up in `paths`.
 fn verify_index(
     storage: &Arc<dyn Storage>,
     path: &str,

@@ -1,4 +1,8 @@
-//! Encoding of index files. Decoders accept arbitrary bytes and return `None` for invalid input.
+//! The encoding of index files, whose layout `index.rs` documents. Decoders accept arbitrary bytes,
+//! and return `None` for invalid input.
+//!
+//! An index begins with its *summary*: a header, and one *row* for each partition. Each partition's
+//! *points* follow, which locate its batches.
 
 use logmill_model::{Csn, Offset, PartitionId, Timestamp, TopicId};
 
@@ -9,14 +13,15 @@ use crate::format::{CommitInfo, Kind, Salt, SealReason, array_at, u32_at, u64_at
 
 const MAGIC: [u8; 8] = *b"LOGMILLI";
 const VERSION: u8 = 1;
-/// The size of the header, which contains the size of the summary.
+/// The size of an index's header, from which the size of the whole summary follows.
 pub(crate) const SUMMARY_HEADER_BYTES: usize = 80;
 const ROW_BYTES: usize = 80;
 const POINT_BYTES: usize = 28;
 const CRC_AT: usize = 12;
 
 impl IndexBuilder {
-    /// The summary and the bytes of the index of a sealed file.
+    /// Completes the index of a file that was sealed. Returns its summary, and the bytes of the
+    /// whole index file.
     pub(crate) fn finish(self, salt: Salt, first: Csn, seal: Seal) -> (Summary, Vec<u8>) {
         let mut partitions: Vec<(PartitionId, PartitionIndex)> =
             self.partitions.into_iter().collect();
@@ -80,7 +85,7 @@ pub(crate) fn decode_points(bytes: &[u8], range: IndexRange) -> Option<Vec<Index
 }
 
 impl IndexRange {
-    /// The size of the points.
+    /// The size in bytes of these points in the index file.
     pub(crate) fn bytes(self) -> usize {
         self.count as usize * POINT_BYTES
     }
@@ -109,7 +114,7 @@ impl Summary {
 }
 
 impl Summary {
-    /// The size of the index.
+    /// The size in bytes of the whole index file that this summary begins.
     pub(crate) fn index_bytes(&self) -> u64 {
         let summary = SUMMARY_HEADER_BYTES + self.partitions.len() * ROW_BYTES;
         let points = self.partitions.iter().map(|row| row.points.bytes());
@@ -154,14 +159,14 @@ fn summary_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..CRC_AT]), &bytes[CRC_AT + 4..])
 }
 
-/// The size of the summary that begins with this header, unverified. `None` if it is not an index
-/// header.
+/// Computes the size of the summary that begins with this header, without verifying its checksum.
+/// Returns `None` if it is not the header of an index.
 pub(crate) fn summary_bytes(header: &[u8; SUMMARY_HEADER_BYTES]) -> Option<u64> {
     let is_index = header[..8] == MAGIC && header[8] == VERSION;
     is_index.then(|| SUMMARY_HEADER_BYTES as u64 + u64::from(u32_at(header, 72)) * ROW_BYTES as u64)
 }
 
-/// Reads a summary, which is all of `bytes`.
+/// Decodes and verifies a summary, which must be all of `bytes`.
 pub(crate) fn decode_summary(bytes: &[u8]) -> Option<Summary> {
     let (header, rows) = bytes.split_first_chunk::<SUMMARY_HEADER_BYTES>()?;
     if summary_bytes(header)? != bytes.len() as u64 || summary_crc(bytes) != u32_at(header, CRC_AT)

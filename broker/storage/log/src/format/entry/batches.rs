@@ -1,4 +1,5 @@
-//! The batches of an entry, which follow its header and table.
+//! Locates and verifies the batches of a log entry. They follow its *head*, which is its header and
+//! a table with one *row* for each batch.
 
 use bytes::Bytes;
 use logmill_model::RecordBatch;
@@ -6,9 +7,10 @@ use logmill_model::RecordBatch;
 use super::{ALIGNMENT, Head, Row, packing};
 use crate::{OffsetRange, StoredBatch};
 
+/// A batch that was verified, or the reason why it is corrupt.
 type Checked = Result<RecordBatch, logmill_model::Error>;
 
-/// Why the batches after a valid header and table are corrupt.
+/// The reason why the batches after a valid header and table are corrupt.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BatchError {
     #[error("the batch lengths do not match the entry length")]
@@ -20,7 +22,8 @@ pub(crate) enum BatchError {
 }
 
 impl Row {
-    /// Restores and checks the row's batch, given its [stored bytes](Self::stored_bytes).
+    /// Unpacks this row's batch from its [stored bytes](Self::stored_bytes) if necessary, and
+    /// verifies it against its envelope.
     pub(crate) fn check_batch(&self, stored: Bytes) -> Checked {
         if self.packed_bytes.is_none() {
             return self.envelope.check_batch(stored);
@@ -33,7 +36,7 @@ impl Row {
 }
 
 impl Head {
-    /// Where each batch begins in the entry.
+    /// The position of each batch, relative to the start of the entry.
     pub(crate) fn batch_positions(&self) -> impl Iterator<Item = usize> + '_ {
         let mut at = self.header.head_bytes();
         self.rows.iter().map(move |row| {
@@ -43,7 +46,8 @@ impl Head {
         })
     }
 
-    /// The stored bytes of each batch of the entry. Pass them to [`Row::check_batch`].
+    /// Slices the stored bytes of each batch out of the whole `entry`, without verifying them. Pass
+    /// them to [`Row::check_batch`].
     pub(crate) fn batch_bytes(&self, entry: &Bytes) -> impl Iterator<Item = (&Row, Bytes)> {
         self.rows.iter().zip(self.batch_positions()).map(|(row, at)| {
             let end = (at + row.stored_bytes()).min(entry.len());
@@ -51,18 +55,19 @@ impl Head {
         })
     }
 
-    /// Each batch of the entry, checked.
+    /// Verifies each batch of the whole `entry`, and returns the results with their rows.
     pub(crate) fn checked(&self, entry: &Bytes) -> impl Iterator<Item = (&Row, Checked)> {
         self.batch_bytes(entry).map(|(row, bytes)| (row, row.check_batch(bytes)))
     }
 
-    /// The offsets of the corrupt batches.
+    /// Returns the offsets of the corrupt batches in the whole `entry`.
     pub(crate) fn bad_batches(&self, entry: &Bytes) -> Vec<OffsetRange> {
         let bad = |(row, batch): (&Row, Checked)| batch.is_err().then(|| row.offsets());
         self.checked(entry).filter_map(bad).collect()
     }
 
-    /// The batches of the entry. `entry` must have all its bytes, and the batches that are not packed are slices of it.
+    /// Verifies and returns all batches of the whole `entry`. Those that are not packed share its
+    /// memory. Fails if any batch or the padding is corrupt.
     pub(crate) fn batches(&self, entry: &Bytes) -> Result<Vec<StoredBatch>, BatchError> {
         let end = self.header.head_bytes() + self.rows.iter().map(Row::stored_bytes).sum::<usize>();
         if end.next_multiple_of(ALIGNMENT) != entry.len() {

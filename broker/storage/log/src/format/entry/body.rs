@@ -11,13 +11,16 @@ use crate::StoredBatch;
 pub(crate) struct EntryBody {
     pub(crate) table: Vec<u8>,
     pub(crate) table_crc: u32,
-    /// The stored form of each batch. One that is not packed shares its memory with the original.
+    /// The stored form of each batch. A batch that is not packed shares its memory with the
+    /// original.
     pub(crate) batches: Vec<Bytes>,
     /// The size of the entry without its padding.
     unpadded_bytes: usize,
 }
 
 impl EntryBody {
+    /// Encodes the table and the batches for an entry with this sequence number and time. Small
+    /// batches are packed.
     pub(crate) fn new(entry: EntryStamp, appends: &[StoredBatch]) -> Self {
         let mut packed = Vec::new();
         let packed_sizes: Vec<_> =

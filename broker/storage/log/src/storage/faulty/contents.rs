@@ -1,4 +1,4 @@
-//! The page cache and on-disk states of a file.
+//! The contents of a simulated file: its state in the page cache, and its state on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ const SECTOR: usize = 512;
 
 type Page = [u8; PAGE];
 
+/// Splits a file position into the index of its page and its position within that page.
 fn page_of(position: u64) -> (u64, usize) {
     let within = usize::try_from(position % PAGE as u64).expect("below the size of a page");
     (position / PAGE as u64, within)
@@ -23,6 +24,7 @@ struct Image {
 }
 
 impl Image {
+    /// Sets the file's size, and discards all data beyond it.
     fn set_bytes(&mut self, bytes: u64) {
         self.bytes = bytes;
         let (last, within) = page_of(bytes);
@@ -35,10 +37,14 @@ impl Image {
 
 #[derive(Debug, Default)]
 pub(super) struct Contents {
+    /// The file as readers see it, in the page cache.
     current: Image,
+    /// The file as it is on the disk.
     durable: Image,
-    /// Pages that a sync would write. A failed sync clears it without writing them.
+    /// The indexes of the pages that the next sync writes. A failed sync clears this without
+    /// writing them.
     dirty: BTreeSet<u64>,
+    /// Whether the next sync writes the file's size.
     dirty_bytes: bool,
 }
 
@@ -131,7 +137,8 @@ impl Contents {
     }
 }
 
-/// The old page, the new one, some sectors of each, or the new one up to some byte.
+/// Chooses what a power cut leaves of a changed page: the old page, the new one, some sectors of
+/// each, or the new one up to some byte.
 fn survivor(old: &Page, new: &Page, random: &mut Random) -> Page {
     let mut page = *old;
     match random.below(4) {

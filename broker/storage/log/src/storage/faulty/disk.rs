@@ -1,4 +1,8 @@
-//! The directory of [`FaultyStorage`](super::FaultyStorage): names, files, and planned faults.
+//! The simulated disk behind [`FaultyStorage`](super::FaultyStorage): its names, its files, and the
+//! faults that a test has planned.
+//!
+//! Files are identified by inode numbers. Each modifying operation is a *step*, at which the
+//! simulated machine can be made to crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,7 +15,7 @@ use crate::storage::SyncSite;
 /// Linux's number of an I/O error.
 const EIO: i32 = 5;
 
-/// An atomic change of a name that the disk may not have yet.
+/// A change of a directory that is not durable yet. A power cut keeps or loses it as a whole.
 #[derive(Debug, Clone)]
 enum NameChange {
     Directory(String),
@@ -28,7 +32,7 @@ impl NameChange {
         }
     }
 
-    /// The directory whose sync makes it durable.
+    /// The directory whose sync makes this change durable.
     fn dir(&self) -> &str {
         match self {
             Self::Directory(_) => "",
@@ -45,7 +49,8 @@ fn dir_of(path: &str) -> &str {
 
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// One higher after each power cut or restart: files opened earlier are invalid.
+    /// The number of power cuts and restarts so far. Files that were opened in an earlier
+    /// generation are invalid.
     pub(super) generation: u64,
     pub(super) locked: bool,
     pub(super) files: BTreeMap<u64, Contents>,
@@ -53,17 +58,20 @@ pub(super) struct Disk {
     pub(super) durable_names: BTreeMap<String, u64>,
     dirs: BTreeSet<String>,
     durable_dirs: BTreeSet<String>,
+    /// The changes of directories that are not durable yet, in order.
     changes: Vec<NameChange>,
     next_inode: u64,
 
     pub(super) operations: u64,
     pub(super) syncs: BTreeMap<SyncSite, u64>,
     pub(super) hold_syncs: bool,
-    /// The only site whose syncs are held, if there is one.
+    /// The only site whose syncs are held; `None` if `hold_syncs` applies to all.
     pub(super) held_site: Option<SyncSite>,
     pub(super) waiting_syncs: u64,
 
+    /// Whether the machine has crashed, and has not been restarted.
     dead: bool,
+    /// The number of the operation at which the machine crashes, and the seed for a partial write.
     pub(super) stop_at: Option<(u64, u64)>,
     pub(super) stop_at_sync: Option<u64>,
     pub(super) fail_sync: Option<u64>,
@@ -74,12 +82,15 @@ pub(super) struct Disk {
     pub(super) renames_rejected: bool,
 }
 
+/// Whether a sync that reports success has any effect.
 enum SyncFate {
     Happen,
+    /// The sync is switched off, and has no effect.
     Lie,
 }
 
 impl Disk {
+    /// Fails if the machine has crashed, or was restarted since `generation`.
     pub(super) fn check_power(&self, generation: u64) -> io::Result<()> {
         if self.dead || generation != self.generation {
             return Err(io::Error::other("the power is off"));
@@ -87,8 +98,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts a change; fails when the machine stops at it. A write gets the seed that decides how
-    /// much of it happens.
+    /// Counts a modifying operation. Fails if the machine crashes at it or has already crashed. In
+    /// the first case, the error has the seed that decides how much of a write happens.
     fn step(&mut self) -> Result<(), Option<u64>> {
         if self.dead {
             return Err(None);
@@ -103,11 +114,13 @@ impl Disk {
         }
     }
 
+    /// Counts an operation that either happens entirely, or not at all because the machine crashes.
     fn step_whole(&mut self) -> io::Result<()> {
         self.step().map_err(|_| io::Error::other("the power is off"))
     }
 
-    /// Another thread writes preallocated files at any time, so these operations are not counted.
+    /// Counts an operation on the file at `path`, unless that is a preallocated file. Another
+    /// thread changes those at any time, which would make the numbering unrepeatable.
     fn step_unless_ahead(&mut self, path: &str) -> io::Result<()> {
         let name = path.rsplit('/').next().unwrap_or_default();
         if name.starts_with(AHEAD_PREFIX) {
@@ -129,6 +142,7 @@ impl Disk {
         self.fail_sync = None;
     }
 
+    /// Restarts the machine, and lets `seed` decide which of the unsynced names and pages survive.
     pub(super) fn power_cut(&mut self, seed: u64) {
         self.restart();
         let mut randoms = BTreeMap::new();
@@ -321,16 +335,19 @@ impl Disk {
         self.check_dir(dir)?;
         let off = self.dir_syncs_off;
         if matches!(self.sync_fate(site, off)?, SyncFate::Happen) {
-            let (synced, rest) = std::mem::take(&mut self.changes)
+            let (synced, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.changes)
                 .into_iter()
                 .partition(|change| change.dir() == dir);
             self.changes = rest;
-            let synced: Vec<NameChange> = synced;
-            synced.into_iter().for_each(|change| self.make_durable(change));
+            for change in synced {
+                self.make_durable(change);
+            }
         }
         Ok(())
     }
 
+    /// Counts a sync, and decides its outcome by the planned faults. `off` is set if all syncs of
+    /// its kind are switched off.
     fn sync_fate(&mut self, site: SyncSite, off: bool) -> io::Result<SyncFate> {
         self.step_whole()?;
         *self.syncs.entry(site).or_default() += 1;
