@@ -29,7 +29,8 @@ use bytes::{BufMut, Bytes};
 
 use crate::{Compression, Csn, Error, Offset, RecordBatch, Timestamp, TransactionRole};
 
-/// The size of an encoded envelope without a watermark, in bytes. Size limits and statistics count this size for every batch.
+/// The size of an encoded envelope without a watermark, in bytes. Size limits and statistics count
+/// this size for every batch.
 pub const ENVELOPE_BYTES: usize = 64;
 /// The size of the optional watermark at the end of an encoded envelope.
 const WATERMARK_BYTES: usize = 8;
@@ -77,8 +78,8 @@ pub struct Envelope {
     pub rewritten: bool,
     /// Whether the batch is in a forwarding queue, and the shard that receives it must apply the topic's bindings.
     pub awaits_routing: bool,
-    /// The lowest output watermark of the stream modules that write to the topic, before this batch's commit. `None` if the
-    /// batch was written without one. Clients never receive it.
+    /// The lowest output watermark of the stream modules that write to the topic, before this
+    /// batch's commit. `None` if the batch was written without one. Clients never receive it.
     pub watermark: Option<Timestamp>,
     /// How the batch's records are compressed.
     pub compression: Compression,
@@ -160,7 +161,8 @@ impl Envelope {
         Ok(batch)
     }
 
-    /// The number of bytes that [`encode`](Self::encode) writes and [`decode`](Self::decode) reads for this envelope.
+    /// The number of bytes that [`encode`](Self::encode) writes and [`decode`](Self::decode) reads
+    /// for this envelope.
     #[inline]
     pub fn encoded_bytes(&self) -> usize {
         match self.watermark {
@@ -197,10 +199,12 @@ impl Envelope {
         }
     }
 
-    /// Decodes the envelope at the start of `encoded`. Ignores anything after its [`encoded_bytes`](Self::encoded_bytes).
+    /// Decodes the envelope at the start of `encoded`. Ignores anything after its
+    /// [`encoded_bytes`](Self::encoded_bytes).
     ///
     /// # Errors
-    /// [`Error::Layout`] if the envelope is truncated, or has an unknown flag, transaction role or compression.
+    /// [`Error::Layout`] if the envelope is truncated, or has an unknown flag, transaction role or
+    /// compression.
     #[inline]
     pub fn decode(encoded: &[u8]) -> Result<Self, Error> {
         let Some((bytes, rest)) = encoded.split_first_chunk::<ENVELOPE_BYTES>() else {

@@ -1,4 +1,5 @@
-//! Atomic replacement of a file: the content is written to a temporary file in the same directory, which is then renamed.
+//! Atomic replacement of a file: the content is written to a temporary file in the same directory,
+//! which is then renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -7,12 +8,14 @@ use std::path::Path;
 
 use tempfile::{NamedTempFile, TempPath};
 
-/// The options for writing a file atomically, so that a reader sees the old or the new content, never a part.
+/// The options for writing a file atomically, so that a reader sees the old or the new content,
+/// never a part.
 #[derive(Debug, Clone, Copy)]
 pub struct AtomicWrite {
     /// The Unix permission bits of the new file, before the umask is applied.
     pub mode: u32,
-    /// Whether the file and its directory are synced, so that the new content survives a power failure.
+    /// Whether the file and its directory are synced, so that the new content survives a power
+    /// failure.
     pub is_durable: bool,
     /// How the temporary file is named.
     pub temporary_name: TemporaryName,
@@ -21,19 +24,22 @@ pub struct AtomicWrite {
 /// The name of the temporary file of an [`AtomicWrite`].
 #[derive(Debug, Clone, Copy)]
 pub enum TemporaryName {
-    /// A random name. Several processes may write the same file at once, but a crash leaves the temporary file behind.
+    /// A random name. Several processes may write the same file at once, but a crash leaves the
+    /// temporary file behind.
     Random,
-    /// The file's own name followed by a dot and this extension. The next write removes a temporary file that a crash has left.
-    /// The caller must ensure that only one process writes the file at a time.
+    /// The file's own name followed by a dot and this extension. The next write removes a temporary
+    /// file that a crash has left. The caller must ensure that only one process writes the file at
+    /// a time.
     WithExtension(&'static str),
 }
 
 impl AtomicWrite {
-    /// Creates or replaces the file at `path`. Its content is the concatenation of `parts`. The directory must exist.
+    /// Creates or replaces the file at `path`. Its content is the concatenation of `parts`. The
+    /// directory must exist.
     ///
     /// # Errors
-    /// Any file system error. The temporary file is then removed, and `path` is unchanged unless only the sync of the directory
-    /// failed.
+    /// Any file system error. The temporary file is then removed, and `path` is unchanged unless
+    /// only the sync of the directory failed.
     pub fn write(self, path: &Path, parts: &[&[u8]]) -> io::Result<()> {
         let directory = path.parent().unwrap_or_else(|| Path::new("."));
         let mut temporary = match self.temporary_name {
@@ -43,7 +49,8 @@ impl AtomicWrite {
             TemporaryName::WithExtension(extension) => self.create_next_to(path, extension)?,
         };
 
-        // Errors of the plain file do not name the temporary path, which would only confuse the user.
+        // Errors of the plain file do not name the temporary path, which would only confuse the
+        // user.
         let file = temporary.as_file_mut();
         for part in parts {
             file.write_all(part)?;

@@ -175,7 +175,8 @@ fn mount_type(mounts: &str, path: &Path) -> Option<String> {
         let kind = after.split(' ').next()?.to_owned();
         path.starts_with(&point).then_some((point.len(), kind))
     };
-    // The longest mount point contains the path. Of several mounts on it, the last hides the others.
+    // The longest mount point contains the path. Of several mounts on it, the last hides the
+    // others.
     mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
 }
 

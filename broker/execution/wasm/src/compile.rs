@@ -113,8 +113,8 @@ impl Compiler {
             if self.cache.as_ref().is_none_or(|cache| cache.contains(digest)) {
                 return Ok((pre, 0));
             }
-            // The cache file was evicted. Compiling stores it again, so that the next start need not
-            // compile. The second copy in memory is dropped.
+            // The cache file was evicted. Compiling stores it again, so that the next start need
+            // not compile. The second copy in memory is dropped.
             let (_, compile_ms) = self.load_or_compile(&shared.engine, digest, bytes)?;
             return Ok((pre, compile_ms));
         }

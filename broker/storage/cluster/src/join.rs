@@ -112,7 +112,8 @@ pub async fn join(
     if let Some(restore) = &mut restore
         && !with_retry(|| Bucket::exists(url)).await?
     {
-        // The backup is checked before the cluster is created, so that a rejection leaves the store empty.
+        // The backup is checked before the cluster is created, so that a rejection leaves the store
+        // empty.
         let count = *shard_count.get_or_insert_with(|| restore.shard_count());
         Box::pin(restore.prepare(count)).await?;
     }

@@ -349,7 +349,8 @@ fn end_backup(storage: &dyn Storage) -> Result<bool, Error> {
     let is_backup = storage.exists(MANIFEST)?;
     if is_backup {
         storage.remove(MANIFEST).context("remove", MANIFEST)?;
-        // If a power failure brought the manifest back, it would list files that have changed since.
+        // If a power failure brought the manifest back, it would list files that have changed
+        // since.
         storage.sync_names("", SyncSite::ROOT_FOLDER)?;
     }
     for dir in [FOLDER, SEGMENT_FOLDER] {

@@ -179,7 +179,8 @@ impl SlateLog {
         Ok(self.0.times.correct_all(batches))
     }
 
-    /// The offsets of the partition's first chunk with a batch that was appended at `time` or later.
+    /// The offsets of the partition's first chunk with a batch that was appended at `time` or
+    /// later.
     fn first_chunk_since(&self, id: PartitionId, time: Timestamp) -> Option<Range<Offset>> {
         let reaches_time =
             |chunk: &Chunk| self.0.times.time_of(chunk.last_csn, chunk.last_time) >= time;

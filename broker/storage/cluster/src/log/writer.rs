@@ -208,7 +208,8 @@ impl WriteTask {
             }
         }
         self.remove_unused(&mut batch);
-        // This must follow the deletes: an emptied partition may get a new chunk at the same offset.
+        // This must follow the deletes: an emptied partition may get a new chunk at the same
+        // offset.
         let chunks = chunks.finish(&mut batch);
         batch.put(rows::NEWEST, rows::encode_newest(newest.0, newest.1));
 

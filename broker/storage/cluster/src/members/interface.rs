@@ -94,7 +94,8 @@ impl Cluster for Members {
         let state = self.state.lock();
         let members = state.others.values().map(|peer| &peer.member).chain([&state.me]);
         let current_hashes = members.filter_map(|member| member.address.token.as_deref());
-        // A retired broker that has returned may have replaced its token, so its old hash is ignored.
+        // A retired broker that has returned may have replaced its token, so its old hash is
+        // ignored.
         let retired_hashes = state
             .retired
             .iter()
@@ -172,8 +173,9 @@ impl Cluster for Members {
     fn impairment(&self) -> Option<Impairment> {
         let state = self.state.lock();
         match state.health.impairment()? {
-            // Without its caches, or with a slow store, a broker still accepts and delivers records.
-            // If all brokers had the fault and reported it, a load balancer would use none of them.
+            // Without its caches, or with a slow store, a broker still accepts and delivers
+            // records. If all brokers had the fault and reported it, a load balancer would use none
+            // of them.
             Impairment::DataDirectory | Impairment::Store if !state.had_healthy_peer(self.id) => {
                 None
             }

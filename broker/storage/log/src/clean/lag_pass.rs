@@ -71,8 +71,9 @@ impl Cleaner {
         inputs: &CleanerInputs<'_>,
         bounds: Bounds,
     ) -> Option<Task> {
-        // With an earlier time or other settings, a step may retain what later steps assume is gone.
-        // So the pass is abandoned if the time went back, and partitions with new settings leave it.
+        // With an earlier time or other settings, a step may retain what later steps assume is
+        // gone. So the pass is abandoned if the time went back, and partitions with new settings
+        // leave it.
         let mut running = self.lag_pass.take();
         if self.lag_pass_time > Some(inputs.now) {
             running = None;

@@ -129,7 +129,8 @@ impl Cleaner {
         let last = files.len().saturating_sub(1);
         let stats_for = |(at, sealed): (usize, &SealedFile)| {
             let live = live.get(&sealed.file.id);
-            // The newest sealed file is kept: it identifies the last commit until the next file does.
+            // The newest sealed file is kept: it identifies the last commit until the next file
+            // does.
             let cleanable = at < last && self.is_cleanable(&sealed.file, inputs);
             let corrects_time = self.visible.times.is_made_by(sealed.file.header.first);
             FileStats { corrects_time, ..file_stats(sealed, live.copied(), cleanable) }

@@ -205,7 +205,8 @@ impl IndexBuilder {
             last_time,
             points: Vec::new(),
         });
-        // The first batch may begin before the coverage, if retention has trimmed its first records.
+        // The first batch may begin before the coverage, if retention has trimmed its first
+        // records.
         index.base = base;
         index.end = end;
         index.first_time = first_time;

@@ -281,7 +281,8 @@ impl FilePool {
             } else if state.ready.len() < READY_FILES {
                 return true;
             } else if state.shortage.take().is_some() {
-                // The writer has put a file back. Its next attempt shows whether it can rename it now.
+                // The writer has put a file back. Its next attempt shows whether it can rename it
+                // now.
                 self.notify(&state);
             } else {
                 self.changed.wait(&mut state);
@@ -311,7 +312,8 @@ impl FilePool {
         match created {
             Ok(file) => {
                 state.ready.push_back(file);
-                // The level returns to normal only with all files ready, when there is certainly space.
+                // The level returns to normal only with all files ready, when there is certainly
+                // space.
                 if state.ready.len() >= READY_FILES {
                     state.shortage = None;
                 }

@@ -63,7 +63,8 @@ impl LiveFiles {
 
             let until_here = until.take();
             if let Some(supersedes) = file.header.supersedes {
-                // A newer file proves that this one was complete, even if its completion record is lost.
+                // A newer file proves that this one was complete, even if its completion record is
+                // lost.
                 let is_followed = !live.is_empty()
                     || headerless.last().is_some_and(|newer| newer.name > file.name());
                 if !is_followed && !is_complete(&file)? && !source_is_gone(&files, supersedes)? {

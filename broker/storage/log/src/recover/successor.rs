@@ -242,7 +242,8 @@ pub(super) fn end_old_files(
         // Best effort: the next startup retries.
         let _ = storage.remove(path);
     }
-    // If a power failure brings one of these back, it is still dead, and the next startup removes it.
+    // If a power failure brings one of these back, it is still dead, and the next startup removes
+    // it.
     for path in dead.iter().chain(&history.empty) {
         index_file::remove(storage, path);
         if !spare::keep(storage, settings, path) {
