@@ -1,23 +1,29 @@
-//! The batch call: decodes attempts and encodes verdicts, in the layouts that `wit/deps/batch/batch.wit`
-//! defines.
+//! The batch call, in which a module handles many attempts without returning to the broker.
+//!
+//! An *attempt* is one try at a record or a timer. The broker passes each as one buffer. The module
+//! *settles* it by passing back an encoded verdict, and gets the next attempt in return.
+//! `wit/deps/batch/batch.wit` defines both encodings.
 
 use crate::stream::{TimeDomain, Timer};
 use crate::{Header, Message, Output, Retry, Verdict};
 
-/// The length of absent bytes.
+/// The encoded length of a key, value or topic that is absent.
 const NONE: u32 = u32::MAX;
-/// The wait of a retry that uses the deployment's backoff.
+/// The encoded delay of a retry that uses the deployment's backoff instead of a delay of its own.
 const BACKOFF: u64 = u64::MAX;
-/// The initial size of the buffer that all verdicts of a batch share.
+/// The initial capacity of the buffer that all verdicts of a batch share.
 const VERDICT_BYTES: usize = 1024;
 
-/// The size of the fields that end an attempt.
+/// The size of the fixed-width fields at the end of an encoded attempt.
 const FIXED_BYTES: usize = 80;
+/// The panic message for an encoded attempt that is truncated.
 const COMPLETE: &str = "the attempt is complete";
 
+// The kinds of attempts. The remaining one, 1, is a timer in processing time.
 const RECORD: u16 = 0;
 const EVENT_TIMER: u16 = 2;
 
+// The first byte of an encoded verdict.
 const DONE: u8 = 0;
 const RETRY: u8 = 1;
 const DEAD_LETTER: u8 = 2;
@@ -30,17 +36,20 @@ const DELIVER_AT: u8 = 2;
 const TTL: u8 = 4;
 const IDEMPOTENCY_KEY: u8 = 8;
 
-/// The event time, the watermark and the processing time of an attempt, in milliseconds.
+/// The event time, the watermark and the processing time of an attempt, in milliseconds since the
+/// Unix epoch.
 pub(crate) type Times = [u64; 3];
 
-/// What an attempt is at.
+/// The record or timer that an attempt handles.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Subject {
     Record(Message),
     Timer(Timer),
 }
 
-/// Handles and settles one attempt after the other, until `settle` returns nothing.
+/// Runs a batch that begins with the encoded `attempt`. Calls `handle` for each attempt and passes
+/// the encoded verdict to `settle`, which returns the next attempt, or an empty buffer to end the
+/// batch.
 pub(crate) fn run(
     mut attempt: Vec<u8>,
     mut handle: impl FnMut(Subject, Times) -> Result<Verdict, String>,
@@ -53,31 +62,40 @@ pub(crate) fn run(
             verdict = Vec::with_capacity(VERDICT_BYTES);
         }
         verdict.clear();
+
         let (subject, times) = decode(attempt);
         put_verdict(&mut verdict, &handle(subject, times));
         attempt = settle(&verdict);
     }
 }
 
-/// Decodes an attempt, whose buffer becomes its value.
+/// Decodes an attempt. The value is at the start of the buffer, so the buffer is truncated and
+/// reused as the value of the record or timer.
 #[inline]
 fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
     let (body, fixed) = attempt.split_last_chunk::<FIXED_BYTES>().expect(COMPLETE);
-    let (mut body, mut fixed) = (Reader(body), Reader(fixed));
+    let mut body = Reader(body);
+    let mut fixed = Reader(fixed);
+
     let kind = fixed.u16();
     let is_last_attempt = fixed.u16() != 0;
     let value_bytes = body.take(fixed.u32()).map(<[u8]>::len);
     let key = body.take(fixed.u32()).map(<[u8]>::to_vec);
     let name = text(body.take(fixed.u32())).to_owned();
-    let (number, partition) = (fixed.u32(), fixed.u32());
-    let (offset, time_ms) = (fixed.u64(), fixed.u64());
-    let (append_time_ms, first_failed_time_ms) = (fixed.time(), fixed.time());
+    let number = fixed.u32();
+    let partition = fixed.u32();
+    let offset = fixed.u64();
+    let time_ms = fixed.u64();
+    let append_time_ms = fixed.optional_time();
+    let first_failed_time_ms = fixed.optional_time();
     let times = [fixed.u64(), fixed.u64(), fixed.u64()];
+
     let mut headers = Vec::new();
     while !body.0.is_empty() {
         let name = text(body.bytes()).to_owned();
         headers.push(Header { name, value: body.bytes().map(<[u8]>::to_vec) });
     }
+
     attempt.truncate(value_bytes.unwrap_or(0));
     let subject = match kind {
         RECORD => Subject::Record(Message {
@@ -106,7 +124,8 @@ fn decode(mut attempt: Vec<u8>) -> (Subject, Times) {
     (subject, times)
 }
 
-/// The unread part of an attempt. The broker wrote it, so a malformed one is a panic.
+/// The unread part of an encoded attempt. The broker has written the attempt, so the methods panic
+/// if it is malformed.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -133,15 +152,23 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn time(&mut self) -> Option<u64> {
-        Some(self.u64()).filter(|time| *time != u64::MAX)
+    fn optional_time(&mut self) -> Option<u64> {
+        match self.u64() {
+            u64::MAX => None,
+            time_ms => Some(time_ms),
+        }
     }
 
+    /// Reads `length` bytes, or returns `None` if the length is [`NONE`].
     #[inline]
     fn take(&mut self, length: u32) -> Option<&'a [u8]> {
-        (length != NONE).then(|| self.0.split_off(..length as usize).expect(COMPLETE))
+        if length == NONE {
+            return None;
+        }
+        Some(self.0.split_off(..length as usize).expect(COMPLETE))
     }
 
+    /// Reads optional bytes that are prefixed with their length.
     fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = self.u32();
         self.take(length)
@@ -152,6 +179,7 @@ fn text(bytes: Option<&[u8]>) -> &str {
     str::from_utf8(bytes.unwrap_or_default()).expect("names are UTF-8")
 }
 
+/// Appends the encoding of a handler's result: a verdict, or the text of its error.
 #[inline]
 fn put_verdict(out: &mut Vec<u8>, verdict: &Result<Verdict, String>) {
     let mut put_text = |kind, text: &str| {
@@ -163,9 +191,12 @@ fn put_verdict(out: &mut Vec<u8>, verdict: &Result<Verdict, String>) {
         Ok(Verdict::Drop(reason)) => put_text(DROP, reason),
         Err(error) => put_text(ERROR, error),
         Ok(Verdict::Retry(Retry { after, reason })) => {
-            // The broker rejects more than seven days, so an enormous wait must not mean "none".
-            let after_ms =
-                after.map_or(BACKOFF, |wait| crate::stream::as_ms(wait).min(BACKOFF - 1));
+            let after_ms = match after {
+                // An enormous delay must not become `BACKOFF`: the broker has to reject it, like
+                // any of more than seven days.
+                Some(delay) => crate::stream::as_ms(*delay).min(BACKOFF - 1),
+                None => BACKOFF,
+            };
             out.push(RETRY);
             out.extend_from_slice(&after_ms.to_le_bytes());
             out.extend_from_slice(reason.as_bytes());
@@ -190,6 +221,7 @@ fn put_output(out: &mut Vec<u8>, output: &Output) {
         put_bytes(out, header.value.as_deref());
     }
 
+    // The flags of the optional fields, which most outputs lack.
     out.push(0);
     let has_time = output.create_time_ms.is_some() || output.deliver_at_ms.is_some();
     if has_time || output.ttl_ms.is_some() || output.idempotency_key.is_some() {
@@ -200,10 +232,10 @@ fn put_output(out: &mut Vec<u8>, output: &Output) {
 /// Appends the optional fields of an output, and sets their flags in the byte that `out` ends with.
 #[cold]
 fn put_optional_fields(out: &mut Vec<u8>, output: &Output) {
-    let flags = out.len() - 1;
+    let flags_index = out.len() - 1;
     let mut put_number = |flag, number: Option<u64>| {
         if let Some(number) = number {
-            out[flags] |= flag;
+            out[flags_index] |= flag;
             out.extend_from_slice(&number.to_le_bytes());
         }
     };
@@ -211,12 +243,13 @@ fn put_optional_fields(out: &mut Vec<u8>, output: &Output) {
     put_number(DELIVER_AT, output.deliver_at_ms);
     put_number(TTL, output.ttl_ms);
     if let Some(key) = &output.idempotency_key {
-        out[flags] |= IDEMPOTENCY_KEY;
+        out[flags_index] |= IDEMPOTENCY_KEY;
         put_bytes(out, Some(key));
     }
 }
 
-/// Lengths fit 32 bits, since a guest's addresses do.
+/// Appends optional bytes, prefixed with their length. The length fits in 32 bits, since the
+/// addresses of a module do.
 #[inline]
 fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     out.extend_from_slice(&bytes.map_or(NONE, |bytes| bytes.len() as u32).to_le_bytes());

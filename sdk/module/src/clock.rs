@@ -1,8 +1,9 @@
-//! The time of the call.
+//! The current time, as the broker provides it to a handler.
 
-/// The current time in milliseconds since the Unix epoch. It stands still while the handler runs,
-/// so that a repeated attempt makes the same decisions. It moves only when
-/// [`fetch`](crate::http::Request::fetch) returns a result.
+/// Returns the current time in milliseconds since the Unix epoch.
+///
+/// The time stands still while the handler runs, so that a repeated attempt makes the same
+/// decisions. It moves only when [`fetch`](crate::http::Request::fetch) returns a result.
 ///
 /// ```
 /// use logmill_module::{clock, testing::TestHost};

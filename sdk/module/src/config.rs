@@ -24,16 +24,17 @@ use crate::{Context, Error, Result};
 pub struct Config(Vec<(String, String)>);
 
 impl Config {
-    /// The value of `name`.
+    /// Returns the value of the setting `name`, or `None` if it is not set.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    /// The value of `name`, which must be set.
+    /// Returns the value of the required setting `name`.
     ///
     /// # Errors
-    /// If it is not set: the deployment then fails with this text.
+    /// If the setting is missing. The error explains how to set it, and fails the deployment if
+    /// `init` returns it.
     #[track_caller]
     pub fn require(&self, name: &str) -> Result<&str> {
         self.get(name).context(format_args!(
@@ -41,10 +42,10 @@ impl Config {
         ))
     }
 
-    /// The value of `name`, parsed as a number or any other `T`; None if it is not set.
+    /// Parses the setting `name` as a number or any other `T`. Returns `None` if it is not set.
     ///
     /// # Errors
-    /// If it is set and can't be parsed.
+    /// If the setting's value cannot be parsed.
     #[track_caller]
     pub fn parse<T: FromStr>(&self, name: &str) -> Result<Option<T>>
     where
@@ -57,7 +58,7 @@ impl Config {
         }
     }
 
-    /// All settings, in the deployment's order.
+    /// Iterates over the names and values of all settings, in the deployment's order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }

@@ -1,4 +1,4 @@
-//! Modules that return a verdict for each record.
+//! Consumers: modules that handle each record of their topics, and return a verdict for it.
 
 use crate::{Config, Message, Result, Verdict};
 
@@ -27,18 +27,21 @@ use crate::{Config, Message, Result, Verdict};
 /// logmill_module::consumer!(Copy);
 /// ```
 pub trait Consumer: Sized {
-    /// Creates an instance, before any record. A deployment may have several instances, and any of them may get the next record of a
-    /// key. So use fields only for what never changes, such as settings, and [`state`](crate::state) for data.
+    /// Creates an instance of the module, before it handles any record.
+    ///
+    /// A deployment may have several instances, and any of them may get the next record of a key.
+    /// So use fields only for values that never change, such as settings, and
+    /// [`state`](crate::state) for data.
     ///
     /// # Errors
-    /// The deployment then fails with the error's text.
+    /// An error fails the deployment, with the error's text.
     fn init(config: &Config) -> Result<Self>;
 
-    /// Handles one record.
+    /// Makes one attempt at handling a record.
     ///
     /// # Errors
-    /// The attempt fails, with the error's text as its detail; the instance is kept. A panic also
-    /// fails the attempt, and replaces the instance.
+    /// An error fails the attempt, with the error's text as its detail, and the instance is kept. A
+    /// panic also fails the attempt, but replaces the instance.
     fn handle(&mut self, message: Message) -> Result<Verdict>;
 }
 

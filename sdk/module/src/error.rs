@@ -33,7 +33,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Clone)]
 pub struct Error {
     text: String,
-    /// The innermost known line of the module's own code.
+    /// The innermost known line of the module's own code that created or converted the error.
+    /// `None` if the error has only passed through the SDK or other dependencies.
     location: Option<&'static Location<'static>>,
 }
 
@@ -44,9 +45,11 @@ impl Error {
         Self { text: text.into(), location: None }.or_at(Location::caller())
     }
 
-    /// Sets the location, unless the error has one or `caller` is not the module's own code.
+    /// Sets the error's location to `caller`, unless the error already has one or `caller` is
+    /// outside of the module's own code.
     ///
-    /// The SDK's fallible functions have `#[track_caller]`, which does not extend to closures.
+    /// The SDK's fallible functions have `#[track_caller]`, which does not extend to closures. So
+    /// they capture their caller's location, and apply it with this method.
     pub(crate) fn or_at(mut self, caller: &'static Location<'static>) -> Self {
         if self.location.is_none() && is_own_file(caller.file()) {
             self.location = Some(caller);
@@ -54,7 +57,8 @@ impl Error {
         self
     }
 
-    /// The text for the broker, which expects the location at the end of the first line.
+    /// Returns the error's text for the broker, with the location appended to its first line as
+    /// `(FILE:LINE)`.
     #[cfg(any(target_arch = "wasm32", test))]
     pub(crate) fn into_detail(self) -> String {
         let Self { mut text, location } = self;
@@ -67,11 +71,14 @@ impl Error {
     }
 }
 
-/// Whether a source file belongs to the module. Cargo passes the files of the workspace, which may
-/// include the SDK, as relative paths. All others have absolute paths of the build machine.
+/// Returns whether a source file is the module's own code, rather than the SDK or a dependency.
+///
+/// Cargo passes the files of the workspace, which may include the SDK, as relative paths. All
+/// others have absolute paths of the build machine.
 fn is_own_file(file: &str) -> bool {
     let is_absolute = file.starts_with(['/', '\\']) || file.contains(':');
-    !is_absolute && !file.starts_with(file!().trim_end_matches("error.rs"))
+    let sdk_directory = file!().trim_end_matches("error.rs");
+    !is_absolute && !file.starts_with(sdk_directory)
 }
 
 impl PartialEq for Error {
@@ -124,10 +131,10 @@ impl<E: Into<Box<dyn StdError>>> From<E> for Error {
 /// assert_eq!(title("fix").unwrap_err().to_string(), "the line has no title");
 /// ```
 pub trait Context<T> {
-    /// Puts `text` before the error's own text, or creates an error from it if there is no value.
+    /// Prefixes the error of a `Result` with `text`, or converts `None` into an error with `text`.
     ///
     /// # Errors
-    /// The original error with `text`; or `text` for None.
+    /// If `self` is an `Err` or `None`.
     fn context(self, text: impl fmt::Display) -> Result<T>;
 }
 

@@ -24,16 +24,16 @@ use crate::{Config, Message, Result};
 /// logmill_module::filter!(Keyed);
 /// ```
 pub trait Filter: Sized {
-    /// Creates an instance, before any record.
+    /// Creates an instance of the filter, before it gets any record.
     ///
     /// # Errors
-    /// The deployment then fails with the error's text.
+    /// An error fails the deployment, with the error's text.
     fn init(config: &Config) -> Result<Self>;
 
-    /// Whether the subscriber gets this record.
+    /// Returns whether the subscriber gets this record.
     ///
     /// # Errors
-    /// The subscription ends with the error's text.
+    /// An error ends the subscription, with the error's text.
     fn matches(&mut self, message: Message) -> Result<bool>;
 }
 

@@ -1,5 +1,9 @@
-//! Converts between a component's exports and imports and the plain types. The only file that uses
-//! the raw bindings. Hidden from the docs, because only the exporting macros use it.
+//! The SDK's side of a WebAssembly component, whose code is called the *guest*.
+//!
+//! This file converts between the SDK's plain types and the generated bindings, which no other file
+//! uses. Its `pub(crate)` functions call the broker; `testing.rs` has the same ones for native
+//! builds. Its `pub` items are hidden from the documentation, because only the exporting macros use
+//! them.
 
 use std::cell::{Cell, RefCell};
 use std::panic;
@@ -27,33 +31,45 @@ pub(crate) use crate::bindings::timers::logmill::module::keyed_state::{
 pub use crate::bindings::{batch, consumer, filter, router, timers};
 
 thread_local! {
-    /// The times that came with the current attempt of a batch.
+    /// The clocks that came with the current attempt of a batch, which saves calling the broker for
+    /// them. `None` outside of a batch call.
     static TIMES: Cell<Option<Times>> = const { Cell::new(None) };
 }
 
 pub(crate) fn event_time_ms() -> u64 {
-    TIMES.get().map_or_else(|| keyed_state::get_clocks().event_time, |[time, _, _]| time)
+    match TIMES.get() {
+        Some([event_time_ms, _, _]) => event_time_ms,
+        None => keyed_state::get_clocks().event_time,
+    }
 }
 
 pub(crate) fn watermark_ms() -> u64 {
-    TIMES.get().map_or_else(|| keyed_state::get_clocks().watermark, |[_, time, _]| time)
+    match TIMES.get() {
+        Some([_, watermark_ms, _]) => watermark_ms,
+        None => keyed_state::get_clocks().watermark,
+    }
 }
 
 pub(crate) fn processing_time_ms() -> u64 {
-    TIMES.get().map_or_else(|| keyed_state::get_clocks().processing_time, |[_, _, time]| time)
+    match TIMES.get() {
+        Some([_, _, processing_time_ms]) => processing_time_ms,
+        None => keyed_state::get_clocks().processing_time,
+    }
 }
 
-/// A module, created by `init`. Guests have a single thread.
+/// Holds the user's module between the broker's calls, once `init` has created it. A guest has a
+/// single thread, so a `RefCell` suffices.
 pub struct Instance<T>(RefCell<Option<T>>);
 
 impl<T> Instance<T> {
-    /// Creates it without a module, before `init`.
+    /// Creates an instance that has no module yet.
     #[must_use]
     pub const fn empty() -> Self {
         Self(RefCell::new(None))
     }
 
-    /// Creates the module.
+    /// Creates the module with its `init` function, and installs a panic hook that writes to the
+    /// module's log. An error becomes its text for the broker.
     pub fn init(
         &self,
         config: types::Config,
@@ -66,14 +82,16 @@ impl<T> Instance<T> {
         Ok(())
     }
 
-    /// Calls the module.
+    /// Calls `work` with the module, and converts an error to its text for the broker. Fails if
+    /// [`init`](Self::init) has not succeeded.
     pub fn call<A>(&self, work: impl FnOnce(&mut T) -> Result<A>) -> Result<A, String> {
         let mut module = self.0.borrow_mut();
         let module = module.as_mut().ok_or("called before init")?;
         work(module).map_err(Error::into_detail)
     }
 
-    /// Calls the module for each attempt of a batch, for as long as the broker allows.
+    /// Calls the module for the encoded attempt `first`, and then for each further attempt of the
+    /// batch that the broker returns.
     pub fn call_batch(
         &self,
         first: Vec<u8>,
@@ -92,8 +110,11 @@ impl<T> Instance<T> {
     }
 }
 
-/// Exports a module: `$call` is its per-record function, and `$convert` converts the result.
-/// `$attempt` is given if that function has such a parameter. Each `$extra` adds an interface.
+/// Implements and exports the WIT interfaces of a module.
+///
+/// `$call` is the function that handles a record, and `$convert` converts its result to `$output`.
+/// `$attempt` is given if that function has an attempt as its second parameter. Each `$extra`
+/// exports more: `batch` the batch call, and `timers` both that and `on-timer`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
@@ -177,7 +198,8 @@ pub(crate) fn write_log(level: Level, text: &str) {
 pub(crate) fn claim_key(key: &str) -> Claim {
     match idempotency::claim(key.as_bytes()) {
         None => Claim::First,
-        // The key is busy, so the handler must not continue. The broker repeats the attempt on a new instance.
+        // Another record in flight has claimed the key, so the handler must not continue. The
+        // broker repeats the attempt on a new instance.
         Some(position) if position.topic.is_empty() => std::process::abort(),
         Some(types::Position { topic, partition, offset }) => {
             Claim::Seen(Position { topic, partition, offset })
@@ -219,17 +241,20 @@ impl From<Request> for http::Request {
 }
 
 pub(crate) fn keyed_set(name: &str, value: &[u8], due: Option<Due>) {
-    let lifetime = due.map_or(keyed_state::Lifetime::Permanent, |due| {
-        let time = match due.domain {
-            TimeDomain::Processing => keyed_state::Due::ProcessingTime(due.at_ms),
-            TimeDomain::Event => keyed_state::Due::EventTime(due.at_ms),
-        };
-        if due.is_timer {
-            keyed_state::Lifetime::Timer(time)
-        } else {
-            keyed_state::Lifetime::Expires(time)
+    let lifetime = match due {
+        None => keyed_state::Lifetime::Permanent,
+        Some(Due { domain, at_ms, is_timer }) => {
+            let time = match domain {
+                TimeDomain::Processing => keyed_state::Due::ProcessingTime(at_ms),
+                TimeDomain::Event => keyed_state::Due::EventTime(at_ms),
+            };
+            if is_timer {
+                keyed_state::Lifetime::Timer(time)
+            } else {
+                keyed_state::Lifetime::Expires(time)
+            }
         }
-    });
+    };
     keyed_state::set(name, value, lifetime);
 }
 
@@ -238,7 +263,7 @@ pub(crate) fn keyed_scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Ent
     entries.map(|keyed_state::Entry { name, value }| Entry { name, value }).collect()
 }
 
-/// Converts the arguments of `on-timer`.
+/// Combines the two arguments of the export `on-timer` into the SDK's [`Timer`].
 #[must_use]
 pub fn timer_in_attempt(RawTimer { key, entry, due }: RawTimer, attempt: types::Attempt) -> Timer {
     let (domain, at_ms) = match due {
@@ -256,7 +281,8 @@ pub fn timer_in_attempt(RawTimer { key, entry, due }: RawTimer, attempt: types::
     }
 }
 
-/// Adds the attempt of a consumer to its message.
+/// Copies the attempt's number, whether it is the last, and the time of the first failure into a
+/// consumer's message.
 #[must_use]
 pub fn message_in_attempt(message: Message, attempt: types::Attempt) -> Message {
     Message {
@@ -302,7 +328,7 @@ impl From<Output> for types::Output {
     }
 }
 
-/// Converts outputs for the broker.
+/// Converts the SDK's outputs to the type of the generated bindings.
 #[must_use]
 pub fn outputs(outputs: Vec<Output>) -> Vec<types::Output> {
     outputs.into_iter().map(Into::into).collect()

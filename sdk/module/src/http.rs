@@ -35,17 +35,26 @@ use std::{fmt, str};
 
 use crate::{Context, Result};
 
-/// A request, for [`fetch`](Self::fetch) or [`send`](Self::send).
+/// An HTTP request that a consumer builds, and then makes with [`fetch`](Self::fetch) or
+/// [`send`](Self::send).
+///
+/// ```
+/// use logmill_module::{http, testing::TestHost};
+///
+/// let host = TestHost::new();
+/// http::post("https://chat.example.com/hooks").header("x-team", "core").body("paid").send();
+/// assert_eq!(host.requests()[0].body, b"paid");
+/// ```
 #[must_use = "a request is made by `fetch` or `send`"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The method.
+    /// The HTTP method, such as `POST`.
     pub method: String,
-    /// The URL.
+    /// The absolute URL. The deployment must grant its host.
     pub url: String,
-    /// The headers.
+    /// The names and values of the headers, in order.
     pub headers: Vec<(String, HeaderValue)>,
-    /// The body.
+    /// The body, which may be empty.
     pub body: Vec<u8>,
     /// Whether the request has no effect on its receiver. See [`safe`](Self::safe).
     pub is_safe: bool,
@@ -54,13 +63,14 @@ pub struct Request {
 /// The value of a request's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HeaderValue {
-    /// A text.
+    /// A literal value.
     Text(String),
-    /// The value of a secret, which the module never sees.
+    /// The value of one of the deployment's secrets. The broker inserts it, so the module never
+    /// sees it.
     Secret {
         /// The text before the secret, such as `Bearer `.
         prefix: String,
-        /// The name of the secret.
+        /// The name under which the deployment grants the secret.
         name: String,
     },
 }
@@ -91,7 +101,8 @@ pub fn delete(url: impl Into<String>) -> Request {
 }
 
 impl Request {
-    /// Creates a request with this method. It is safe if the method is GET or HEAD.
+    /// Creates a request without headers or a body. The request is [safe](Self::safe) if the method
+    /// is GET or HEAD.
     pub fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
         let method = method.into();
         let is_safe = method.eq_ignore_ascii_case("GET") || method.eq_ignore_ascii_case("HEAD");
@@ -104,7 +115,8 @@ impl Request {
         self
     }
 
-    /// Adds a header with the value of a secret after a prefix, which may be empty.
+    /// Adds a header whose value is `prefix`, which may be empty, followed by the value of the
+    /// deployment's secret named `secret`.
     pub fn secret_header(
         mut self,
         header: impl Into<String>,
@@ -163,14 +175,25 @@ impl Request {
     }
 }
 
-/// The final response to a call. Redirects are not followed.
+/// The final response to an HTTP call: one that the broker does not retry. Redirects are not
+/// followed.
+///
+/// ```
+/// use logmill_module::http::Response;
+///
+/// let response = Response::new(201, "created").with_header("Location", "/charges/7");
+/// assert!(response.is_ok());
+/// assert_eq!(response.header("location").as_deref(), Some("/charges/7"));
+/// assert_eq!(response.text()?, "created");
+/// # Ok::<(), logmill_module::Error>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// The status. It is never 408, 425, 429 or 5xx, which the broker retries.
+    /// The HTTP status code. It is never 408, 425, 429 or 5xx, since the broker retries those.
     pub status: u16,
     /// The headers, with lowercase names. A value that is not UTF-8 is decoded as Latin-1.
     pub headers: Vec<(String, String)>,
-    /// The body.
+    /// The bytes of the body.
     pub body: Vec<u8>,
 }
 
@@ -180,7 +203,8 @@ impl Response {
         Self { status, headers: Vec::new(), body: body.into() }
     }
 
-    /// Adds a header.
+    /// Adds a header. Its name is converted to lowercase, and a value that is not UTF-8 is decoded
+    /// as Latin-1.
     #[must_use]
     pub fn with_header(mut self, name: &str, value: impl Into<Vec<u8>>) -> Self {
         let text = String::from_utf8(value.into())
@@ -189,32 +213,32 @@ impl Response {
         self
     }
 
-    /// Whether the status is 2xx.
+    /// Returns whether the status code is 2xx.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         (200..300).contains(&self.status)
     }
 
-    /// The value of a header, whose name may have any letter case. The values of a repeated header
-    /// are joined with `, `.
+    /// Returns the value of a header, or `None` if the response has none of this name. The name is
+    /// not case-sensitive. The values of a repeated header are joined with `, `.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<String> {
-        let matching = self.headers.iter().filter(|header| header.0.eq_ignore_ascii_case(name));
+        let matching = self.headers.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
         let values: Vec<&str> = matching.map(|(_, value)| value.as_str()).collect();
-        (!values.is_empty()).then(|| values.join(", "))
+        if values.is_empty() { None } else { Some(values.join(", ")) }
     }
 
-    /// The body as text.
+    /// Returns the body as text.
     ///
     /// # Errors
-    /// If it is not UTF-8.
+    /// If the body is not UTF-8.
     #[track_caller]
     pub fn text(&self) -> Result<&str> {
         str::from_utf8(&self.body).ok().context("the response's body is not UTF-8")
     }
 }
 
-/// Why [`Request::fetch`] has no response.
+/// The reason that [`Request::fetch`] returns no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchError {
     /// The request has yet to be sent. Return from the handler, usually with `?`. The broker ignores
@@ -224,11 +248,11 @@ pub enum FetchError {
     Failed(CallError),
 }
 
-/// A call without a response: its tries ran out, the response was too large, or it was rejected
-/// after a try that may have arrived.
+/// The failure of an HTTP call that has no response to return: its tries ran out, the response was
+/// too large, or the call was rejected after a try that may have arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallError {
-    /// A description for people.
+    /// A human-readable description of the failure.
     pub reason: String,
     /// The status of the last try, if the receiver responded to it.
     pub status: Option<u16>,

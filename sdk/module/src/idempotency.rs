@@ -1,4 +1,7 @@
-//! Lets a consumer do something only once.
+//! Idempotency keys, which let a consumer act only once on records that are duplicates of each other.
+//!
+//! A record *claims* a key, such as an order's ID. For the deployment's idempotency window, a later
+//! record that claims the same key learns that it is a duplicate.
 //!
 //! ```
 //! use logmill_module::prelude::*;
@@ -18,35 +21,41 @@
 //! # Ok::<(), Error>(())
 //! ```
 
-/// The owner of an idempotency key.
+/// The result of [`claim_key`]: whether the current record is the first to claim an idempotency
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
-    /// The key is new, and this record claims it.
+    /// No other record has claimed the key, so the current record now has it.
     First,
-    /// The record at this position claimed the key, within the deployment's window.
+    /// The record at this position has already claimed the key, within the deployment's idempotency
+    /// window.
     Seen(Position),
 }
 
-/// The position of a record.
+/// The position of a record in the log.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// Its topic.
+    /// The name of the record's topic.
     pub topic: String,
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset in its partition.
     pub offset: u64,
 }
 
-/// Claims a key of at most 1 KiB for this record; an empty key fails the attempt. The claim is
-/// committed together with the verdict if that is [`done`](crate::Verdict::done) or
-/// [`drop`](crate::Verdict::drop); any other verdict releases the key, unless the record has since
-/// made an [unsafe call](crate::http::Request::fetch) that may have had an effect. Keys are shared by all
-/// topics and partitions of the deployment, or with `idempotency_scope = "key"` by the records with
-/// the same key. Claiming a key again for the same record returns [`Claim::First`] again.
+/// Claims an idempotency key of at most 1 KiB for the current record. An empty key fails the
+/// attempt.
 ///
-/// If another record in flight claims the same key, this does not return: the broker aborts the
-/// call, without counting an attempt, and repeats it from the start once that record has its
+/// The claim is committed together with the verdict if that is [`done`](crate::Verdict::done) or
+/// [`drop`](crate::Verdict::drop). Any other verdict releases the key, unless the record has since
+/// made an [unsafe call](crate::http::Request::fetch) that may have had an effect. Claiming a key
+/// again for the same record returns [`Claim::First`] again.
+///
+/// All topics and partitions of the deployment share the keys. With `idempotency_scope = "key"`,
+/// only the records with the same record key share them.
+///
+/// If another record in flight has claimed the same key, this function does not return. The broker
+/// aborts the handler without counting an attempt, and calls it again once the other record has its
 /// outcome.
 #[must_use]
 pub fn claim_key(key: &str) -> Claim {

@@ -1,4 +1,5 @@
-//! Values and state as JSON, with serde.
+//! JSON for the values of records, the bodies of HTTP requests and responses, and stored state,
+//! with serde.
 
 mod nulls;
 
@@ -62,10 +63,10 @@ impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
 }
 
 impl Message {
-    /// Parses the value as JSON. Needs the feature `json`.
+    /// Parses the record's value as JSON. Needs the feature `json`.
     ///
     /// # Errors
-    /// If there is no value, or it is not a `T`.
+    /// If the record has no value, or the value is not the JSON of a `T`.
     #[track_caller]
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(self.value_bytes()?).context("invalid value")
@@ -73,10 +74,10 @@ impl Message {
 }
 
 impl Output {
-    /// Sets the value to this JSON. Needs the feature `json`.
+    /// Sets the output's value to the JSON of `value`. Needs the feature `json`.
     ///
     /// # Errors
-    /// If it has no JSON form, such as a map whose keys are lists.
+    /// If `value` has no JSON form, such as a map whose keys are lists.
     #[track_caller]
     pub fn json(self, value: &impl Serialize) -> Result<Self> {
         Ok(self.value(serde_json::to_vec(value)?))
@@ -84,11 +85,11 @@ impl Output {
 }
 
 impl Request {
-    /// Sets the body to this JSON, and the header `content-type` unless the request has one. Needs
-    /// the feature `json`.
+    /// Sets the body to the JSON of `value`, and adds the header `content-type` unless the request
+    /// has one. Needs the feature `json`.
     ///
     /// # Errors
-    /// If the value has no JSON form, such as a map whose keys are lists.
+    /// If `value` has no JSON form, such as a map whose keys are lists.
     #[track_caller]
     pub fn json(self, value: &impl Serialize) -> Result<Self> {
         let request = self.body(serde_json::to_vec(value)?);
@@ -100,10 +101,10 @@ impl Request {
 }
 
 impl Response {
-    /// Parses the body as JSON. Needs the feature `json`.
+    /// Parses the response's body as JSON. Needs the feature `json`.
     ///
     /// # Errors
-    /// If it is not a `T`.
+    /// If the body is not the JSON of a `T`.
     #[track_caller]
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         let status = self.status;

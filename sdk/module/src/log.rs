@@ -8,24 +8,24 @@
 //! log::write(log::Level::Debug, "a line without formatting");
 //! ```
 //!
-//! A call may write 64 KiB; the rest is truncated, and the log notes it.
+//! Each call of a handler may write 64 KiB. The rest is truncated, and the log notes that.
 
-/// The level of a line.
+/// The severity of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Each step.
+    /// Fine-grained tracing of individual steps.
     Trace,
     /// Details for debugging.
     Debug,
     /// Normal events.
     Info,
-    /// Unexpected, but handled.
+    /// Unexpected events that the module has handled.
     Warn,
     /// A failure.
     Error,
 }
 
-/// Writes a line.
+/// Writes a line to the module's log, without formatting.
 pub fn write(level: Level, text: &str) {
     crate::host::write_log(level, text);
 }

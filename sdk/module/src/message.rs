@@ -4,12 +4,14 @@ use std::str;
 
 use crate::{Context, Result};
 
-/// A name and its value.
+/// A header of a record: a name and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// The name. Names can repeat and keep their order.
+    /// The header's name. A record may have several headers of the same name, and keeps their
+    /// order.
     pub name: String,
-    /// Any bytes. None is a null value, which only Kafka clients can distinguish from an empty one.
+    /// The header's value. `None` is a null value, which only Kafka clients can distinguish from an
+    /// empty one.
     pub value: Option<Vec<u8>>,
 }
 
@@ -19,7 +21,7 @@ impl Header {
         Self { name: name.into(), value: Some(value.into()) }
     }
 
-    /// The value, which is empty if it is null.
+    /// Returns the header's value, or an empty slice if the value is null.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.value.as_deref().unwrap_or_default()
@@ -46,23 +48,25 @@ pub struct Message {
     pub topic: String,
     /// The record's partition.
     pub partition: u32,
-    /// The record's offset; None for a router, which is called before the record has one.
+    /// The record's offset, or `None` for a router, which is called before the record has one.
     pub offset: Option<u64>,
-    /// The record's key.
+    /// The record's key, or `None` if it has none.
     pub key: Option<Vec<u8>>,
-    /// The record's value; None in a tombstone.
+    /// The record's value, or `None` if the record is a tombstone.
     pub value: Option<Vec<u8>>,
     /// The record's headers.
     pub headers: Vec<Header>,
-    /// When the producer created the record.
+    /// The time at which the producer created the record, in milliseconds since the Unix epoch.
     pub create_time_ms: u64,
-    /// When the broker appended it; None for a router.
+    /// The time at which the broker appended the record, in milliseconds since the Unix epoch.
+    /// `None` for a router, which is called before that.
     pub append_time_ms: Option<u64>,
-    /// 1 for the first attempt at this record.
+    /// The number of the current attempt at this record, starting at 1.
     pub attempt: u32,
     /// Whether the record becomes a dead letter if this attempt fails.
     pub is_last_attempt: bool,
-    /// When the first attempt failed; None in the first.
+    /// The time at which the first attempt at this record failed, in milliseconds since the Unix
+    /// epoch. `None` during the first attempt.
     pub first_failed_time_ms: Option<u64>,
 }
 
@@ -99,14 +103,15 @@ impl Message {
         self
     }
 
-    /// Sets the create time.
+    /// Sets the create time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn with_create_time_ms(mut self, ms: u64) -> Self {
         self.create_time_ms = ms;
         self
     }
 
-    /// Sets the attempt, from 1.
+    /// Sets the number of the attempt, which starts at 1. For a later attempt, the time of the
+    /// first failure becomes the create time.
     #[must_use]
     pub fn with_attempt(mut self, attempt: u32) -> Self {
         self.attempt = attempt;
@@ -114,38 +119,39 @@ impl Message {
         self
     }
 
-    /// The value's bytes.
+    /// Returns the bytes of the record's value.
     ///
     /// # Errors
-    /// If there is no value (a tombstone).
+    /// If the record is a tombstone, which has no value.
     #[track_caller]
     pub fn value_bytes(&self) -> Result<&[u8]> {
         self.value.as_deref().context("the record has no value")
     }
 
-    /// The value as text.
+    /// Returns the record's value as text.
     ///
     /// # Errors
-    /// If there is no value, or it is not UTF-8.
+    /// If the record has no value, or the value is not UTF-8.
     #[track_caller]
     pub fn text(&self) -> Result<&str> {
         str::from_utf8(self.value_bytes()?).ok().context("the value is not UTF-8")
     }
 
-    /// The key as text; None if there is no key, or it is not UTF-8.
+    /// Returns the record's key as text, or `None` if the key is missing or not UTF-8.
     #[must_use]
     pub fn key_text(&self) -> Option<&str> {
         str::from_utf8(self.key.as_deref()?).ok()
     }
 
-    /// The value of the first header with this name. A null value is empty.
+    /// Returns the value of the first header with this name, or `None` if there is no such header.
+    /// A null value is returned as empty.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers.iter().find(|header| header.name == name).map(Header::bytes)
     }
 
-    /// The value of the first header with this name as text; None if there is no such header, or it
-    /// is not UTF-8.
+    /// Returns the value of the first header with this name as text, or `None` if there is no such
+    /// header or its value is not UTF-8.
     #[must_use]
     pub fn header_text(&self, name: &str) -> Option<&str> {
         str::from_utf8(self.header(name)?).ok()

@@ -15,22 +15,26 @@ use crate::stream::as_ms;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Output {
-    /// The alias or topic to write to (`--out [alias=]topic`); None for the deployment's only
-    /// output.
+    /// The alias or topic to write to, which the deployment must grant with `--out [alias=]topic`.
+    /// `None` selects the deployment's only output.
     pub topic: Option<String>,
-    /// The record's key.
+    /// The record's key, or `None` for a record without one.
     pub key: Option<Vec<u8>>,
-    /// The record's value; None for a tombstone.
+    /// The record's value, or `None` for a tombstone.
     pub value: Option<Vec<u8>>,
     /// The record's headers.
     pub headers: Vec<Header>,
-    /// See [`create_time`](Self::create_time).
+    /// The create time, in milliseconds since the Unix epoch. For the meaning of `None`, see
+    /// [`create_time`](Self::create_time).
     pub create_time_ms: Option<u64>,
-    /// See [`deliver_at`](Self::deliver_at).
+    /// The time until which delivery is delayed, in milliseconds since the Unix epoch. `None`
+    /// delivers at once. See [`deliver_at`](Self::deliver_at).
     pub deliver_at_ms: Option<u64>,
-    /// See [`ttl`](Self::ttl).
+    /// The time to live in milliseconds, or `None` for no time to live of its own. See
+    /// [`ttl`](Self::ttl).
     pub ttl_ms: Option<u64>,
-    /// See [`idempotency_key`](Self::idempotency_key).
+    /// The key by which the topic discards duplicates of this record, if any. See
+    /// [`idempotency_key`](Self::idempotency_key).
     pub idempotency_key: Option<Vec<u8>>,
 }
 
@@ -91,8 +95,8 @@ impl Output {
         self
     }
 
-    /// Sets a key that must not be empty. A topic with a dedupe window stores only the first record
-    /// with this key.
+    /// Sets the idempotency key, which must not be empty. A topic with a dedupe window stores only
+    /// the first record with this key.
     #[must_use]
     pub fn idempotency_key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.idempotency_key = Some(key.into());
@@ -107,7 +111,7 @@ impl Output {
         self
     }
 
-    /// The size of its topic, key, value and headers.
+    /// Returns the total size of the output's topic name, key, value and headers, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|header| header.name.len() + header.bytes().len());
         let parts = [&self.key, &self.value].into_iter().flatten().map(Vec::len);

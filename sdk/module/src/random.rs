@@ -35,7 +35,8 @@ pub fn uuid() -> String {
     format_uuid(bytes(16).iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)))
 }
 
-/// Sets the version and the variant, as in RFC 9562.
+/// Formats 128 random bits as a version 4 UUID, after overwriting the bits of the version and the
+/// variant as in RFC 9562.
 fn format_uuid(bits: u128) -> String {
     let bits = (bits & !((0xf << 76) | (0b11 << 62))) | (4 << 76) | (0b10 << 62);
     let hex = format!("{bits:032x}");

@@ -1,4 +1,4 @@
-//! Modules that route produced records.
+//! Routers: modules that copy records to further topics while they are produced.
 
 use crate::{Config, Message, Output, Result};
 
@@ -31,18 +31,20 @@ use crate::{Config, Message, Output, Result};
 /// # Ok::<(), Error>(())
 /// ```
 pub trait Router: Sized {
-    /// Creates an instance, before any record.
+    /// Creates an instance of the router, before it gets any record.
     ///
     /// # Errors
-    /// The deployment then fails with the error's text.
+    /// An error fails the deployment, with the error's text.
     fn init(config: &Config) -> Result<Self>;
 
-    /// Routes a record, which has no offset and no append time yet. If there are no outputs, the
-    /// record stays in its topic or its batch is rejected, depending on the deployment's
-    /// `--unrouted`.
+    /// Returns the additional outputs for a record that is being produced, and so has no offset or
+    /// append time yet.
+    ///
+    /// If there are no outputs, the deployment's `--unrouted` decides whether the record just stays
+    /// in its topic, or its batch is rejected.
     ///
     /// # Errors
-    /// The producer's whole batch is rejected with the error's text and the record's index.
+    /// An error rejects the producer's whole batch, with the error's text and the record's index.
     fn route(&mut self, message: Message) -> Result<Vec<Output>>;
 }
 

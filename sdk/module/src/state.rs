@@ -32,27 +32,28 @@
 
 use crate::{Context, Result};
 
-/// Returns the value of a key, including changes of this call.
+/// Returns the value of a state key, including the changes of the current call, or `None` if the
+/// key is not set.
 #[must_use]
 pub fn get(key: &str) -> Option<Vec<u8>> {
     crate::host::state_get(key)
 }
 
-/// Returns the value of a key as text.
+/// Returns the value of a state key as text, or `None` if the key is not set.
 ///
 /// # Errors
-/// If it isn't UTF-8.
+/// If the value is not UTF-8.
 #[track_caller]
 pub fn get_text(key: &str) -> Result<Option<String>> {
     get(key).map(String::from_utf8).transpose().context("the state value is not UTF-8")
 }
 
-/// Sets a key.
+/// Sets the value of a state key. The change is committed only if the verdict is done.
 pub fn set(key: &str, value: impl AsRef<[u8]>) {
     crate::host::state_set(key, value.as_ref());
 }
 
-/// Deletes a key.
+/// Deletes a state key. The change is committed only if the verdict is done.
 pub fn delete(key: &str) {
     crate::host::state_delete(key);
 }

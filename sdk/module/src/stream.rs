@@ -96,27 +96,56 @@ pub use tables::Table;
 pub use typed::{MapState, ValueState};
 pub use window::{Hopping, Sessions, Tumbling, Window};
 
-/// Returns a [`Verdict`] for each record of its topics, and for each timer. Export it with
-/// [`stream!`](crate::stream!). It may use everything that a [`Consumer`](crate::Consumer) may.
+/// A module that returns a [`Verdict`] for each record of its topics and for each of its timers,
+/// and has state per record key.
+///
+/// Export it with [`stream!`](crate::stream!). It may use everything that a
+/// [`Consumer`](crate::Consumer) may.
+///
+/// ```
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const COUNT: ValueState<u64> = ValueState::new("count");
+///
+/// /// Numbers the records of each key.
+/// struct Counter;
+///
+/// impl StreamModule for Counter {
+///     fn init(_config: &Config) -> Result<Self> {
+///         Ok(Self)
+///     }
+///
+///     fn handle(&mut self, _message: Message) -> Result<Verdict> {
+///         let count = COUNT.update(|count| *count += 1)?;
+///         Ok(Verdict::done([Output::new().value(count.to_string())]))
+///     }
+/// }
+///
+/// logmill_module::stream!(Counter);
+/// ```
 pub trait StreamModule: Sized {
-    /// Creates an instance, before any record or timer. Any instance may get the next record of a key, so use fields only
-    /// for what never changes.
+    /// Creates an instance of the module, before it handles any record or timer.
+    ///
+    /// Any instance may get the next record of a key, so use fields only for values that never
+    /// change.
     ///
     /// # Errors
-    /// The deployment then fails with the error's text.
+    /// An error fails the deployment, with the error's text.
     fn init(config: &Config) -> Result<Self>;
 
-    /// Handles one record, with the entries of its key.
+    /// Makes one attempt at handling a record. The state that it accesses is that of the record's
+    /// key.
     ///
     /// # Errors
-    /// As [`Consumer::handle`](crate::Consumer::handle).
+    /// An error fails the attempt, as in [`Consumer::handle`](crate::Consumer::handle).
     fn handle(&mut self, message: Message) -> Result<Verdict>;
 
-    /// Handles a timer, with the entries of its key. The timer's own entry has been removed.
+    /// Makes one attempt at handling a timer that has become due. The state that it accesses is
+    /// that of the timer's key, from which the timer's own entry has been removed.
     ///
     /// # Errors
-    /// The attempt fails: a timer is retried, dead-lettered and redriven like a record. The default
-    /// implementation, for modules without timers, always fails.
+    /// An error fails the attempt: a timer is retried, dead-lettered and redriven like a record.
+    /// The default implementation, for modules without timers, always fails.
     fn on_timer(&mut self, timer: Timer) -> Result<Verdict> {
         Err(Error::new(format!("timer {:?} fired, but `on_timer` is not implemented", timer.name)))
     }
@@ -134,7 +163,8 @@ macro_rules! stream {
     };
 }
 
-/// An entry whose due time has passed.
+/// A timer that has fired: a state entry whose due time has passed, as passed to
+/// [`StreamModule::on_timer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timer {
     /// The record key that the entry belonged to.
@@ -143,18 +173,19 @@ pub struct Timer {
     pub name: String,
     /// The entry's value.
     pub value: Vec<u8>,
-    /// The clock of its due time.
+    /// The clock that the timer's due time refers to.
     pub domain: TimeDomain,
-    /// Its due time, in milliseconds since the Unix epoch.
+    /// The timer's due time, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// 1 for the first attempt.
+    /// The number of the current attempt at this timer, starting at 1.
     pub attempt: u32,
     /// Whether the timer becomes a dead letter if this attempt fails.
     pub is_last_attempt: bool,
 }
 
 impl Timer {
-    /// The name up to its first `/`: that of the state, window or join that set the timer.
+    /// Returns the name of the state, window or join that set the timer: the part of the timer's
+    /// name before the first `/`.
     #[must_use]
     pub fn owner(&self) -> &str {
         self.name.split_once('/').map_or(&self.name, |(owner, _)| owner)
@@ -170,13 +201,14 @@ pub enum Late {
     DeadLetter,
     /// The verdict is a drop with the reason `late`.
     Drop,
-    /// The record causes separate results, which have `is_late` set. If a join has none for it, it is
-    /// reported as a dead letter.
+    /// The late record is processed, and causes separate results that have `is_late` set. If a join
+    /// has no result for the record, it becomes a dead letter.
     Emit,
 }
 
 impl Late {
-    /// The verdict on a late record; None if it is processed.
+    /// Returns the verdict with which this policy rejects a late record, or `None` if the policy is
+    /// to process it.
     fn rejection(self) -> Option<Verdict> {
         match self {
             Self::DeadLetter => Some(Verdict::dead_letter("late")),
@@ -186,7 +218,7 @@ impl Late {
     }
 }
 
-/// Whole milliseconds, saturating.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub(crate) const fn as_ms(duration: Duration) -> u64 {
     let ms = duration.as_millis();
     if ms > u64::MAX as u128 { u64::MAX } else { ms as u64 }

@@ -39,23 +39,29 @@ pub(crate) use entries::{
     watermark_ms,
 };
 
+/// The state of the test host of one thread.
 struct State {
     now_ms: u64,
+    /// The state of the random number generator, which starts as the seed.
     random: u64,
-    /// None without a [`TestHost`].
+    /// The lines that the module has logged, or `None` if the thread has no [`TestHost`].
     log: Option<Vec<(Level, String)>>,
+    /// The keys and values of the module's [`state`](crate::state).
     state: BTreeMap<String, Vec<u8>>,
-    /// Keys claimed by earlier records.
+    /// The idempotency keys that earlier records have claimed, with the positions of those records.
     claimed: BTreeMap<String, Position>,
-    /// Keys claimed by the test.
+    /// The idempotency keys that the module has newly claimed during the test, in order.
     claims: Vec<String>,
+    /// The requests of [`Request::send`], in order.
     requests: Vec<Request>,
+    /// The calls that have been sent for [`Request::fetch`], in order.
     fetches: Vec<Fetch>,
     responses: calls::Responses,
     lane: entries::Lane,
 }
 
 impl State {
+    /// The state of a thread that has no [`TestHost`].
     const IDLE: Self = Self {
         now_ms: 0,
         random: 0,
@@ -68,6 +74,11 @@ impl State {
         responses: calls::Responses::EMPTY,
         lane: entries::Lane::EMPTY,
     };
+
+    /// Returns whether the thread has a [`TestHost`]. Without one, all effects are discarded.
+    fn has_host(&self) -> bool {
+        self.log.is_some()
+    }
 }
 
 thread_local! {
@@ -78,10 +89,19 @@ fn with_state<T>(work: impl FnOnce(&mut State) -> T) -> T {
     STATE.with_borrow_mut(work)
 }
 
-/// The host of this thread's handlers, until it is dropped. Create only one at a time.
+/// A stand-in for the broker, for tests that call a handler directly. It serves the current thread
+/// until it is dropped, so create only one at a time.
+///
+/// ```
+/// use logmill_module::{clock, state, testing::TestHost};
+///
+/// let host = TestHost::new().at_ms(1_000).with_state("count", "1");
+/// state::set("seen", clock::now_ms().to_string());
+/// assert_eq!(host.state()["seen"], b"1000");
+/// ```
 #[derive(Debug)]
 pub struct TestHost {
-    /// Makes it `!Send`, because it sets thread-local state.
+    /// Makes the host `!Send`, because its state is thread-local.
     _not_send: PhantomData<*const ()>,
 }
 
@@ -97,7 +117,8 @@ impl TestHost {
         Self { _not_send: PhantomData }
     }
 
-    /// Sets the time.
+    /// Sets the time that [`clock::now_ms`](crate::clock::now_ms) returns, in milliseconds since
+    /// the Unix epoch.
     #[must_use]
     pub fn at_ms(self, now_ms: u64) -> Self {
         self.set_now_ms(now_ms);
@@ -111,59 +132,63 @@ impl TestHost {
         self
     }
 
-    /// Sets a key of the state.
+    /// Sets a key of the module's [`state`](crate::state), as if an earlier record had done so.
     #[must_use]
     pub fn with_state(self, key: &str, value: impl AsRef<[u8]>) -> Self {
         state_set(key, value.as_ref());
         self
     }
 
-    /// Marks a key as claimed by the record at `by`.
+    /// Makes an idempotency key count as already claimed by the record at the position `by`.
     #[must_use]
     pub fn with_claimed(self, key: &str, by: Position) -> Self {
         with_state(|state| state.claimed.insert(key.to_owned(), by));
         self
     }
 
-    /// The current state, with the changes of all calls: the host ignores verdicts.
+    /// Returns a copy of the module's [`state`](crate::state). It has the changes of all direct
+    /// calls of a handler, since the host does not see their verdicts.
     #[must_use]
     pub fn state(&self) -> BTreeMap<String, Vec<u8>> {
         with_state(|state| state.state.clone())
     }
 
-    /// The keys that were claimed for the first time, in order.
+    /// Returns the idempotency keys that the module has been the first to claim, in order.
     #[must_use]
     pub fn claims(&self) -> Vec<String> {
         with_state(|state| state.claims.clone())
     }
 
-    /// Supplies the result of a later call with this name. A final `*` in the name matches any rest.
+    /// Supplies the result of a later HTTP call with this name. A final `*` in the name matches any
+    /// suffix.
     ///
-    /// Each call that is sent takes the oldest unused result that matches it, or else the last one
-    /// again. A call without any result makes the test panic. A response with a status that the
-    /// broker would retry (408, 425, 429 or 5xx) becomes a [`CallError`], as if its tries had run out.
+    /// Each call that is sent takes the oldest unused result that matches it, or else the last
+    /// matching one again. A call without any result makes the test panic. A response with a status
+    /// that the broker would retry (408, 425, 429 or 5xx) becomes a [`CallError`], as if its tries
+    /// had run out.
     pub fn respond(&self, name: &str, result: Result<Response, CallError>) {
         with_state(|state| state.responses.push(name, result));
     }
 
-    /// The calls that have been sent with [`Request::fetch`], in order.
+    /// Returns the calls that have been sent with [`Request::fetch`], in order.
     #[must_use]
     pub fn fetches(&self) -> Vec<Fetch> {
         with_state(|state| state.fetches.clone())
     }
 
-    /// The requests of [`Request::send`] so far, in order.
+    /// Returns the requests that the module has made with [`Request::send`], in order.
     #[must_use]
     pub fn requests(&self) -> Vec<Request> {
         with_state(|state| state.requests.clone())
     }
 
-    /// Sets the time.
+    /// Changes the time that [`clock::now_ms`](crate::clock::now_ms) returns, in milliseconds since
+    /// the Unix epoch.
     pub fn set_now_ms(&self, now_ms: u64) {
         with_state(|state| state.now_ms = now_ms);
     }
 
-    /// The log so far.
+    /// Returns the level and the text of each line that the module has logged.
     #[must_use]
     pub fn log(&self) -> Vec<(Level, String)> {
         with_state(|state| state.log.clone().unwrap_or_default())
@@ -182,7 +207,8 @@ impl Drop for TestHost {
     }
 }
 
-/// A native build exports nothing, and only checks that the module implements its trait.
+/// The native counterpart of the macro that exports a module. It exports nothing, and only checks
+/// that the module implements its trait.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __export {
@@ -223,7 +249,7 @@ pub(crate) fn state_get(key: &str) -> Option<Vec<u8>> {
 pub(crate) fn state_set(key: &str, value: &[u8]) {
     entries::count_change(key, value);
     with_state(|state| {
-        if state.log.is_some() {
+        if state.has_host() {
             state.state.insert(key.to_owned(), value.to_owned());
         }
     });
@@ -241,10 +267,10 @@ pub(crate) fn claim_key(key: &str) -> Claim {
     assert!(!key.is_empty(), "an empty key was claimed; a broker would fail the attempt");
     with_state(|state| {
         if let Some(by) = state.claimed.get(key) {
-            let own = state.lane.attempt.as_ref().and_then(|attempt| attempt.position.as_ref());
-            return if own == Some(by) { Claim::First } else { Claim::Seen(by.clone()) };
+            let current = state.lane.attempt.as_ref().and_then(|attempt| attempt.position.as_ref());
+            return if current == Some(by) { Claim::First } else { Claim::Seen(by.clone()) };
         }
-        if state.log.is_some() && !state.claims.iter().any(|claim| claim == key) {
+        if state.has_host() && !state.claims.iter().any(|claim| claim == key) {
             state.claims.push(key.to_owned());
         }
         Claim::First
@@ -253,13 +279,14 @@ pub(crate) fn claim_key(key: &str) -> Claim {
 
 pub(crate) fn http_send(request: Request) {
     with_state(|state| {
-        if state.log.is_some() {
+        if state.has_host() {
             state.requests.push(request);
         }
     });
 }
 
-/// In a driver's run, returns the stored result. Otherwise the call is answered at once.
+/// Makes an HTTP call. Under a [`TestDriver`], the call is pending until the driver has stored its
+/// result, as in the broker. Otherwise it returns the supplied result at once.
 pub(crate) fn http_fetch(name: &str, request: Request) -> Result<Response, FetchError> {
     let fetch = Fetch { name: name.to_owned(), request };
     with_state(|state| {
@@ -275,7 +302,7 @@ pub(crate) fn http_fetch(name: &str, request: Request) -> Result<Response, Fetch
     })
 }
 
-/// SplitMix64, one byte per step.
+/// Generates deterministic random bytes with SplitMix64, of which each step yields one byte.
 pub(crate) fn random_bytes(count: u32) -> Vec<u8> {
     entries::check_random(count);
     with_state(|state| {

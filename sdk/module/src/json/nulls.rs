@@ -1,4 +1,5 @@
-//! Finds the values that `serde_json` silently writes as `null`.
+//! Finds the values that `serde_json` silently writes as `null`, and that would therefore be lost
+//! when they are stored as state.
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::{Error, Result};
@@ -8,12 +9,15 @@ pub(super) fn check<T: Serialize + ?Sized>(value: &T) -> Result<()> {
     value.serialize(IsNull).map(drop)
 }
 
-/// Writes nothing, and returns whether a value's JSON is `null`.
+/// A serializer that writes nothing. It returns whether the JSON of a value would be `null`, and
+/// fails for a value that JSON would lose.
 struct IsNull;
 
+/// The name of a type, variant or field, as serde passes it to a serializer.
 type Name = &'static str;
 
-/// Defines methods that ignore their arguments.
+/// Defines serializer methods that ignore their arguments, and return `Ok($result)` as a
+/// `Result<$type>`.
 macro_rules! constant {
     ($result:expr, $type:ty: $($method:ident($($argument:ty),*))+) => {$(
         fn $method(self, $(_: $argument),*) -> Result<$type> {
@@ -51,17 +55,18 @@ impl Serializer for IsNull {
     }
 
     fn serialize_f64(self, value: f64) -> Result<bool> {
-        match value.is_finite() {
-            true => Ok(false),
-            false => Err(Error::custom(format_args!("{value} has no JSON form"))),
+        if !value.is_finite() {
+            return Err(Error::custom(format_args!("{value} has no JSON form")));
         }
+        Ok(false)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<bool> {
-        match value.serialize(self)? {
-            true => Err(Error::custom("`Some` of a null value would be read as `None`")),
-            false => Ok(false),
+        let is_null = value.serialize(self)?;
+        if is_null {
+            return Err(Error::custom("`Some` of a null value would be read as `None`"));
         }
+        Ok(false)
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Result<bool> {
@@ -75,11 +80,13 @@ impl Serializer for IsNull {
         _: Name,
         value: &T,
     ) -> Result<bool> {
-        check(value).map(|()| false)
+        check(value)?;
+        Ok(false)
     }
 }
 
-/// Implements the trait of a container, whose methods check each part.
+/// Implements one of serde's traits for compound values, such as `SerializeSeq`, with methods that
+/// [`check`] each element.
 macro_rules! container {
     ($trait:ident: $($method:ident($($name:ty)?))+) => {
         impl ser::$trait for IsNull {

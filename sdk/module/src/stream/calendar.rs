@@ -10,27 +10,28 @@ use super::window::{Common, common_methods};
 use super::{Codec, Late, TimeDomain, Timer, Window};
 use crate::{Context, Error, Result, Verdict};
 
-/// The start of the year 2400, up to which all SDKs have the rules of the time zones.
+/// The start of the year 2400, in milliseconds since the Unix epoch. Later times are rejected,
+/// because not all SDKs have time zone rules for them.
 const TIME_END_MS: u64 = 13_569_465_600_000;
 
 /// The length of a calendar window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Period {
-    /// From midnight to midnight.
+    /// A day, from midnight to midnight.
     Day,
-    /// From Monday to Sunday.
+    /// A week, from Monday to Sunday.
     Week,
-    /// A month.
+    /// A calendar month.
     Month,
-    /// Three months, from January, April, July or October.
+    /// Three months, starting in January, April, July or October.
     Quarter,
-    /// From January to December.
+    /// A year, from January to December.
     Year,
 }
 
 impl Period {
-    /// The first day of the period that contains a date, and its length.
+    /// Returns the first day and the length of the period that contains `date`.
     fn around(self, date: Date) -> (Date, Span) {
         match self {
             Self::Day => (date, 1.day()),
@@ -44,7 +45,7 @@ impl Period {
     }
 }
 
-/// Divides time into the periods of a time zone.
+/// A division of time into the days, weeks or other periods of one time zone.
 #[derive(Debug)]
 pub(super) struct Periods {
     period: Period,
@@ -62,12 +63,14 @@ impl Periods {
         Ok(Self { period, zone })
     }
 
-    /// The start and the end of the period that contains a time.
+    /// Returns the start (inclusive) and the end (exclusive) of the period that contains `time_ms`,
+    /// in milliseconds since the Unix epoch.
     #[track_caller]
     pub(super) fn bounds_ms(&self, time_ms: u64) -> Result<(u64, u64)> {
         if time_ms >= TIME_END_MS {
             return Err(Error::new(format!("time {time_ms} is too large for a window")));
         }
+
         let time = Timestamp::from_millisecond(time_ms.cast_signed()).context("invalid time")?;
         let (mut first, length) = self.period.around(self.zone.to_datetime(time).date());
         loop {
@@ -80,7 +83,8 @@ impl Periods {
         }
     }
 
-    /// The first millisecond of a day; 0 if that is before the Unix epoch.
+    /// Returns the time at which a date begins in this time zone, in milliseconds since the Unix
+    /// epoch, or 0 if that is before the epoch.
     fn midnight_ms(&self, date: Date) -> Result<u64> {
         let time = self.zone.to_timestamp(date.into()).context("invalid date")?;
         Ok(time.as_millisecond().try_into().unwrap_or(0))
@@ -137,17 +141,19 @@ impl<T: Codec> Calendar<T> {
 
     common_methods!();
 
-    /// Adds a value to the window of the current record. Returns done without outputs, or the verdict
-    /// of the [`Late`] policy if the window has closed.
+    /// Adds a value to the window of the current record. Returns done without outputs, or the
+    /// verdict of the [`Late`] policy if the window has closed.
     ///
     /// # Errors
-    /// Also if the record's time is in the year 2400 or later.
+    /// If the aggregate cannot be decoded or encoded, or the record's time is in the year 2400 or
+    /// later.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
         self.common.update(self.end_ms()?, |aggregate| self.common.merge(aggregate, value))
     }
 
-    /// Like [`add`](Self::add), but changes the aggregate in place; it starts as the default.
+    /// Changes the aggregate of the current record's window in place, starting from `T::default()`.
+    /// Returns the same verdicts and errors as [`add`](Self::add).
     #[track_caller]
     pub fn aggregate(&self, change: impl FnOnce(&mut T)) -> Result<Verdict>
     where
@@ -160,18 +166,22 @@ impl<T: Codec> Calendar<T> {
         })
     }
 
+    /// Returns the end of the window that contains the current record.
     #[track_caller]
     fn end_ms(&self) -> Result<u64> {
-        Ok(self.periods.bounds_ms(self.common.domain.time_ms())?.1)
+        let (_, end_ms) = self.periods.bounds_ms(self.common.domain.time_ms())?;
+        Ok(end_ms)
     }
 
-    /// Returns the window that a timer closes.
+    /// Returns the window that a timer closes, with its aggregate.
     ///
     /// # Errors
-    /// Also if it does not [own](Self::owns) the timer.
+    /// If these windows do not [own](Self::owns) the timer, or the aggregate cannot be decoded.
     #[track_caller]
     pub fn close(&self, timer: &Timer) -> Result<Window<T>> {
+        // Periods vary in length, so the start comes from the calendar rather than from a size.
         let window = self.common.fired(timer, 0)?;
-        Ok(Window { start_ms: self.periods.bounds_ms(timer.at_ms)?.0, ..window })
+        let (start_ms, _) = self.periods.bounds_ms(timer.at_ms)?;
+        Ok(Window { start_ms, ..window })
     }
 }

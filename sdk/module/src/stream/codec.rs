@@ -1,12 +1,18 @@
-//! Converts typed values to the bytes of entries, and back.
+//! Converts typed values to the bytes of a stream module's state entries, and back.
+//!
+//! A *part* is a field of a tuple or an item of a list. It is followed by a separator, and any such
+//! separator or backslash within it is escaped with a backslash. The last field of a tuple is
+//! written as it is.
 
 use std::borrow::Cow;
 use std::io::Write as _;
 
 use super::decimal;
-use crate::{Context, Result};
+use crate::{Context, Error, Result};
 
-const FIELD_END: u8 = b'|';
+/// The separator after each field of a tuple but the last.
+pub(super) const FIELD_END: u8 = b'|';
+/// The separator after each item of a list.
 const ITEM_END: u8 = b';';
 const ESCAPE: u8 = b'\\';
 
@@ -38,16 +44,16 @@ const ESCAPE: u8 = b'\\';
     note = "to store a type of your own, wrap it in `Json`, which needs the feature `json` of `logmill-module`"
 )]
 pub trait Codec: Sized {
-    /// Appends the value's bytes.
+    /// Appends the value's encoding to `out`.
     ///
     /// # Errors
     /// If the value has no encoding.
     fn encode(&self, out: &mut Vec<u8>) -> Result<()>;
 
-    /// Reads a value from all of `bytes`.
+    /// Decodes a value from all of `bytes`.
     ///
     /// # Errors
-    /// If they are not the encoding of a value.
+    /// If the bytes are not the encoding of a value of this type.
     fn decode(bytes: &[u8]) -> Result<Self>;
 
     /// Returns the value's bytes.
@@ -60,19 +66,22 @@ pub trait Codec: Sized {
         Ok(bytes)
     }
 
-    /// Appends the value as a field or an item, followed by `end`.
+    /// Appends the value as a field of a tuple or an item of a list: escaped, and followed by the
+    /// separator `end`.
     #[doc(hidden)]
     fn encode_part(&self, out: &mut Vec<u8>, end: u8) -> Result<()> {
         put_part(out, self, end)
     }
 
-    /// Reads a field or an item, and advances past its `end`.
+    /// Decodes a field of a tuple or an item of a list from the start of `bytes`, and advances
+    /// `bytes` past the separator `end`.
     #[doc(hidden)]
     fn decode_part(bytes: &mut &[u8], end: u8) -> Result<Self> {
         take_part(bytes, end)
     }
 }
 
+/// Implements [`Codec`] with a type's `Display` and `FromStr`.
 macro_rules! as_text {
     ($($type:ty),+) => {$(
         impl Codec for $type {
@@ -89,7 +98,8 @@ macro_rules! as_text {
 
 as_text!(f32, f64, bool, String);
 
-/// Like `as_text`, but faster for unsigned digits, which also need no escapes.
+/// Implements [`Codec`] for integer types. The encoding is that of `Display`, with a fast path for
+/// numbers that fit a `u64`. Digits need no escapes.
 macro_rules! integer {
     ($($type:ty),+) => {$(
         impl Codec for $type {
@@ -111,7 +121,9 @@ macro_rules! integer {
 
             #[inline]
             fn encode_part(&self, out: &mut Vec<u8>, end: u8) -> Result<()> {
-                self.encode(out).map(|()| out.push(end))
+                self.encode(out)?;
+                out.push(end);
+                Ok(())
             }
 
             fn decode_part(bytes: &mut &[u8], end: u8) -> Result<Self> {
@@ -129,6 +141,8 @@ macro_rules! integer {
 
 integer!(u16, u32, u64, u128, i16, i32, i64, i128);
 
+/// Parses the leading digits of `bytes`, and returns the number with the remaining bytes. Returns
+/// `None` if there are no digits, or the number does not fit a `T`.
 #[inline]
 fn take_integer<T: TryFrom<u64>>(bytes: &[u8]) -> Option<(T, &[u8])> {
     let (number, rest) = decimal::take(bytes)?;
@@ -152,7 +166,10 @@ impl Codec for () {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self> {
-        bytes.is_empty().then_some(()).context("expected no bytes")
+        if !bytes.is_empty() {
+            return Err(Error::new("expected no bytes"));
+        }
+        Ok(())
     }
 }
 
@@ -191,14 +208,18 @@ tuple!(A 0, B 1, C 2; D 3);
 tuple!(A 0, B 1, C 2, D 3; E 4);
 tuple!(A 0, B 1, C 2, D 3, E 4; F 5);
 
-/// Appends an escaped value and `end`.
+/// Appends a value as a part: with its separators and backslashes escaped, and followed by the
+/// separator `end`.
 fn put_part(out: &mut Vec<u8>, value: &impl Codec, end: u8) -> Result<()> {
     let start = out.len();
     value.encode(out)?;
+
     let is_special = |byte: &u8| *byte == end || *byte == ESCAPE;
     if out[start..].iter().any(is_special) {
         for byte in out.split_off(start) {
-            out.extend(is_special(&byte).then_some(ESCAPE));
+            if is_special(&byte) {
+                out.push(ESCAPE);
+            }
             out.push(byte);
         }
     }
@@ -206,7 +227,8 @@ fn put_part(out: &mut Vec<u8>, value: &impl Codec, end: u8) -> Result<()> {
     Ok(())
 }
 
-/// Reads what [`put_part`] wrote.
+/// Decodes a part that [`put_part`] wrote, and advances `bytes` past its separator `end`. Copies
+/// the part only if it has escapes.
 fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
     let mut part = Cow::Borrowed(&[][..]);
     loop {
@@ -217,6 +239,7 @@ fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
         } else {
             part.to_mut().extend_from_slice(plain);
         }
+
         match rest {
             [ESCAPE, escaped, rest @ ..] => {
                 part.to_mut().push(*escaped);
@@ -231,7 +254,7 @@ fn take_part<T: Codec>(bytes: &mut &[u8], end: u8) -> Result<T> {
     }
 }
 
-/// The offset of the last item of an encoded list.
+/// Returns the index at which the last item of an encoded list starts, or 0 if the list is empty.
 pub(super) fn last_item_start(list: &[u8]) -> usize {
     let escapes = |end: usize| list[..end].iter().rev().take_while(|byte| **byte == ESCAPE).count();
     (1..list.len())
@@ -239,26 +262,27 @@ pub(super) fn last_item_start(list: &[u8]) -> usize {
         .unwrap_or(0)
 }
 
-/// Decodes the value of the entry `name`.
+/// Decodes the value of a state entry. `name` is the entry's name, for the error message.
 #[track_caller]
 pub(super) fn decode_entry<T: Codec>(name: &str, value: &[u8]) -> Result<T> {
     T::decode(value).context(format_args!("invalid value in entry {name}"))
 }
 
-/// Encodes the value of the entry `name`.
+/// Encodes the value of a state entry. `name` is the entry's name, for the error message.
 #[track_caller]
 pub(super) fn encode_entry(name: &str, value: &impl Codec) -> Result<Vec<u8>> {
     value.to_bytes().context(format_args!("cannot encode entry {name}"))
 }
 
-/// Reads an entry of the current key.
+/// Reads and decodes an entry of the current record key. Returns `None` if there is no such entry.
 #[track_caller]
 pub(super) fn load<T: Codec>(name: &str) -> Result<Option<T>> {
     let Some(value) = super::keyed::get(name) else { return Ok(None) };
     decode_entry(name, &value).map(Some)
 }
 
-/// Writes an entry of the current key.
+/// Encodes and writes an entry of the current record key. With `due`, the entry expires or fires as
+/// a timer at that time.
 #[track_caller]
 pub(super) fn store(name: &str, value: &impl Codec, due: Option<super::Due>) -> Result<()> {
     super::keyed::set(name, encode_entry(name, value)?, due);

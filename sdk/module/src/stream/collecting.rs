@@ -1,60 +1,68 @@
-//! Windows that keep each of their values as an entry.
+//! Collecting windows, which keep each of their values, an *element*, as a state entry of its own.
 //!
-//! | name | value | purpose |
+//! | name of the entry | value | purpose |
 //! |---|---|---|
 //! | `NAME/values/TIME/NUMBER` | its delay, and the value | an element; the number separates equal times |
-//! | `NAME/END` | the start | the timer of a window; that of a session is one of [`Sessions`] |
-//! | `NAME/open/END` | | keeps the elements of a hopping window until its timer is done |
+//! | `NAME/END` | the start | the timer of a window; a session has the timer of [`Sessions`] instead |
+//! | `NAME/open/END` | | a *hold*: keeps the elements of a hopping window until its timer is done |
 //! | `NAME/late/END/NUMBER` | the start, and the value | the timer of a late result |
 //! | `NAME/sweep/END/TIME/NUMBER` | the rest of a [`Selection`] | a timer that deletes the elements after this |
 //!
-//! **Elements are deleted only when the timers of all their windows are done**, so a redriven timer finds
-//! them. Meanwhile, other windows may get elements in the same range of time. An element's *arrival*, its
-//! time plus its delay, tells them apart: it is before the end of each of its windows, and not before
-//! that of any window that it has missed.
+//! **Elements are deleted only when the timers of all their windows are done**, so a redriven timer
+//! still finds them. Meanwhile, other windows may get elements in the same range of time. An
+//! element's *arrival*, which is its time plus its delay, tells them apart. The arrival is before
+//! the end of each window that the element belongs to, and not before the end of any window that it
+//! was too late for.
 
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::panic::Location;
 use std::time::Duration;
 
 #[cfg(feature = "calendar")]
 use super::calendar::{Period, Periods};
-use super::codec::{decode_entry, encode_entry, store};
+use super::codec::{FIELD_END, decode_entry, encode_entry, store};
 use super::name::Owner;
 use super::window::{Common, LATE, OPEN, common_methods, last_end_ms, length_ms};
 use super::{Codec, Due, Entry, Late, Sessions, TimeDomain, Timer, Window, keyed};
 use crate::{Error, Result, Verdict};
 
-// These sections sort after the names that [`Sessions`] scans.
+// The parts of entry names after `NAME/`. They sort after the names that `Sessions` scans.
 const VALUES: &str = "values/";
 const SWEEP: &str = "sweep/";
 const HOLDS: &str = "open/";
-/// The most hopping windows that contain a time. One call may have to open them all.
+/// The most hopping windows that may contain the same time. One call may have to open them all.
 const OVERLAP_MAX: u64 = 2000;
-/// A call stops deleting after this many bytes of entries, which leaves most of its changes to the module.
+/// A call stops deleting elements after this many bytes of entries. That leaves most of the
+/// broker's limit on the changes of a call to the module.
 const STEP_BYTES_MAX: usize = 256 << 10;
-/// What the broker counts for a change besides its key, name and value.
+/// The bytes that the broker counts for a state change, besides its record key, name and value.
 const OVERHEAD_BYTES: usize = 128;
 
-/// The first and the last arrival, inclusive.
+/// A range of arrivals: the earliest and the latest, both inclusive.
 type Arrivals = (u64, u64);
 
-/// The elements after a name and before a time, with these arrivals.
+/// A set of stored elements, such as those of one window.
 #[derive(Debug, Clone)]
 struct Selection {
     owner: Owner,
+    /// Only elements whose entry names sort after this name are selected.
     after: String,
+    /// Only elements with an earlier time are selected.
     end_ms: u64,
+    /// Only elements whose arrival is in this range are selected.
     arrivals: Arrivals,
 }
 
 impl Selection {
-    fn new(owner: Owner, (start_ms, end_ms): (u64, u64), arrivals: Arrivals) -> Self {
+    /// Selects the elements with these times and arrivals.
+    fn new(owner: Owner, times_ms: Range<u64>, arrivals: Arrivals) -> Self {
         // A time alone sorts before all names with that time.
-        Self { owner, after: owner.name(VALUES, &start_ms), end_ms, arrivals }
+        Self { owner, after: owner.name(VALUES, &times_ms.start), end_ms: times_ms.end, arrivals }
     }
 
-    /// The entries in its range of time.
+    /// Iterates over the entries of all elements in the selection's range of time, whatever their
+    /// arrivals.
     fn entries(&self) -> impl Iterator<Item = Entry> + use<> {
         keyed::between(
             self.owner.prefix(VALUES),
@@ -63,15 +71,20 @@ impl Selection {
         )
     }
 
-    /// The encoded value of one of those entries, if it is selected.
+    /// Returns the encoded value in one of the selection's [`entries`](Self::entries), or `None` if
+    /// the element's arrival is outside of the selection.
     fn value<'a>(&self, entry: &'a Entry) -> Result<Option<&'a [u8]>> {
         let (time_ms, _): (u64, u64) = self.owner.require_key(VALUES, &entry.name)?;
         let mut value = &entry.value[..];
-        let delay_ms = self.owner.require(&entry.name, u64::decode_part(&mut value, b'|').ok())?;
-        Ok((self.arrivals.0..=self.arrivals.1).contains(&(time_ms + delay_ms)).then_some(value))
+        let delay_ms = u64::decode_part(&mut value, FIELD_END).ok();
+        let arrival_ms = time_ms + self.owner.require(&entry.name, delay_ms)?;
+
+        let (earliest_ms, latest_ms) = self.arrivals;
+        if (earliest_ms..=latest_ms).contains(&arrival_ms) { Ok(Some(value)) } else { Ok(None) }
     }
 
-    /// Deletes as many elements as one call may, and sets a timer for the rest.
+    /// Deletes as many of the selected elements as one call may, and sets a timer for the rest.
+    /// `timer` is the timer that is being handled.
     #[track_caller]
     fn delete(mut self, timer: &Timer) -> Result<()> {
         let mut bytes = 0;
@@ -82,6 +95,7 @@ impl Selection {
                 let due = Due::timer(timer.domain, timer.at_ms);
                 return store(&name, &(self.end_ms, self.arrivals), Some(due));
             }
+
             if self.value(&entry)?.is_some() {
                 keyed::delete(&entry.name);
             }
@@ -99,9 +113,12 @@ pub struct Elements<T> {
     element: PhantomData<fn() -> T>,
 }
 
+/// The origin of a window's [`Elements`].
 #[derive(Debug)]
 enum Source {
+    /// The stored elements of a window that has closed normally.
     Stored(Selection),
+    /// The single encoded value of a late result, under the name of its timer.
     Late(Entry),
 }
 
@@ -130,8 +147,10 @@ impl<T: Codec> Elements<T> {
     }
 }
 
+/// The way in which collecting windows divide time.
 #[derive(Debug)]
 enum Shape {
+    /// Hopping windows, or tumbling windows if the slide equals the size.
     Fixed {
         size_ms: u64,
         slide_ms: u64,
@@ -169,6 +188,8 @@ enum Shape {
 /// is done, and other windows are not affected.
 #[derive(Debug)]
 pub struct Collecting<T> {
+    /// The shared settings. Only sessions use the aggregate, which is the range of their elements'
+    /// arrivals.
     common: Common<Arrivals>,
     shape: Shape,
     element: PhantomData<fn(T) -> T>,
@@ -180,7 +201,8 @@ impl<T: Codec> Collecting<T> {
         Self { common, shape, element: PhantomData }
     }
 
-    /// Declares windows like [`Tumbling`](super::Tumbling).
+    /// Declares windows of a fixed size that do not overlap, like those of
+    /// [`Tumbling`](super::Tumbling).
     ///
     /// # Panics
     /// If the name contains `/`, or the size is less than 1 ms.
@@ -189,7 +211,7 @@ impl<T: Codec> Collecting<T> {
         Self::hopping(name, size, size)
     }
 
-    /// Declares windows like [`Hopping`](super::Hopping).
+    /// Declares overlapping windows of a fixed size, like those of [`Hopping`](super::Hopping).
     ///
     /// # Panics
     /// If the name contains `/`, the slide is less than 1 ms, or the size is not 1 to 2,000 slides.
@@ -203,7 +225,7 @@ impl<T: Codec> Collecting<T> {
         Self::new(name, Shape::Fixed { size_ms, slide_ms })
     }
 
-    /// Declares windows like [`Sessions`]. Merging two moves no values.
+    /// Declares session windows, like those of [`Sessions`]. Merging two sessions moves no values.
     ///
     /// # Panics
     /// If the name contains `/`, or the gap is less than 1 ms.
@@ -227,14 +249,15 @@ impl<T: Codec> Collecting<T> {
 
     common_methods!();
 
-    /// Adds a value to those windows of the current record that are open. Returns done without outputs,
-    /// or the verdict of the [`Late`] policy if all have closed. With [`Late::Emit`], each closed window
-    /// gets a separate result with only this value.
+    /// Adds a value to the current record's windows that are still open. Returns done without
+    /// outputs, or the verdict of the [`Late`] policy if all have closed. With [`Late::Emit`], each
+    /// closed window gets a separate result with only this value.
     #[track_caller]
     pub fn add(&self, value: T) -> Result<Verdict> {
         let Common { owner, domain, late, .. } = self.common;
         let time_ms = domain.time_ms();
         let value = encode_entry(owner.0, &value)?;
+
         let arrival_ms = match self.shape {
             Shape::Fixed { size_ms, slide_ms } => {
                 self.open(last_end_ms(time_ms, size_ms, slide_ms)?, size_ms, slide_ms, &value)?
@@ -246,6 +269,7 @@ impl<T: Codec> Collecting<T> {
                 self.open(end_ms, end_ms - start_ms, end_ms - start_ms, &value)?
             }
         };
+
         let Some(arrival_ms) = arrival_ms else {
             return Ok(late.rejection().unwrap_or_else(|| Verdict::done([])));
         };
@@ -253,20 +277,28 @@ impl<T: Codec> Collecting<T> {
         Ok(Verdict::done([]))
     }
 
-    /// Sets the timers of the current record's windows, of which the last ends at `last_ms`. Returns its
-    /// arrival, or None if all have closed.
+    /// Sets the timers of the current record's windows, the last of which ends at `last_ms`. Adds a
+    /// late result for each closed one, if the policy is to emit them.
+    ///
+    /// Returns the arrival of the record's element, or `None` if all its windows have closed.
     fn open(&self, last_ms: u64, size_ms: u64, slide_ms: u64, value: &[u8]) -> Result<Option<u64>> {
         let Common { owner, domain, .. } = self.common;
-        let (mut arrival_ms, clock_ms) = (domain.time_ms(), domain.clock_ms());
+        let time_ms = domain.time_ms();
+        let clock_ms = domain.clock_ms();
         let has_timer = |end_ms: &u64| keyed::get(&owner.name(OPEN, end_ms)).is_some();
-        let slides = (0..=(last_ms - arrival_ms - 1) / slide_ms).rev();
+
+        // The ends of the record's windows, in ascending order. The closed windows come first.
+        let slides = (0..=(last_ms - time_ms - 1) / slide_ms).rev();
         let mut ends = slides.map(|count| last_ms - count * slide_ms).peekable();
+        let mut arrival_ms = time_ms;
         while let Some(end_ms) = ends.next_if(|end_ms| *end_ms <= clock_ms && !has_timer(end_ms)) {
             self.add_late(end_ms.saturating_sub(size_ms), end_ms, value)?;
             arrival_ms = end_ms;
         }
         let Some(&first_ms) = ends.peek() else { return Ok(None) };
-        // An element that is in both the first window and the last has opened them all.
+
+        // An earlier element that is in both the first open window and the last has opened them
+        // all.
         if first_ms < last_ms {
             let after = owner.name(VALUES, &(last_ms - size_ms));
             let next = keyed::scan(&owner.prefix(VALUES), Some(&after), 1).pop();
@@ -274,6 +306,7 @@ impl<T: Codec> Collecting<T> {
                 return Ok(Some(arrival_ms));
             }
         }
+
         for end_ms in ends.filter(|end_ms| !has_timer(end_ms)) {
             let due = Due::timer(domain, end_ms - 1);
             store(&owner.name(OPEN, &end_ms), &end_ms.saturating_sub(size_ms), Some(due))?;
@@ -284,47 +317,59 @@ impl<T: Codec> Collecting<T> {
         Ok(Some(arrival_ms))
     }
 
-    /// Like [`open`](Self::open), for the current record's session.
+    /// Opens or extends the current record's session. Returns the arrival of the record's element,
+    /// or `None` if the record is late.
     #[track_caller]
     fn open_session(&self, gap_ms: u64, value: &[u8]) -> Result<Option<u64>> {
         let time_ms = self.common.domain.time_ms();
         let arrival_ms = time_ms.max(self.common.domain.clock_ms());
         match self.session_timers(gap_ms).add((arrival_ms, arrival_ms))? {
             Verdict::Done(_) => Ok(Some(arrival_ms)),
-            _ => self.add_late(time_ms, time_ms + gap_ms, value).map(|()| None),
+            _ => {
+                self.add_late(time_ms, time_ms + gap_ms, value)?;
+                Ok(None)
+            }
         }
     }
 
+    /// Returns the [`Sessions`] that keep the timers of these windows. They drop late records, which
+    /// this type handles itself.
     fn session_timers(&self, gap_ms: u64) -> Sessions<Arrivals> {
         Sessions { common: Common { late: Late::Drop, ..self.common }, gap_ms }
     }
 
+    /// Sets a timer that emits one encoded value as a late result of a closed window. Does nothing
+    /// unless the policy is [`Late::Emit`].
     fn add_late(&self, start_ms: u64, end_ms: u64, value: &[u8]) -> Result<()> {
         let Common { owner, domain, late: Late::Emit, .. } = self.common else { return Ok(()) };
         let due = Due::timer(domain, end_ms - 1);
         store(&free_name(owner, LATE, end_ms), &(start_ms, value.to_vec()), Some(due))
     }
 
-    /// Calls `emit` with the window that a timer closes, and returns its verdict, which the handler must
-    /// return. If that is done, it deletes the values. A large window takes further timers for that, for
-    /// which this returns done without calling `emit`.
+    /// Calls `emit` with the window that a timer closes, and returns its verdict, which the handler
+    /// must return.
+    ///
+    /// If that verdict is done, the window's values are deleted. For a large window, the deletion
+    /// continues in further timers. For those, this method returns done without calling `emit`.
     ///
     /// # Errors
-    /// Also those of `emit`, if it does not [own](Self::owns) the timer, and if `emit` returns a drop,
-    /// which would keep the values forever.
+    /// If these windows do not [own](Self::owns) the timer, or `emit` fails. Also if `emit` returns
+    /// a drop, which would keep the values forever.
     #[track_caller]
     pub fn close(
         &self,
         timer: &Timer,
         emit: impl FnOnce(Window<&Elements<T>>) -> Result<Verdict>,
     ) -> Result<Verdict> {
-        let (owner, name) = (self.common.owner, &timer.name);
+        let owner = self.common.owner;
+        let name = &timer.name;
         if let Some((_, cursor)) = owner.key::<(u64, String)>(SWEEP, name) {
             let (end_ms, arrivals) = decode_entry(name, &timer.value)?;
-            Selection { owner, after: owner.name(VALUES, &cursor), end_ms, arrivals }
-                .delete(timer)?;
+            let rest = Selection { owner, after: owner.name(VALUES, &cursor), end_ms, arrivals };
+            rest.delete(timer)?;
             return Ok(Verdict::done([]));
         }
+
         let end_ms = timer.at_ms.saturating_add(1);
         let is_late = owner.key::<(u64, u64)>(LATE, name).is_some();
         let emit = |start_ms, source| {
@@ -339,14 +384,16 @@ impl<T: Codec> Collecting<T> {
             let (start_ms, value) = decode_entry(name, &timer.value)?;
             return emit(start_ms, Source::Late(Entry { name: name.clone(), value }));
         }
+
         let (start_ms, arrivals) = if let Shape::Sessions { gap_ms } = self.shape {
             let session = self.session_timers(gap_ms).close(timer)?;
             (session.start_ms, session.value)
         } else {
             (self.common.fired(timer, 0)?.value, (0, timer.at_ms))
         };
-        let selection = Selection::new(owner, (start_ms, end_ms), arrivals);
+        let selection = Selection::new(owner, start_ms..end_ms, arrivals);
         let verdict = emit(start_ms, Source::Stored(selection.clone()))?;
+
         match (&verdict, &self.shape) {
             (Verdict::Done(_), &Shape::Fixed { size_ms, slide_ms }) if slide_ms < size_ms => {
                 self.release(end_ms, size_ms, slide_ms)?.delete(timer)?;
@@ -362,11 +409,13 @@ impl<T: Codec> Collecting<T> {
         Ok(verdict)
     }
 
-    /// Ends the hold of a hopping window, and returns those of its elements that no other needs.
+    /// Deletes the hold of the hopping window that ends at `end_ms`. Returns the elements of that
+    /// window that no other window needs.
     #[track_caller]
     fn release(&self, end_ms: u64, size_ms: u64, slide_ms: u64) -> Result<Selection> {
         let Common { owner, domain, .. } = self.common;
         keyed::delete(&owner.name(HOLDS, &end_ms));
+
         let clock_ms = domain.clock_ms().clamp(end_ms, end_ms.saturating_add(size_ms));
         // The ends of the nearest windows that are held, or that can still be opened.
         let mut previous_ms = end_ms.saturating_sub(size_ms);
@@ -379,23 +428,33 @@ impl<T: Codec> Collecting<T> {
             }
             previous_ms = held_ms;
         }
-        let range = (previous_ms, next_ms.saturating_sub(size_ms).min(end_ms));
-        Ok(Selection::new(owner, range, (0, end_ms.saturating_add(size_ms))))
+
+        let unneeded_ms = previous_ms..next_ms.saturating_sub(size_ms).min(end_ms);
+        Ok(Selection::new(owner, unneeded_ms, (0, end_ms.saturating_add(size_ms))))
     }
 }
 
-/// The name with the first unused number for a time. A search, unlike a counter, needs no write, and
-/// makes names independent of the order of records with different times.
+/// Returns the entry name `OWNER/SECTION/TIME/NUMBER` with the first unused number for a time.
+///
+/// The used numbers start at 1 and have no gaps, so a binary search finds it. A search, unlike a
+/// counter, needs no write, and makes names independent of the order of records with different times.
 fn free_name(owner: Owner, section: &str, time_ms: u64) -> String {
     let name = |number: u64| owner.name(section, &(time_ms, number));
     let is_used = |number| keyed::get(&name(number)).is_some();
-    let (mut used, mut free) = (0, 1);
+
+    let mut used = 0;
+    let mut free = 1;
     while is_used(free) {
-        (used, free) = (free, free * 2);
+        used = free;
+        free *= 2;
     }
     while free - used > 1 {
         let middle = u64::midpoint(used, free);
-        (used, free) = if is_used(middle) { (middle, free) } else { (used, middle) };
+        if is_used(middle) {
+            used = middle;
+        } else {
+            free = middle;
+        }
     }
     name(free)
 }

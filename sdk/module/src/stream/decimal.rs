@@ -1,13 +1,18 @@
-//! Unsigned decimal numbers. Windows read and write several for each record, and `Display` and
-//! `FromStr` would take most of their time.
+//! Fast formatting and parsing of unsigned decimal numbers.
+//!
+//! Windows read and write several numbers for each record, and `Display` and `FromStr` would take
+//! most of their time. So this code processes a *group* of eight digits at once, as the bytes of
+//! one `u64`.
 
-/// Eight digits fit a word.
+/// The number of values that a group of eight digits can have.
 const GROUP: u64 = 100_000_000;
+/// A group of eight ASCII zeros.
 const ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
-/// A number with this many digits cannot overflow.
+/// The most digits with which a number always fits a `u64`.
 const SAFE_DIGITS: usize = 19;
 
-/// The digits of a number below [`GROUP`], with the first in the lowest byte.
+/// Formats a number below [`GROUP`] as eight ASCII digits with leading zeros. The most significant
+/// digit is in the lowest byte, so the little-endian bytes are the text.
 #[inline]
 fn group(number: u64) -> u64 {
     // Each step splits all parts of the word at once. The products divide by 100 and by 10.
@@ -18,7 +23,8 @@ fn group(number: u64) -> u64 {
     high | ((pairs - high * 10) << 8) | ZEROS
 }
 
-/// The inverse of [`group`]; None unless all bytes are digits.
+/// Parses eight ASCII digits in the form that [`group`] returns. Returns `None` unless all bytes
+/// are digits.
 #[inline]
 fn parse_group(text: u64) -> Option<u64> {
     let digits = text ^ ZEROS;
@@ -31,37 +37,48 @@ fn parse_group(text: u64) -> Option<u64> {
     Some((fours & 0xffff) * 10_000 + (fours >> 32))
 }
 
-/// Appends a number. In WebAssembly, only a copy of a fixed size needs no call to the runtime.
+/// Appends the digits of a number, without leading zeros.
 pub(super) fn put(out: &mut Vec<u8>, number: u64) {
     let digits = group(number % GROUP);
-    let mut padding = 0;
-    match number / GROUP {
-        0 => padding = ((digits ^ ZEROS).trailing_zeros() as usize / 8).min(7),
-        higher => put(out, higher),
-    }
-    out.extend_from_slice(&(digits >> (8 * padding)).to_le_bytes());
-    out.truncate(out.len() - padding);
+    let leading_zeros = match number / GROUP {
+        // The number 0 keeps one digit.
+        0 => ((digits ^ ZEROS).trailing_zeros() as usize / 8).min(7),
+        higher => {
+            put(out, higher);
+            0
+        }
+    };
+
+    // In WebAssembly, only a copy of a fixed size needs no call to the runtime. So this appends all
+    // eight bytes, and then removes the unused ones.
+    out.extend_from_slice(&(digits >> (8 * leading_zeros)).to_le_bytes());
+    out.truncate(out.len() - leading_zeros);
 }
 
-/// Appends a number that is padded to 20 digits.
+/// Appends a number as 20 digits with leading zeros, so that the texts of numbers sort like the
+/// numbers.
 pub(super) fn put_padded(out: &mut String, number: u64) {
     let parts = [number / GROUP / GROUP, number / GROUP % GROUP, number % GROUP];
     let digits = parts.map(|part| group(part).to_le_bytes());
     out.push_str(&str::from_utf8(digits.as_flattened()).expect("digits are ASCII")[4..24]);
 }
 
-/// Reads up to [`SAFE_DIGITS`] leading digits, and returns the bytes after them. None without any.
+/// Parses up to [`SAFE_DIGITS`] leading digits, and returns the number with the remaining bytes.
+/// Returns `None` if `bytes` does not begin with a digit.
 #[inline]
 pub(super) fn take(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let first = bytes.first_chunk().and_then(|digits| parse_group(u64::from_le_bytes(*digits)));
-    let (mut number, mut count) = first.map_or((0, 0), |number| (number, 8));
+    let (mut number, mut count) = match first {
+        Some(number) => (number, 8),
+        None => (0, 0),
+    };
     while count < SAFE_DIGITS
         && let Some(digit @ b'0'..=b'9') = bytes.get(count)
     {
         number = number * 10 + u64::from(digit - b'0');
         count += 1;
     }
-    (count > 0).then(|| (number, &bytes[count..]))
+    if count == 0 { None } else { Some((number, &bytes[count..])) }
 }
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
-//! A list per key. Its elements are `NAME/NUMBER`, from 1, and the entry `NAME` has their range.
+//! A list for each record key, in the state of a stream module.
 //!
-//! Removing elements moves the start of that range. The timer `NAME/sweep` deletes the entries that one
-//! call cannot.
+//! Each element is the entry `NAME/NUMBER`, numbered from 1. The entry `NAME` is the list's *head*,
+//! which has the range of the numbers in use.
+//!
+//! *Removing* elements only moves the start of that range. Their entries are *deleted* afterwards,
+//! as many as one call may, and the rest by the timer `NAME/sweep`.
 
 use std::marker::PhantomData;
 use std::panic::Location;
@@ -13,17 +16,24 @@ use super::typed::Ttl;
 use super::{Codec, Due, Entry, TimeDomain, Timer, as_ms, keyed};
 use crate::{Result, Verdict};
 
-/// The most entries that one call deletes. With the longest key, that is about half of its changes.
+/// The most entries that one call deletes. With the longest record key, that is about half of the
+/// broker's limit on the changes of a call.
 const STEP_ENTRIES_MAX: usize = 256;
-/// A call stops deleting once it has read this many bytes.
+/// A call stops deleting entries once their values add up to this many bytes, since it has to read
+/// them.
 const STEP_BYTES_MAX: usize = 4 << 20;
+/// The name of the timer that continues to delete entries, after the name of the list.
 const SWEEP: &str = "sweep";
 
-/// The numbers of the last elements that were deleted, removed and added, and when the last expires.
+/// The bookkeeping of a list, in which `deleted <= removed <= last`.
 struct Head {
+    /// The number of the last element whose entry has been deleted, or 0.
     deleted: u64,
+    /// The number of the last element that has been removed from the list, or 0.
     removed: u64,
+    /// The number of the last element that has been added, or 0.
     last: u64,
+    /// The time at which the last element and the head expire, or 0 if they never do.
     expiry_ms: u64,
 }
 
@@ -69,21 +79,26 @@ impl<T: Codec> ListState<T> {
         Self { owner: Owner::new(name), ttl: Ttl(None), element: PhantomData }
     }
 
-    /// Makes each element expire, as [`ValueState::ttl`](super::ValueState::ttl) does, but not before
-    /// those that precede it. So a list that an earlier version began without one keeps all elements.
+    /// Gives each element a time to live, as [`ValueState::ttl`](super::ValueState::ttl) does.
+    ///
+    /// An element never expires before the elements that precede it. So a list that an earlier
+    /// version of the module began without a time to live keeps all its elements.
     #[must_use]
     pub const fn ttl(mut self, domain: TimeDomain, ttl: Duration) -> Self {
         self.ttl = Ttl(Some((domain, as_ms(ttl))));
         self
     }
 
-    /// Appends an element.
+    /// Appends an element to the list of the current key.
     #[track_caller]
     pub fn push(&self, value: &T) -> Result<()> {
         let mut head = self.head()?;
-        // An expiry of 0 is none: a list that has a permanent element stays permanent.
-        let due = self.ttl.due().filter(|_| head.last == 0 || head.expiry_ms > 0);
-        head.expiry_ms = due.map_or(0, |due| due.at_ms.max(head.expiry_ms).max(1));
+        // A list that has a permanent element stays permanent.
+        let is_permanent = head.last > 0 && head.expiry_ms == 0;
+        head.expiry_ms = match self.ttl.due() {
+            Some(due) if !is_permanent => due.at_ms.max(head.expiry_ms).max(1),
+            _ => 0,
+        };
         head.last += 1;
         store(&self.owner.name("", &head.last), value, self.expiry(&head))?;
         self.set_head(&head)
@@ -117,7 +132,7 @@ impl<T: Codec> ListState<T> {
         head.err().map(Err).into_iter().chain(elements)
     }
 
-    /// Reads all elements into memory.
+    /// Reads all elements into memory, oldest first.
     #[track_caller]
     pub fn to_vec(&self) -> Result<Vec<T>> {
         self.iter().collect()
@@ -140,7 +155,7 @@ impl<T: Codec> ListState<T> {
         self.keep_last(0)
     }
 
-    /// Whether this list set the timer.
+    /// Returns whether this list set the timer.
     #[must_use]
     pub fn owns(&self, timer: &Timer) -> bool {
         self.owner.owns(timer)
@@ -149,7 +164,7 @@ impl<T: Codec> ListState<T> {
     /// Continues to delete the entries of removed elements, and returns done.
     ///
     /// # Errors
-    /// Also if it does not [own](Self::owns) the timer.
+    /// If this list does not [own](Self::owns) the timer, or its stored state is invalid.
     #[track_caller]
     pub fn resume(&self, timer: &Timer) -> Result<Verdict> {
         self.owner.require_key::<String>(SWEEP, &timer.name)?;
@@ -157,6 +172,8 @@ impl<T: Codec> ListState<T> {
         Ok(Verdict::done([]))
     }
 
+    /// Deletes as many entries of removed elements as one call may, sets a timer for the rest, and
+    /// stores the head. `timer_ms` is the due time of the current such timer, if this call is one.
     #[track_caller]
     fn delete_removed(&self, mut head: Head, timer_ms: Option<u64>) -> Result<()> {
         let mut bytes = 0;
@@ -169,6 +186,7 @@ impl<T: Codec> ListState<T> {
             bytes += entry.value.len();
             keyed::delete(&entry.name);
         }
+
         if head.removed == head.last {
             keyed::delete(self.owner.0);
             return Ok(());
@@ -176,6 +194,8 @@ impl<T: Codec> ListState<T> {
         self.set_head(&Head { deleted: head.removed, ..head })
     }
 
+    /// Iterates over the entries of the elements whose numbers are greater than `after`, and at
+    /// most `last`.
     fn entries(&self, after: u64, last: u64) -> impl Iterator<Item = Entry> + use<T> {
         keyed::between(
             self.owner.prefix(""),
@@ -184,8 +204,12 @@ impl<T: Codec> ListState<T> {
         )
     }
 
+    /// Returns the due time for the head and for a new element, or `None` if the list is permanent.
     fn expiry(&self, head: &Head) -> Option<Due> {
-        let (domain, _) = self.ttl.0.filter(|_| head.expiry_ms > 0)?;
+        let (domain, _) = self.ttl.0?;
+        if head.expiry_ms == 0 {
+            return None;
+        }
         Some(Due::expiry(domain, head.expiry_ms))
     }
 

@@ -1,19 +1,24 @@
-//! The names of entries: that of their owner, a slash, and a key that sorts like its value.
+//! The names of a stream module's state entries, which have the form `OWNER/SECTIONKEY`.
+//!
+//! - The *owner* is the name that the module has given to a state, window or join.
+//! - The *section*, such as `late/`, separates the kinds of entries of one owner. It may be empty.
+//! - The *key* identifies an entry within its section. Its text sorts like its value.
 
 use super::{Timer, decimal};
 use crate::{Context, Result};
 
-/// Room for the key in a name, so that most names are allocated once.
+/// The capacity that is reserved for the key in an entry's name, so that most names are allocated
+/// once.
 const KEY_BYTES: usize = 48;
 
 /// A type that can be a key of a [`MapState`](super::MapState), as a part of an entry's name.
 ///
 /// Numbers are padded to 20 digits, and the parts of a pair are separated by `/`.
 pub trait MapKey: Sized {
-    /// Appends the key. The texts of two keys must sort like the keys.
+    /// Appends the key's text to an entry's name. The texts of two keys must sort like the keys.
     fn push_to(&self, name: &mut String);
 
-    /// Reads a key from all of `text`; None if it is not one.
+    /// Parses a key from all of `text`. Returns `None` if the text is not a key of this type.
     fn parse(text: &str) -> Option<Self>;
 }
 
@@ -23,6 +28,7 @@ impl MapKey for u64 {
     }
 
     fn parse(text: &str) -> Option<Self> {
+        // The fast path reads at most 19 digits, so it skips the first zero of the padding.
         match decimal::take(text.strip_prefix('0').unwrap_or(text).as_bytes()) {
             Some((number, [])) => Some(number),
             _ => text.parse().ok(),
@@ -53,7 +59,8 @@ impl<K: MapKey> MapKey for (u64, K) {
     }
 }
 
-/// The name of a state, window or join.
+/// The name of a state, window or join, with which the names of all its entries begin. It contains
+/// no `/`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner(pub(super) &'static str);
 
@@ -67,7 +74,7 @@ impl Owner {
         Self(name)
     }
 
-    /// `OWNER/` and `section`.
+    /// Returns `OWNER/SECTION`, the prefix of the names of all entries in a section.
     #[inline]
     pub(super) fn prefix(self, section: &str) -> String {
         let mut name = String::with_capacity(self.0.len() + section.len() + KEY_BYTES);
@@ -77,7 +84,7 @@ impl Owner {
         name
     }
 
-    /// The name of the entry for `key`.
+    /// Returns the name of the entry for `key` in a section.
     #[inline]
     pub(super) fn name(self, section: &str, key: &impl MapKey) -> String {
         let mut name = self.prefix(section);
@@ -85,18 +92,21 @@ impl Owner {
         name
     }
 
-    /// The key in a [`name`](Self::name); None if the name is of another owner or section.
+    /// Parses the key in an entry's [`name`](Self::name). Returns `None` if the entry has another
+    /// owner or section, or its key is not a `K`.
     pub(super) fn key<K: MapKey>(self, section: &str, name: &str) -> Option<K> {
         K::parse(name.strip_prefix(self.0)?.strip_prefix('/')?.strip_prefix(section)?)
     }
 
-    /// The key in a name that must be one of this section.
+    /// Parses the key in an entry's name like [`key`](Self::key), but fails if the entry is not one
+    /// of this owner's section.
     #[track_caller]
     pub(super) fn require_key<K: MapKey>(self, section: &str, name: &str) -> Result<K> {
         self.require(name, self.key(section, name))
     }
 
-    /// Converts what was found in the name of an entry to a result.
+    /// Returns the value in `found`, or else the error that the entry `name` does not belong to
+    /// this owner.
     #[track_caller]
     pub(super) fn require<T>(self, name: &str, found: Option<T>) -> Result<T> {
         found.context(format_args!("entry {name} does not belong to {:?}", self.0))

@@ -1,4 +1,5 @@
-//! Looks up the topics that the deployment lists in `tables`.
+//! Tables: topics whose latest value for each key a stream module can look up. The deployment lists
+//! them in `tables`.
 //!
 //! ```
 //! use logmill_module::{prelude::*, stream::*};
@@ -20,14 +21,25 @@ use std::marker::PhantomData;
 use super::Codec;
 use crate::{Context, Result};
 
-/// Returns the latest value of a key of at most 4 KiB; None after a tombstone. If the topic is not
-/// one of the deployment's tables, the attempt fails as `not-granted`.
+/// Returns the latest value of a key in a table, or `None` if the key has none or its last record
+/// is a tombstone. The key may have at most 4 KiB. If the topic is not one of the deployment's
+/// tables, the attempt fails as `not-granted`.
 #[must_use]
 pub fn get(topic: &str, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
     crate::host::table_get(topic, key.as_ref())
 }
 
-/// A table whose values are `T`s.
+/// A typed view of a table: a topic whose latest value for each key is decoded as a `T`.
+///
+/// ```
+/// use logmill_module::{prelude::*, stream::*};
+///
+/// const PRICES: Table<u64> = Table::new("prices");
+///
+/// fn price_in_cents(product: &str) -> Result<u64> {
+///     PRICES.get(product)?.context("the product has no price")
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Table<'a, T> {
     topic: &'a str,
@@ -35,16 +47,16 @@ pub struct Table<'a, T> {
 }
 
 impl<'a, T: Codec> Table<'a, T> {
-    /// Refers to the table of this topic.
+    /// Creates a view of the table for this topic, which the deployment must list in `tables`.
     #[must_use]
     pub const fn new(topic: &'a str) -> Self {
         Self { topic, value: PhantomData }
     }
 
-    /// Returns the latest value of a key, as [`get`] does.
+    /// Returns the latest value of a key, or `None` if it has none. The limits of [`get`] apply.
     ///
     /// # Errors
-    /// If the value is not a `T`.
+    /// If the value cannot be decoded as a `T`.
     #[track_caller]
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
         let value = get(self.topic, key).map(|value| T::decode(&value));

@@ -1,4 +1,7 @@
-//! Typed state per key: a value, or a sorted map.
+//! Typed state for each record key of a stream module: a single value, or a sorted map.
+//!
+//! Each value is stored as one *entry*, which may have a *due time* at which it expires or fires as
+//! a timer.
 
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
@@ -10,12 +13,13 @@ use super::name::Owner;
 use super::{Codec, Due, Entry, MapKey, TimeDomain, Timer, as_ms, keyed};
 use crate::Result;
 
-/// A time to live in milliseconds, if any.
+/// The time to live of a state's entries: its clock and its length in milliseconds, or `None` if
+/// the entries never expire.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ttl(pub(super) Option<(TimeDomain, u64)>);
 
 impl Ttl {
-    /// The due time of an entry that is written now.
+    /// Returns the expiry of an entry that is written now, or `None` if there is no time to live.
     pub(super) fn due(self) -> Option<Due> {
         let (domain, ms) = self.0?;
         // An out-of-order record must not write an entry that has already expired.
@@ -23,6 +27,8 @@ impl Ttl {
         Some(Due::expiry(domain, from_ms.saturating_add(ms)))
     }
 
+    /// Changes the value of the entry `name`, or the default if it has none. Stores the result with
+    /// a renewed time to live, and returns it.
     #[track_caller]
     fn update<T: Codec + Default>(self, name: &str, change: impl FnOnce(&mut T)) -> Result<T> {
         let mut value = load(name)?.unwrap_or_default();
@@ -75,19 +81,21 @@ impl<T: Codec> ValueState<T> {
         self
     }
 
-    /// Returns the value.
+    /// Returns the value of the current record key, or `None` if it has none.
     #[track_caller]
     pub fn get(&self) -> Result<Option<T>> {
         load(self.owner.0)
     }
 
-    /// Replaces the value, and its due time with the time to live.
+    /// Sets the value of the current record key. This restarts the time to live, and replaces any
+    /// timer.
     #[track_caller]
     pub fn set(&self, value: &T) -> Result<()> {
         store(self.owner.0, value, self.ttl.due())
     }
 
-    /// Replaces the value, with this timer or expiry instead of the time to live.
+    /// Sets the value of the current record key, with this timer or expiry instead of the time to
+    /// live.
     #[track_caller]
     pub fn set_until(&self, value: &T, due: Due) -> Result<()> {
         store(self.owner.0, value, Some(due))
@@ -107,16 +115,16 @@ impl<T: Codec> ValueState<T> {
         keyed::delete(self.owner.0);
     }
 
-    /// Whether this value set the timer.
+    /// Returns whether this state set the timer.
     #[must_use]
     pub fn owns(&self, timer: &Timer) -> bool {
         self.owner.owns(timer)
     }
 
-    /// Returns the value of a timer from [`set_until`](Self::set_until).
+    /// Returns the value that was stored with a timer by [`set_until`](Self::set_until).
     ///
     /// # Errors
-    /// Also if it does not [own](Self::owns) the timer.
+    /// If this state does not [own](Self::owns) the timer, or the value cannot be decoded.
     #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<T> {
         let value = (timer.name == self.owner.0).then_some(&timer.value);
@@ -167,19 +175,19 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         self
     }
 
-    /// Returns the value of a key.
+    /// Returns the value of a map key, or `None` if the map lacks the key.
     #[track_caller]
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         load(&self.owner.name("", key))
     }
 
-    /// Replaces the value of a key, and its due time with the time to live.
+    /// Sets the value of a map key. This restarts its time to live, and replaces any timer.
     #[track_caller]
     pub fn set(&self, key: &K, value: &V) -> Result<()> {
         store(&self.owner.name("", key), value, self.ttl.due())
     }
 
-    /// Replaces the value of a key, with this timer or expiry instead of the time to live.
+    /// Sets the value of a map key, with this timer or expiry instead of the time to live.
     #[track_caller]
     pub fn set_until(&self, key: &K, value: &V, due: Due) -> Result<()> {
         store(&self.owner.name("", key), value, Some(due))
@@ -227,6 +235,8 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
         let caller = Location::caller();
         let start = range.start_bound().map(|key| owner.name("", key));
         let end = range.end_bound().map(|key| owner.name("", key));
+
+        // A scan begins after a name, so an included start needs a read of its own.
         let (first, after) = match start {
             Bound::Unbounded => (None, None),
             Bound::Excluded(name) => (None, Some(name)),
@@ -234,6 +244,7 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
                 (keyed::get(&name).map(|value| Entry { name: name.clone(), value }), Some(name))
             }
         };
+
         let entries = first.into_iter().chain(keyed::paged(owner.prefix(""), after));
         let names = (Bound::Unbounded, end);
         entries
@@ -242,16 +253,17 @@ impl<K: MapKey, V: Codec> MapState<K, V> {
             .map(move |pair| pair.map_err(|error| error.or_at(caller)))
     }
 
-    /// Whether this map set the timer.
+    /// Returns whether this map set the timer.
     #[must_use]
     pub fn owns(&self, timer: &Timer) -> bool {
         self.owner.owns(timer)
     }
 
-    /// Returns the key and value of a timer from [`set_until`](Self::set_until).
+    /// Returns the map key and the value that were stored with a timer by
+    /// [`set_until`](Self::set_until).
     ///
     /// # Errors
-    /// Also if it does not [own](Self::owns) the timer.
+    /// If this map does not [own](Self::owns) the timer, or the value cannot be decoded.
     #[track_caller]
     pub fn fired(&self, timer: &Timer) -> Result<(K, V)> {
         decode_pair(self.owner, &timer.name, &timer.value)

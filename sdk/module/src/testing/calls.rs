@@ -1,4 +1,4 @@
-//! The broker's rules for calls, as a [`TestDriver`](super::TestDriver) imitates them.
+//! The broker's rules for HTTP calls, as a [`TestDriver`](super::TestDriver) imitates them.
 //!
 //! The broker cannot suspend a handler. When a *run* of the handler makes a call that has no stored
 //! result, the run ends as pending and its effects are undone. The driver then sends the call,
@@ -14,21 +14,25 @@ use super::Failure;
 use super::checks::check_request;
 use crate::http::{CallError, FetchError, Request, Response};
 
+/// The most HTTP calls in one run of a handler.
 const CALLS_MAX: usize = 32;
+/// The longest name of an HTTP call.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The result of a call.
+/// The result of an HTTP call: its final response, or the reason that it has none.
 pub(super) type CallResult = Result<Response, CallError>;
 
-/// The values of table rows, by their table and key.
+/// The table rows that a run has read: for each table and key, the value, or `None` if the row was
+/// missing.
 type Rows = BTreeMap<(String, Vec<u8>), Option<Vec<u8>>>;
 
 /// A call that a module has sent with [`Request::fetch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// The name that the module gave it.
+    /// The name that the module passed to `fetch`, which identifies the call within its record or
+    /// timer.
     pub name: String,
-    /// The request.
+    /// The request that the call has sent.
     pub request: Request,
 }
 
@@ -36,14 +40,16 @@ pub struct Fetch {
 pub(super) struct Responses {
     /// The results that no call has taken, oldest first, each with its name or pattern.
     unused: Vec<(String, CallResult)>,
-    /// The results that calls have taken, in that order.
+    /// The results that calls have taken, in the order of those calls, each with its name or
+    /// pattern.
     used: Vec<(String, CallResult)>,
 }
 
 impl Responses {
     pub(super) const EMPTY: Self = Self { unused: Vec::new(), used: Vec::new() };
 
-    /// Adds a result. A status that the broker would retry stands for exhausted tries.
+    /// Adds a result for the calls that match `pattern`. A response with a status that the broker
+    /// would retry becomes an error, as if its tries had run out.
     pub(super) fn push(&mut self, pattern: &str, result: CallResult) {
         let result = result.and_then(|response| match response.status {
             status @ (408 | 425 | 429 | 500..) => Err(CallError {
@@ -56,10 +62,11 @@ impl Responses {
         self.unused.push((pattern.to_owned(), result));
     }
 
-    /// Returns the oldest unused result for a call, or else the last used one again.
+    /// Returns the oldest unused result that matches a call's name, or else the last matching one
+    /// again.
     ///
     /// # Panics
-    /// If the test has supplied none.
+    /// If the test has supplied no result for the name.
     #[expect(clippy::panic, reason = "fails the user's test")]
     pub(super) fn take(&mut self, name: &str) -> CallResult {
         let matches = |(pattern, _): &(String, CallResult)| match pattern.strip_suffix('*') {
@@ -76,14 +83,17 @@ impl Responses {
     }
 }
 
-/// A call, and what its run had seen before it.
+/// A call in a [`CallHistory`], with the inputs that its run had seen before it.
 #[derive(Debug)]
 struct StoredCall {
     fetch: Fetch,
+    /// The time that the run saw before the call.
     now_ms: u64,
+    /// The table rows that the run had read before the call.
     rows: Rows,
-    /// None if the call has to be sent.
+    /// The call's result, or `None` if the call has to be sent.
     result: Option<CallResult>,
+    /// Whether the call is unsafe and may have had an effect, so that later runs must repeat it.
     is_pinned: bool,
 }
 
@@ -95,29 +105,33 @@ impl StoredCall {
         }
     }
 
-    /// Compares the method, URL and body. Headers may change, as credentials do.
+    /// Returns whether a request has the same method, URL and body as this call. Headers may
+    /// change, as credentials do.
     fn has_same_request(&self, other: &Request) -> bool {
         let own = &self.fetch.request;
         own.method == other.method && own.url == other.url && own.body == other.body
     }
 }
 
-/// The calls of a record or timer, which it keeps between its runs and attempts.
+/// The HTTP calls of one record or timer, which are kept between its runs and attempts.
 #[derive(Debug, Default)]
 pub(super) struct CallHistory {
-    /// In the order in which they were sent.
+    /// The calls, in the order in which they were sent.
     calls: Vec<StoredCall>,
-    /// The claims that preceded an unsafe call.
+    /// The idempotency keys that the record had claimed before an unsafe call.
     claims: BTreeSet<String>,
 }
 
 impl CallHistory {
-    /// Keeps the calls up to the last pinned one. Pinned calls that have failed will be sent again.
-    /// After a 401, so will the safe calls, since one may have fetched a token that has expired.
+    /// Prepares the history for a new attempt, which keeps only the calls up to the last pinned one.
+    ///
+    /// Pinned calls that have failed will be sent again. After a status of 401, so will the safe
+    /// calls, since one of them may have fetched a token that has expired.
     pub(super) fn begin_attempt(&mut self) {
         let was_unauthorized = self.calls.iter().any(|call| call.status() == Some(401));
         let last_pinned = self.calls.iter().rposition(|call| call.is_pinned);
         self.calls.truncate(last_pinned.map_or(0, |last| last + 1));
+
         for call in &mut self.calls {
             let has_failed = matches!(call.result, Some(Err(_)));
             if (call.is_pinned && has_failed) || (call.fetch.request.is_safe && was_unauthorized) {
@@ -126,8 +140,8 @@ impl CallHistory {
         }
     }
 
-    /// The claims that outlast a failed attempt. While a call is pinned, a duplicate of the record
-    /// must not repeat its effect.
+    /// Returns the idempotency keys that stay claimed after a failed attempt. While a call is
+    /// pinned, a duplicate of the record must not repeat its effect.
     pub(super) fn held_claims(&self) -> Vec<String> {
         if self.calls.iter().any(|call| call.is_pinned) {
             self.claims.iter().cloned().collect()
@@ -143,13 +157,21 @@ pub(super) struct Run {
     pub(super) history: CallHistory,
     /// Whether the run has read state that other keys could change during a call.
     pub(super) has_read_shared_state: bool,
-    /// The index in the history of the call that has to be sent, and the claims before it. If there
-    /// is one, nothing else of this run counts.
-    pending: Option<(usize, Vec<String>)>,
+    /// The call that has to be sent. If there is one, all other effects of this run are discarded.
+    pending: Option<PendingCall>,
     /// The table rows that the run has read.
     rows: Rows,
-    /// The calls whose results the run has got.
+    /// The names of the calls whose results this run has received.
     names: BTreeSet<String>,
+}
+
+/// A call without a stored result, at which a run has ended.
+#[derive(Debug)]
+struct PendingCall {
+    /// The call's index in the history.
+    index: usize,
+    /// The idempotency keys that the run had claimed before the call.
+    claims: Vec<String>,
 }
 
 impl Run {
@@ -157,12 +179,14 @@ impl Run {
         Self { history, ..Self::default() }
     }
 
-    /// The time that preceded the next pinned call. After the last one, it is `current_ms`.
+    /// Returns the time that the handler sees: the time that an earlier run saw before the next
+    /// pinned call, or `current_ms` if no pinned call is left to repeat.
     pub(super) fn now_ms(&self, current_ms: u64) -> u64 {
         self.next_pinned_call().map_or(current_ms, |call| call.now_ms)
     }
 
-    /// The value that a row had before the next pinned call, or else its `current` value.
+    /// Returns the value of a table row that the handler sees: the value that an earlier run read
+    /// before the next pinned call, or else the `current` one. Records the read for later calls.
     pub(super) fn read_row(
         &mut self,
         table: &str,
@@ -176,8 +200,10 @@ impl Run {
         value
     }
 
-    /// Returns the stored result of a call, or makes the call the pending one. `claims` are those
-    /// of this run so far. The outer error fails the attempt.
+    /// Returns the stored result of a call, or makes the call the pending one. `claims` are the
+    /// idempotency keys that this run has claimed so far.
+    ///
+    /// The inner result is returned to the handler. The outer error fails the attempt.
     pub(super) fn fetch(
         &mut self,
         fetch: Fetch,
@@ -198,17 +224,17 @@ impl Run {
         };
         let call = &self.history.calls[index];
         let Some(result) = call.result.clone() else {
-            self.pending = Some((index, claims.to_vec()));
+            self.pending = Some(PendingCall { index, claims: claims.to_vec() });
             return Ok(Err(FetchError::Pending));
         };
         self.names.insert(call.fetch.name.clone());
         Ok(result.map_err(FetchError::Failed))
     }
 
-    /// Sends the call at which this run has ended, and stores its result. Returns None if the run
-    /// has no pending call.
+    /// Simulates sending the call at which this run has ended, and stores its result. Returns that
+    /// call, or `None` if the run has no pending call.
     pub(super) fn send_pending(&mut self, responses: &mut Responses) -> Option<Fetch> {
-        let (index, claims) = self.pending.take()?;
+        let PendingCall { index, claims } = self.pending.take()?;
         let call = &mut self.history.calls[index];
         let result = responses.take(&call.fetch.name);
         if !call.fetch.request.is_safe {
@@ -219,7 +245,7 @@ impl Run {
         Some(call.fetch.clone())
     }
 
-    /// Checks a run that has ended with done or drop.
+    /// Checks that a run that has ended with done or drop has repeated all pinned calls.
     pub(super) fn check_completion(&self) -> Result<(), Failure> {
         match self.next_pinned_call() {
             Some(StoredCall { fetch: Fetch { name, .. }, .. }) => {
@@ -229,12 +255,14 @@ impl Run {
         }
     }
 
-    /// The first pinned call that this run has not repeated.
+    /// Returns the first pinned call that this run has not repeated yet.
     fn next_pinned_call(&self) -> Option<&StoredCall> {
         let mut calls = self.history.calls.iter();
         calls.find(|call| call.is_pinned && !self.names.contains(&call.fetch.name))
     }
 
+    /// Checks a call's name and request, and that the run may make another call. The error is the
+    /// detail of the failure `invalid-call`.
     fn check_call(&self, Fetch { name, request }: &Fetch) -> Result<(), String> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             let bytes = name.len();
@@ -257,7 +285,8 @@ impl Run {
         check_request(request).map_err(|problem| format!("call {name:?}: {problem}"))
     }
 
-    /// Adds a call that equals no stored one to the history, and returns its index.
+    /// Adds a call that equals no stored one to the history, and returns its index. Fails as
+    /// `call-changed` if the call would replace a pinned one, or is unsafe and precedes one.
     fn add_call(&mut self, fetch: Fetch, current_ms: u64) -> Result<usize, Failure> {
         let name = &fetch.name;
         if self.history.calls.iter().any(|call| call.is_pinned && call.fetch.name == *name) {

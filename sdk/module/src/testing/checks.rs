@@ -1,4 +1,7 @@
-//! The broker's checks of a verdict, its outputs and its HTTP requests, in the broker's order.
+//! The test driver's copy of the broker's checks of a verdict, its outputs and its HTTP requests.
+//! They run in the broker's order, so that both report the same failure.
+//!
+//! The broker stores a request as a record, so the limits of a record also apply to requests.
 
 use std::fmt;
 
@@ -7,19 +10,26 @@ use crate::http::{HeaderValue, Request};
 use crate::stream::as_ms;
 use crate::{Output, Retry, Verdict};
 
+/// The limit on the total size of the outputs and requests of one handler call.
 const CALL_BYTES_MAX: usize = 34 << 20;
-/// Applies to the outputs and to the requests of a call separately.
+/// The most outputs of one handler call, and separately the most requests.
 const CALL_RECORDS_MAX: usize = 262_144;
 const VALUE_BYTES_MAX: usize = 16 << 20;
+/// The limit on the encoded size of a record without its value.
 const METADATA_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+/// The encoded size of a record besides its key, value and headers.
 const RECORD_OVERHEAD_BYTES: usize = 28;
+/// The encoded size of a header besides its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 6;
 const HEADERS_MAX: usize = 992;
 const HEADER_NAME_BYTES_MAX: usize = 65_535;
 const URL_BYTES_MAX: usize = 8 << 10;
+/// The longest delay that a retry verdict may request: 7 days.
 const RETRY_MS_MAX: u64 = 7 * 86_400_000;
+/// The longest delay of an output's delivery: 365 days.
 const DELAY_MS_MAX: u64 = 365 * 86_400_000;
-/// Request headers that belong to the connection, or that the broker sets.
+/// The request headers that a module must not set, because they belong to the connection or the
+/// broker sets them.
 const OWN_HEADERS: [&str; 9] = [
     "connection",
     "content-length",
@@ -32,7 +42,8 @@ const OWN_HEADERS: [&str; 9] = [
     "upgrade",
 ];
 
-/// The reason that an output or an HTTP request is invalid. Its text follows the name of either.
+/// The reason that an output or an HTTP request is invalid. Its text is written to follow a prefix
+/// such as `output 0`.
 #[derive(Debug)]
 pub(super) enum Problem {
     DelayTooLong,
@@ -80,19 +91,22 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// The inputs of the checks of one call.
+/// The settings against which the result of one handler call is checked.
 pub(super) struct Checks<'a> {
-    /// The names of the granted outputs; None if all are.
+    /// The aliases and topics that the deployment grants as outputs, or `None` if it grants all.
     pub(super) granted: Option<&'a [String]>,
     pub(super) now_ms: u64,
 }
 
 impl Checks<'_> {
+    /// Checks a verdict and the requests that the handler has queued with `send`. Returns the first
+    /// failure that the broker would report.
     pub(super) fn check(&self, verdict: &Verdict, requests: &[Request]) -> Result<(), Failure> {
         let Verdict::Done(outputs) = verdict else {
             check_totals(&[], requests)?;
             return check_retry(verdict);
         };
+
         check_totals(outputs, requests)?;
         for (index, output) in outputs.iter().enumerate() {
             self.check_grant(output.topic.as_deref())?;
@@ -106,6 +120,8 @@ impl Checks<'_> {
         Ok(())
     }
 
+    /// Checks that the deployment grants the topic of an output. An output without a topic needs
+    /// exactly one grant.
     fn check_grant(&self, name: Option<&str>) -> Result<(), Failure> {
         let Some(granted) = self.granted else { return Ok(()) };
         let problem = match name {
@@ -145,8 +161,8 @@ impl Checks<'_> {
 /// Checks the syntax and the size of a request.
 pub(super) fn check_request(request: &Request) -> Result<(), Problem> {
     let host = check_syntax(request)?;
-    let (bytes, headers) = request_size(request);
-    check_record(bytes + host.len(), request.body.len(), headers)
+    let size = request_size(request);
+    check_record(size.bytes + host.len(), request.body.len(), size.headers)
 }
 
 fn invalid(detail: String) -> Failure {
@@ -162,14 +178,16 @@ fn check_retry(verdict: &Verdict) -> Result<(), Failure> {
     }
 }
 
+/// Checks the number and the total size of the outputs and requests of one handler call.
 fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure> {
     let output_bytes = outputs
         .iter()
         .map(|output| record_bytes(output) + output.topic.as_ref().map_or(0, String::len));
     // The broker does not count the overhead of a request's headers here.
     let request_bytes = requests.iter().map(request_size);
-    let request_bytes = request_bytes.map(|(bytes, count)| bytes - count * HEADER_OVERHEAD_BYTES);
+    let request_bytes = request_bytes.map(|size| size.bytes - size.headers * HEADER_OVERHEAD_BYTES);
     let bytes: usize = output_bytes.chain(request_bytes).sum();
+
     let count = outputs.len().max(requests.len());
     let detail = if count > CALL_RECORDS_MAX {
         format!("a call may have at most {CALL_RECORDS_MAX} outputs or requests, got {count}")
@@ -181,6 +199,8 @@ fn check_totals(outputs: &[Output], requests: &[Request]) -> Result<(), Failure>
     Err(Failure { reason: "output-limit", detail })
 }
 
+/// Checks the limits of one record, given its total encoded size, the size of its value and its
+/// number of headers.
 fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), Problem> {
     if value_bytes > VALUE_BYTES_MAX {
         return Err(Problem::TooLarge { bytes: value_bytes });
@@ -194,7 +214,7 @@ fn check_record(bytes: usize, value_bytes: usize, headers: usize) -> Result<(), 
     Ok(())
 }
 
-/// The encoded size of an output.
+/// Returns the encoded size of the record that an output becomes.
 fn record_bytes(output: &Output) -> usize {
     let headers = output.headers.iter();
     let headers =
@@ -203,8 +223,15 @@ fn record_bytes(output: &Output) -> usize {
     RECORD_OVERHEAD_BYTES + parts.chain(headers).sum::<usize>()
 }
 
-/// The encoded size of the record that stores a request, without its key, and its number of headers.
-fn request_size(request: &Request) -> (usize, usize) {
+/// The size of the record in which the broker stores a request.
+struct RequestSize {
+    /// The encoded size without the record's key, which is the request's host and port.
+    bytes: usize,
+    /// The number of the record's headers: the request's own, its method and its URL.
+    headers: usize,
+}
+
+fn request_size(request: &Request) -> RequestSize {
     let Request { method, url, headers, body, .. } = request;
     let mut sizes = vec!["http-method".len() + method.len(), "http-url".len() + url.len()];
     sizes.extend(headers.iter().map(|(header, value)| match value {
@@ -214,16 +241,17 @@ fn request_size(request: &Request) -> (usize, usize) {
         }
     }));
     let header_bytes = sizes.iter().sum::<usize>() + sizes.len() * HEADER_OVERHEAD_BYTES;
-    (RECORD_OVERHEAD_BYTES + body.len() + header_bytes, sizes.len())
+    RequestSize { bytes: RECORD_OVERHEAD_BYTES + body.len() + header_bytes, headers: sizes.len() }
 }
 
-/// Returns the request's `HOST:PORT`.
+/// Checks the method, the URL and the headers of a request, and returns its `HOST:PORT`.
 fn check_syntax(request: &Request) -> Result<String, Problem> {
     let method = request.method.as_str();
     if !is_token(method) || matches!(method, "CONNECT" | "TRACE") {
         return Err(Problem::BadMethod { method: method.to_owned() });
     }
     let host = parse_host(&request.url).ok_or(Problem::BadUrl)?;
+
     for (name, value) in &request.headers {
         if !is_token(name) {
             return Err(Problem::BadHeaderName { name: name.clone() });
@@ -243,26 +271,33 @@ fn check_syntax(request: &Request) -> Result<String, Problem> {
     Ok(host)
 }
 
+/// Returns whether a text is an HTTP token, as methods and header names must be.
 fn is_token(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
 }
 
-/// The `HOST:PORT` of a URL that the broker would request. The syntax of the host is not checked.
+/// Returns the `HOST:PORT` of a URL, or `None` if the broker would reject the URL. The syntax of
+/// the host is not checked.
 fn parse_host(url: &str) -> Option<String> {
     if url.len() > URL_BYTES_MAX || url.chars().any(|c| c.is_control() || c.is_whitespace()) {
         return None;
     }
+
     let (scheme, rest) = url.split_once("://")?;
     let default_port = match scheme.to_ascii_lowercase().as_str() {
         "http" => 80,
         "https" => 443,
         _ => return None,
     };
+
     let authority = rest.split(['/', '?', '#']).next()?;
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') => (host, port.parse::<u16>().ok()?),
         _ => (authority, default_port),
     };
-    (!host.is_empty() && !host.contains('@')).then(|| format!("{host}:{port}"))
+    if host.is_empty() || host.contains('@') {
+        return None;
+    }
+    Some(format!("{host}:{port}"))
 }

@@ -1,4 +1,8 @@
-//! Calls a module as one lane of the broker would.
+//! The test driver, which calls a module natively as one lane of the broker would.
+//!
+//! A *source* is a topic that the module reads. An *attempt* is one try at a record or timer, and
+//! has one *run* of the handler for each HTTP call that it waits for, and a final one. The
+//! *watermark* is the event time up to which the input counts as complete.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -14,34 +18,41 @@ use crate::http::{CallError, Response};
 use crate::stream::{StreamModule, TimeDomain, Timer, as_ms};
 use crate::{Consumer, Context, Message, Output, Position, Result, Verdict};
 
-/// 2030-01-01T00:00:00Z: later than the event times of most tests, and the start of most windows.
+/// The time at which a driver starts: 2030-01-01T00:00:00Z. It is later than the event times of
+/// most tests, and is the start of a window for most window sizes.
 const START_MS: u64 = 1_893_456_000_000;
-/// An event time that is further ahead of its record's append time moves no watermark.
+/// A record does not move the watermark if its event time is more than this many milliseconds ahead
+/// of the clock.
 const FUTURE_MS_MAX: u64 = 60_000;
 /// The default of a deployment's `max_attempts`.
 const ATTEMPTS_MAX: u32 = 5;
-/// Ends an attempt whose handler never builds the same request twice.
+/// The most runs of one attempt. This ends the test if a handler never builds the same HTTP request
+/// twice.
 const RUNS_MAX: u32 = 100;
-/// The topic in the position of a timer.
+/// The topic name in the [`Position`] of a timer, which identifies the timer when it claims an
+/// idempotency key.
 const TIMERS_TOPIC: &str = "test.timers";
 
 /// The source of a record's event time, like a deployment's `event_time`. Times are whole milliseconds
 /// since the Unix epoch, or RFC 3339.
 #[derive(Debug, Clone, Copy)]
 pub enum EventTime {
-    /// The record's create time. Use it for `upstream` too.
+    /// The event time is the record's create time. Also use this for a deployment whose
+    /// `event_time` is `upstream`.
     CreateTime,
-    /// The first header of this name.
+    /// The event time is in the record's first header of this name.
     Header(&'static str),
-    /// The time at this JSON pointer into the value, or the watermark for a tombstone. Needs the feature `json`.
+    /// The event time is at this JSON pointer into the record's value. For a tombstone, it is the
+    /// watermark. Needs the feature `json`.
     #[cfg(feature = "json")]
     Json(&'static str),
-    /// What this function returns.
+    /// The event time is the result of this function, in milliseconds since the Unix epoch.
     With(fn(&Message) -> Result<u64>),
 }
 
 impl EventTime {
-    /// None for a tombstone if the time is in the value.
+    /// Returns the event time of a record, or `None` if the time is in the value and the record is
+    /// a tombstone.
     fn extract(self, message: &Message) -> Result<Option<u64>> {
         let parse = |bytes: &[u8]| parse_time_ms(bytes).context("not milliseconds or RFC 3339");
         let time_ms = match self {
@@ -60,40 +71,42 @@ impl EventTime {
     }
 }
 
-/// What a module was called with.
+/// The record or timer that a module was called with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// A record.
+    /// A record, for `handle`.
     Record(Message),
-    /// A timer.
+    /// A timer, for `on_timer`.
     Timer(Timer),
 }
 
-/// A failed attempt.
+/// The cause of a failed attempt at a record or timer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The broker's name for its cause, such as `error`, `missing-key`, `state-limit` or `invalid-record`.
+    /// The broker's name for the cause, such as `error`, `missing-key`, `state-limit` or
+    /// `invalid-record`.
     pub reason: &'static str,
     /// The text of the module's error, or a description of the cause.
     pub detail: String,
 }
 
-/// An attempt at a record or timer.
+/// One attempt at a record or timer that a [`TestDriver`] has made, with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// The record or timer.
+    /// The record or timer that the module handled.
     pub input: Input,
-    /// Its result.
+    /// The module's verdict, or the reason that the attempt failed without one.
     pub result: Result<Verdict, Failure>,
-    /// The HTTP calls that it has sent. Those whose stored response it has reused are not listed.
+    /// The HTTP calls that this attempt has sent. Calls whose stored responses it has reused are
+    /// not listed.
     pub fetches: Vec<Fetch>,
 }
 
-/// What a record or timer keeps between its attempts.
+/// The state that a record or timer keeps between its attempts.
 #[derive(Debug)]
 struct Progress {
     position: Position,
-    /// The source of the random bytes of each run.
+    /// The seed of the random bytes, with which each run starts again.
     seed: u64,
     history: CallHistory,
 }
@@ -152,36 +165,44 @@ struct Progress {
 pub struct TestDriver<M> {
     module: M,
     handle: fn(&mut M, Message) -> Result<Verdict>,
-    /// None for a consumer.
+    /// The module's handler of timers, or `None` for a consumer, which has none.
     on_timer: Option<fn(&mut M, Timer) -> Result<Verdict>>,
     host: TestHost,
     sources: BTreeMap<String, Source>,
     attempts_max: u32,
-    /// The names of the granted outputs; None if all are.
+    /// The aliases and topics that the deployment grants as outputs, or `None` if it grants all.
     granted: Option<Vec<String>>,
     event_time: Option<EventTime>,
+    /// The deployment's `grace`: how far the watermark stays behind the event times.
     grace_ms: u64,
+    /// The time without a record after which a source no longer holds the watermark back, if any.
     idle_ms: Option<u64>,
-    /// The [`state`](crate::state) of a consumer, which has one for each source.
+    /// The [`state`](crate::state) of a consumer, by source topic. Each source has a separate one.
     states: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
+    /// The number of timers that have fired, which is the offset in the position of the next.
     timers_fired: u64,
+    /// The number of records and timers that have had an attempt, which seeds their random bytes.
     inputs_seen: u64,
-    /// The records and timers whose last attempt has failed, as they were in that attempt.
+    /// The records and timers whose latest attempt was neither done nor a drop, as they were in
+    /// that attempt. [`retry`](Self::retry) continues with their progress.
     failed: Vec<(Input, Progress)>,
     outputs: Vec<Output>,
     calls: Vec<Call>,
 }
 
+/// The progress of one source topic.
 #[derive(Debug, Default)]
 struct Source {
     next_offset: u64,
+    /// The highest event time among the source's records, or `None` before the first.
     highest_event_ms: Option<u64>,
-    /// The time of its last record, or of the start.
+    /// The append time of the source's last record, or the start of the test if it has had none.
     active_ms: u64,
 }
 
 impl<M> TestDriver<M> {
-    /// Runs a stream module on these topics, without event time.
+    /// Creates a driver for a stream module that reads these topics. It has no event time, unless
+    /// you call [`with_event_time`](Self::with_event_time).
     pub fn new<'a>(module: M, sources: impl IntoIterator<Item = &'a str>) -> Self
     where
         M: StreamModule,
@@ -189,7 +210,7 @@ impl<M> TestDriver<M> {
         Self { on_timer: Some(M::on_timer), ..Self::with_handler(module, M::handle, sources) }
     }
 
-    /// Runs a consumer on these topics.
+    /// Creates a driver for a consumer that reads these topics.
     pub fn for_consumer<'a>(module: M, sources: impl IntoIterator<Item = &'a str>) -> Self
     where
         M: Consumer,
@@ -224,11 +245,14 @@ impl<M> TestDriver<M> {
         driver.at_ms(START_MS)
     }
 
-    /// Sets the time at which the test starts. As in the broker, an event time that is more than a
-    /// minute ahead of the clock moves no watermark.
+    /// Sets the time at which the test starts, in milliseconds since the Unix epoch. As in the
+    /// broker, an event time that is more than a minute ahead of the clock does not move the
+    /// watermark.
     #[must_use]
     pub fn at_ms(mut self, now_ms: u64) -> Self {
-        self.sources.values_mut().for_each(|source| source.active_ms = now_ms);
+        for source in self.sources.values_mut() {
+            source.active_ms = now_ms;
+        }
         self.set_time_ms(now_ms);
         self
     }
@@ -242,7 +266,8 @@ impl<M> TestDriver<M> {
         self
     }
 
-    /// Sets the deployment's `grace`.
+    /// Sets the deployment's `grace`: how far the watermark stays behind the event times, to allow
+    /// for records that are out of order.
     #[must_use]
     pub fn with_grace(mut self, grace: Duration) -> Self {
         self.grace_ms = as_ms(grace);
@@ -281,11 +306,11 @@ impl<M> TestDriver<M> {
         self
     }
 
-    /// Appends a record to a source or table, with the next offset and the current time as its append
-    /// time. The module handles a source's record, and then the timers that have become due.
+    /// Appends a record to a source or table, with the next offset and the current time as its
+    /// append time. The module handles a source's record, and then the timers that have become due.
     ///
     /// # Panics
-    /// If the topic is neither, or a table's record has no key.
+    /// If the topic is neither a source nor a table, or a table's record has no key.
     pub fn send(&mut self, topic: &str, message: Message) {
         let is_table = with_state(|state| {
             let Some(table) = state.lane.tables.get_mut(topic) else { return false };
@@ -296,6 +321,7 @@ impl<M> TestDriver<M> {
             };
             true
         });
+
         let now_ms = self.now_ms();
         let Some(source) = self.sources.get_mut(topic) else {
             assert!(is_table, "{topic:?} is neither a source nor a table of the driver");
@@ -307,6 +333,7 @@ impl<M> TestDriver<M> {
         let topic = topic.to_owned();
         let input =
             Input::Record(Message { topic, partition: 0, offset, append_time_ms, ..message });
+
         let progress = self.begin(&input);
         self.call(input, progress, 0);
         self.fire_timers();
@@ -334,8 +361,9 @@ impl<M> TestDriver<M> {
         self.fire_timers();
     }
 
-    /// Makes the next attempt at the input of an earlier call. It sees the current clocks, like a
-    /// redriven dead letter, and must repeat the pinned HTTP calls of earlier attempts.
+    /// Makes the next attempt at the input of an earlier [`Call`]. That attempt sees the current
+    /// clocks, like a redriven dead letter, and must repeat the pinned HTTP calls of earlier
+    /// attempts.
     pub fn retry(&mut self, mut input: Input) {
         let progress = match self.failed.iter().position(|(failed, _)| *failed == input) {
             Some(index) => self.failed.remove(index).1,
@@ -358,11 +386,11 @@ impl<M> TestDriver<M> {
         self.host.respond(name, result);
     }
 
-    /// Returns and clears the outputs of done calls.
+    /// Returns and clears the outputs of the attempts whose verdict was done.
     ///
     /// # Panics
-    /// If an attempt has failed since the last [`take_calls`](Self::take_calls), so that a test cannot
-    /// overlook it.
+    /// If an attempt has failed since the last [`take_calls`](Self::take_calls), so that a test
+    /// cannot overlook the failure.
     #[track_caller]
     pub fn take_outputs(&mut self) -> Vec<Output> {
         let failed = self.calls.iter().find(|call| call.result.is_err());
@@ -370,12 +398,12 @@ impl<M> TestDriver<M> {
         mem::take(&mut self.outputs)
     }
 
-    /// Returns and clears the calls so far, in order.
+    /// Returns and clears the attempts that the driver has made, in order.
     pub fn take_calls(&mut self) -> Vec<Call> {
         mem::take(&mut self.calls)
     }
 
-    /// The entries of a record key, by name.
+    /// Returns the names and values of the state entries of a record key.
     #[must_use]
     pub fn entries(&self, key: impl AsRef<[u8]>) -> BTreeMap<String, Vec<u8>> {
         with_state(|state| {
@@ -384,20 +412,21 @@ impl<M> TestDriver<M> {
         })
     }
 
-    /// The processing time.
+    /// Returns the processing time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         super::processing_time_ms()
     }
 
-    /// The watermark.
+    /// Returns the watermark, in milliseconds since the Unix epoch. Without event time, this is the
+    /// processing time.
     #[must_use]
     pub fn watermark_ms(&self) -> u64 {
         super::watermark_ms()
     }
 
-    /// The host, for the log and the [`state`](crate::state); for a consumer, that of the source that it
-    /// last read.
+    /// Returns the driver's host, which has the module's log and [`state`](crate::state). For a
+    /// consumer, that is the state of the source that it last read.
     #[must_use]
     pub fn host(&self) -> &TestHost {
         &self.host
@@ -408,24 +437,34 @@ impl<M> TestDriver<M> {
         with_state(|state| state.lane.processing_ms = now_ms);
     }
 
-    /// The next time at which a source becomes idle, or a clock passes its earliest due time.
+    /// Returns the next time at which a source becomes idle, or a clock passes its earliest due time.
     fn next_wakeup_ms(&self) -> Option<u64> {
         let now_ms = self.now_ms();
-        let (due_ms, event_due_ms) =
-            with_state(|state| (state.lane.next_due_ms(), state.lane.next_event_due_ms()));
-        let moving = event_due_ms.zip(self.idle_watermark_ms());
-        let moving =
-            moving.map(|(due_ms, from_ms)| now_ms.saturating_add(due_ms.saturating_sub(from_ms)));
-        let passed = due_ms.into_iter().chain(moving).map(|ms| ms.saturating_add(1));
-        let idle = self.sources.values().filter_map(|source| self.idle_from_ms(source));
-        passed.chain(idle.filter(|ms| *ms > now_ms)).min()
+        let mut wakeups = Vec::new();
+
+        if let Some(due_ms) = with_state(|state| state.lane.next_due_ms()) {
+            wakeups.push(due_ms.saturating_add(1));
+        }
+        // While all sources are idle, the watermark advances with the clock.
+        if let Some(due_ms) = with_state(|state| state.lane.next_event_due_ms())
+            && let Some(watermark_ms) = self.idle_watermark_ms()
+        {
+            let remaining_ms = due_ms.saturating_sub(watermark_ms);
+            wakeups.push(now_ms.saturating_add(remaining_ms).saturating_add(1));
+        }
+        let idle_times = self.sources.values().filter_map(|source| self.idle_from_ms(source));
+        wakeups.extend(idle_times.filter(|idle_ms| *idle_ms > now_ms));
+
+        wakeups.into_iter().min()
     }
 
+    /// Returns the time from which a source counts as idle, or `None` if sources never do.
     fn idle_from_ms(&self, source: &Source) -> Option<u64> {
         Some(source.active_ms.saturating_add(self.idle_ms?))
     }
 
-    /// The watermark that advances with the clock; None unless all sources are idle and one has had a record.
+    /// Returns the watermark that advances with the clock while all sources are idle. Returns `None`
+    /// if a source is not idle, or none has had a record.
     fn idle_watermark_ms(&self) -> Option<u64> {
         let since_ms =
             self.sources.values().filter_map(|source| self.idle_from_ms(source)).max()?;
@@ -435,14 +474,17 @@ impl<M> TestDriver<M> {
         Some(highest_ms.saturating_sub(self.grace_ms).saturating_add(passed_ms))
     }
 
-    /// Raises the watermark to the lowest of the sources that are not idle.
+    /// Raises the watermark to the lowest event time that the active sources have reached, minus the
+    /// grace. If all sources are idle, raises it with the clock.
     fn follow_sources(&self) {
-        let is_busy =
+        let is_active =
             |source: &&Source| self.idle_from_ms(source).is_none_or(|ms| self.now_ms() < ms);
-        let busy = self.sources.values().filter(is_busy);
-        let lowest_ms = busy.map(|source| source.highest_event_ms.unwrap_or(0)).min();
-        let lowest_ms = lowest_ms.map(|ms| ms.saturating_sub(self.grace_ms));
-        raise_watermark(lowest_ms.or_else(|| self.idle_watermark_ms()).unwrap_or(0));
+        let active = self.sources.values().filter(is_active);
+        let watermark_ms = match active.map(|source| source.highest_event_ms.unwrap_or(0)).min() {
+            Some(lowest_ms) => lowest_ms.saturating_sub(self.grace_ms),
+            None => self.idle_watermark_ms().unwrap_or(0),
+        };
+        raise_watermark(watermark_ms);
     }
 
     fn fire_timers(&mut self) {
@@ -470,6 +512,8 @@ impl<M> TestDriver<M> {
         }
     }
 
+    /// Makes one attempt at a record or timer, and records it as a [`Call`]. `depth` is the number
+    /// of timers in a row that have led to this one by setting a time in the past.
     fn call(&mut self, mut input: Input, mut progress: Progress, depth: u32) {
         let fetches_before = with_state(|state| state.fetches.len());
         let result = match &mut input {
@@ -482,6 +526,7 @@ impl<M> TestDriver<M> {
                 self.call_on_timer(timer, &mut progress, depth)
             }
         };
+
         if !matches!(result, Ok(Verdict::Done(_) | Verdict::Drop(_))) {
             self.failed.push((input.clone(), progress));
         }
@@ -489,18 +534,24 @@ impl<M> TestDriver<M> {
         self.calls.push(Call { input, result, fetches });
     }
 
+    /// Makes one attempt at a record, and then advances its source and the watermark, whatever the
+    /// result.
     fn call_handle(
         &mut self,
         message: &Message,
         progress: &mut Progress,
     ) -> Result<Verdict, Failure> {
         let now_ms = self.now_ms();
-        let found = self.event_time.map_or(Ok(Some(now_ms)), |source| source.extract(message));
-        let own_ms = found.map_err(|error| Failure {
+        let extracted = match self.event_time {
+            Some(event_time) => event_time.extract(message),
+            None => Ok(Some(now_ms)),
+        };
+        let own_ms = extracted.map_err(|error| Failure {
             reason: "invalid-record",
             detail: format!("the record has no event time: {error}"),
         })?;
         let event_time_ms = own_ms.unwrap_or_else(|| self.watermark_ms());
+
         let topic = &message.topic;
         let attempt = || Attempt { key: message.key.clone(), event_time_ms, ..Attempt::default() };
         let is_consumer = self.on_timer.is_none();
@@ -512,6 +563,7 @@ impl<M> TestDriver<M> {
         if is_consumer {
             self.states.insert(topic.clone(), self.host.state());
         }
+
         if let Some(source) = self.sources.get_mut(topic)
             && own_ms.is_some_and(|ms| ms <= now_ms.saturating_add(FUTURE_MS_MAX))
         {
@@ -542,7 +594,8 @@ impl<M> TestDriver<M> {
         self.attempt(progress, attempt, |module| on_timer(module, timer.clone()))
     }
 
-    /// Runs the handler until it ends without a pending HTTP call.
+    /// Makes one attempt: runs the handler repeatedly, until a run ends without a pending HTTP
+    /// call.
     #[expect(clippy::panic, reason = "fails the user's test")]
     fn attempt(
         &mut self,
@@ -559,8 +612,8 @@ impl<M> TestDriver<M> {
         panic!("the handler has made a different HTTP call in each of {RUNS_MAX} runs");
     }
 
-    /// Runs the handler once, and keeps or discards its effects. Returns None if the run has ended at
-    /// an HTTP call, whose result is then stored.
+    /// Runs the handler once, and keeps or discards its effects as the broker would. Returns `None`
+    /// if the run has ended at an HTTP call, whose result is then stored for the next run.
     fn run(
         &mut self,
         progress: &mut Progress,
@@ -578,12 +631,15 @@ impl<M> TestDriver<M> {
             });
             Snapshot::take(state)
         });
+
         let returned = match panic::catch_unwind(AssertUnwindSafe(|| handler(&mut self.module))) {
             Ok(Ok(verdict)) => Ok(verdict),
             Ok(Err(error)) => Err(Failure { reason: "error", detail: error.to_string() }),
-            Err(payload) => {
-                Err(*payload.downcast().unwrap_or_else(|other| panic::resume_unwind(other)))
-            }
+            // The host fails an attempt by unwinding with a `Failure`. Any other panic is the module's.
+            Err(payload) => match payload.downcast::<Failure>() {
+                Ok(failure) => Err(*failure),
+                Err(other) => panic::resume_unwind(other),
+            },
         };
 
         let checks = Checks { granted: self.granted.as_deref(), now_ms: self.now_ms() };
@@ -616,6 +672,7 @@ impl<M> TestDriver<M> {
                     claims = run.history.held_claims();
                 }
             }
+
             for claim in claims {
                 if state.claimed.insert(claim.clone(), progress.position.clone()).is_none() {
                     state.claims.push(claim);
@@ -627,9 +684,10 @@ impl<M> TestDriver<M> {
     }
 }
 
-/// The host as it was before a run.
+/// The state of the test host before a run, which is restored if the run's effects are discarded.
 struct Snapshot {
     state: BTreeMap<String, Vec<u8>>,
+    /// The number of requests that had been queued with `send`.
     requests: usize,
     log_lines: usize,
 }
@@ -643,7 +701,8 @@ impl Snapshot {
         }
     }
 
-    /// Undoes the run's state changes and requests. `undo` has the entries that it has replaced.
+    /// Undoes a run's state changes and queued requests. `undo` has the previous contents of the
+    /// entries that the run has changed.
     fn restore(self, state: &mut State, undo: Vec<(EntryId, Option<Stored>)>) {
         state.state = self.state;
         state.requests.truncate(self.requests);
@@ -653,7 +712,8 @@ impl Snapshot {
     }
 }
 
-/// Does nothing without event time.
+/// Moves the watermark forward to `to_ms`, unless it is already later. Does nothing without event
+/// time.
 fn raise_watermark(to_ms: u64) {
     with_state(|state| state.lane.watermark_ms = state.lane.watermark_ms.map(|ms| ms.max(to_ms)));
 }

@@ -1,4 +1,9 @@
-//! The entries, tables and clocks of the test host, with the broker's limits.
+//! The test host's imitation of a stream module's lane: its state entries, tables and clocks, with
+//! the broker's limits.
+//!
+//! An entry may be *due* at a time, when it expires or fires as a timer. A timer that sets another
+//! one in the past could loop forever. So each timer has a *depth*: the number of timers in a row
+//! before it that have done so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,57 +15,85 @@ use crate::Position;
 use crate::stream::keyed::SCAN_ENTRIES_MAX;
 use crate::stream::{Due, Entry, TimeDomain, Timer};
 
+/// The longest record key that may have entries, or be looked up in a table.
 const KEY_BYTES_MAX: usize = 4 << 10;
+/// The longest name of an entry, and the longest key of a consumer's state.
 const NAME_BYTES_MAX: usize = 1 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
+/// The limit on the total size of the state changes of one handler call.
 const CALL_BYTES_MAX: usize = 2 << 20;
-/// What a change costs besides its name and value.
+/// The bytes that a state change counts toward [`CALL_BYTES_MAX`] besides its key, name and value.
 const OVERHEAD_BYTES: usize = 128;
+/// A page of a scan ends once it has reached this size.
 const PAGE_BYTES: usize = 1 << 20;
+/// The longest idempotency key.
 const CLAIM_BYTES_MAX: usize = 1 << 10;
+/// The most random bytes that a module may request at once.
 const RANDOM_BYTES_MAX: u32 = 1 << 20;
 /// The most timers in a row that may each set the next to a time that has passed.
 const DEPTH_MAX: u32 = 65_536;
-/// They are not counted if, at their interval, they would reach the clock within this many steps.
+/// Timers that are catching up with the clock do not count toward [`DEPTH_MAX`] if, at their current
+/// interval, they would reach it within this many steps.
 const CATCH_UP_MAX: u64 = 1 << 24;
 
-/// A record key and the name of an entry.
+/// The identity of a state entry: its record key and its name.
 pub(super) type EntryId = (Vec<u8>, String);
 
+/// The contents of a state entry.
 pub(super) struct Stored {
     pub(super) value: Vec<u8>,
     due: Option<Due>,
+    /// The depth of a timer, and 0 for any other entry.
     depth: u32,
+}
+
+/// An element of the index of due times, which sorts by these fields in order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct DueEntry {
+    domain: TimeDomain,
+    at_ms: u64,
+    id: EntryId,
+}
+
+impl DueEntry {
+    fn new(due: Due, id: EntryId) -> Self {
+        Self { domain: due.domain, at_ms: due.at_ms, id }
+    }
 }
 
 /// The state of a stream module's only lane.
 pub(super) struct Lane {
     pub(super) entries: BTreeMap<EntryId, Stored>,
-    /// Processing time sorts first.
-    by_due: BTreeSet<(TimeDomain, u64, EntryId)>,
+    /// The index of the entries that have a due time. Those in processing time sort first.
+    by_due: BTreeSet<DueEntry>,
+    /// The rows of each table, by its topic and then by key.
     pub(super) tables: BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>,
     pub(super) processing_ms: u64,
-    /// None without event time.
+    /// The watermark, or `None` if the deployment has no event time.
     pub(super) watermark_ms: Option<u64>,
+    /// The handler call that a test driver is making, if any.
     pub(super) attempt: Option<Attempt>,
 }
 
-/// The run of the handler that is in progress.
+/// The context and the effects of the run of the handler that is in progress.
 #[derive(Default)]
 pub(super) struct Attempt {
+    /// Whether the module is a stream module, and so may use entries and tables.
     pub(super) is_stream: bool,
+    /// The key of the record or timer, or `None` for a record without one.
     pub(super) key: Option<Vec<u8>>,
     pub(super) event_time_ms: u64,
-    /// With its depth.
+    /// The timer that is being handled and its depth, or `None` for a record.
     pub(super) timer: Option<(Timer, u32)>,
-    /// The entries that it has replaced, in order.
+    /// The previous contents of each entry that the run has changed, in the order of the changes.
     pub(super) undo: Vec<(EntryId, Option<Stored>)>,
-    /// The size of the last change of each name, and their sum.
+    /// The size of the run's last change to each entry and to each key of the consumer state.
     pub(super) changes: BTreeMap<String, usize>,
+    /// The sum of the sizes in `changes`.
     pub(super) changed_bytes: usize,
-    /// The number of the host's claims that were made before.
+    /// The number of idempotency keys in the host's list of claims when the run began.
     pub(super) claims_before: usize,
-    /// The position of the record or timer, which passes its own claims.
+    /// The position of the record or timer, which may claim its own idempotency keys again.
     pub(super) position: Option<Position>,
     pub(super) run: Run,
 }
@@ -75,56 +108,72 @@ impl Lane {
         attempt: None,
     };
 
+    /// Returns the clock of a domain. Without event time, both domains have the processing time.
     pub(super) fn clock_ms(&self, domain: TimeDomain) -> u64 {
-        self.watermark_ms.filter(|_| domain == TimeDomain::Event).unwrap_or(self.processing_ms)
+        match domain {
+            TimeDomain::Event => self.watermark_ms.unwrap_or(self.processing_ms),
+            TimeDomain::Processing => self.processing_ms,
+        }
     }
 
-    /// Sets or removes an entry, and returns the old one.
+    /// Sets an entry, or removes it if `new` is `None`, and returns its previous contents.
     pub(super) fn replace(&mut self, id: EntryId, new: Option<Stored>) -> Option<Stored> {
         let old = self.entries.remove(&id);
         if let Some(due) = old.as_ref().and_then(|old| old.due) {
-            self.by_due.remove(&(due.domain, due.at_ms, id.clone()));
+            self.by_due.remove(&DueEntry::new(due, id.clone()));
         }
+
         if let Some(new) = new {
-            self.by_due.extend(new.due.map(|due| (due.domain, due.at_ms, id.clone())));
+            if let Some(due) = new.due {
+                self.by_due.insert(DueEntry::new(due, id.clone()));
+            }
             self.entries.insert(id, new);
         }
         old
     }
 
-    fn first_due(&self, domain: TimeDomain) -> Option<&(TimeDomain, u64, EntryId)> {
-        let from = (domain, 0, EntryId::default());
-        self.by_due.range(from..).next().filter(|due| due.0 == domain)
+    /// Returns the entry with the earliest due time in a domain.
+    fn first_due(&self, domain: TimeDomain) -> Option<&DueEntry> {
+        let from = DueEntry { domain, at_ms: 0, id: EntryId::default() };
+        self.by_due.range(from..).next().filter(|entry| entry.domain == domain)
     }
 
-    /// The earliest due time that the passing of processing time reaches.
+    /// Returns the earliest due time among the entries that processing time makes due. Without event
+    /// time, those are all entries.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        let event = self.first_due(TimeDomain::Event).filter(|_| self.watermark_ms.is_none());
-        self.first_due(TimeDomain::Processing).into_iter().chain(event).map(|due| due.1).min()
+        let processing_ms = self.first_due(TimeDomain::Processing).map(|entry| entry.at_ms);
+        if self.watermark_ms.is_some() {
+            return processing_ms;
+        }
+        processing_ms.into_iter().chain(self.next_event_due_ms()).min()
     }
 
-    /// The earliest due time in event time.
+    /// Returns the earliest due time in event time.
     pub(super) fn next_event_due_ms(&self) -> Option<u64> {
-        self.first_due(TimeDomain::Event).map(|due| due.1)
+        self.first_due(TimeDomain::Event).map(|entry| entry.at_ms)
     }
 
-    /// Removes due entries up to the next timer, and returns that with its depth.
+    /// Removes due entries until one of them is a timer, and returns that timer with its depth.
+    /// Returns `None` once no entry is due.
     pub(super) fn take_timer(&mut self) -> Option<(Timer, u32)> {
         loop {
             let passed =
-                |domain| self.first_due(domain).filter(|due| due.1 < self.clock_ms(domain));
+                |domain| self.first_due(domain).filter(|entry| entry.at_ms < self.clock_ms(domain));
             let first = passed(TimeDomain::Processing).or_else(|| passed(TimeDomain::Event));
-            let (domain, at_ms, id) = first?.clone();
+            let DueEntry { domain, at_ms, id } = first?.clone();
+
             let Stored { value, due, depth } = self.replace(id.clone(), None)?;
             if due.is_some_and(|due| due.is_timer) {
                 let (key, name) = id;
-                let (attempt, is_last_attempt) = (1, false);
-                let timer = Timer { key, name, value, domain, at_ms, attempt, is_last_attempt };
+                let timer =
+                    Timer { key, name, value, domain, at_ms, attempt: 1, is_last_attempt: false };
                 return Some((timer, depth));
             }
         }
     }
 
+    /// Returns the run in progress, for an access to entries or tables. Fails the attempt unless the
+    /// module is a stream module.
     fn attempt(&mut self) -> &mut Attempt {
         let attempt = self.attempt.as_mut().expect("entries and tables need a `TestDriver`'s call");
         if !attempt.is_stream {
@@ -133,6 +182,8 @@ impl Lane {
         attempt
     }
 
+    /// Returns the identity of the current key's entry `name`. Fails the attempt if the record has
+    /// no key, or the key or the name is too long.
     fn id(&mut self, name: &str) -> EntryId {
         let Some(key) = self.attempt().key.clone() else {
             fail("missing-key", "the module keeps state per key, but the record has no key".into());
@@ -142,7 +193,8 @@ impl Lane {
         (key, name.to_owned())
     }
 
-    /// The depth of a timer that the call sets.
+    /// Returns the depth of a timer that the current call sets. Fails the attempt if the timer
+    /// would continue an endless loop.
     fn depth(&mut self, name: &str, due: Due) -> u32 {
         let behind_ms = self.clock_ms(due.domain).saturating_sub(due.at_ms);
         let Some((timer, depth)) = &self.attempt().timer else { return 0 };
@@ -153,6 +205,7 @@ impl Lane {
             );
             fail("invalid-output", detail);
         }
+
         let step_ms =
             if timer.domain == due.domain { due.at_ms.saturating_sub(timer.at_ms) } else { 0 };
         let has_passed = behind_ms > step_ms.saturating_mul(CATCH_UP_MAX);
@@ -163,6 +216,8 @@ impl Lane {
         if has_passed { depth + 1 } else { 0 }
     }
 
+    /// Sets or removes an entry for the handler, within the limits of a call and so that it can be
+    /// undone.
     fn change(&mut self, name: &str, new: Option<Stored>) {
         let id = self.id(name);
         let value = new.as_ref().map_or(&[][..], |new| &new.value);
@@ -173,6 +228,8 @@ impl Lane {
 }
 
 impl Attempt {
+    /// Counts a state change toward the limits of a call, and fails the attempt if it exceeds one.
+    /// A later change with the same `id` replaces the earlier one in that count.
     fn count(&mut self, id: String, key_bytes: usize, value: &[u8]) {
         check_size("a value", value.len(), VALUE_BYTES_MAX);
         let bytes = key_bytes + value.len() + OVERHEAD_BYTES;
@@ -182,7 +239,8 @@ impl Attempt {
     }
 }
 
-/// Aborts the call, as the broker does. The driver catches this.
+/// Aborts the handler and fails its attempt, as the broker does. This unwinds with a [`Failure`],
+/// which the test driver catches.
 pub(super) fn fail(reason: &'static str, detail: String) -> ! {
     panic::resume_unwind(Box::new(Failure { reason, detail }))
 }
@@ -197,7 +255,7 @@ fn with_lane<T>(work: impl FnOnce(&mut Lane) -> T) -> T {
     with_state(|state| work(&mut state.lane))
 }
 
-/// Whether a driver is calling the module. Limits apply only then.
+/// Returns whether a test driver is calling the module. The broker's limits apply only then.
 fn is_in_call() -> bool {
     with_lane(|lane| lane.attempt.is_some())
 }
@@ -247,7 +305,10 @@ pub(crate) fn keyed_get(name: &str) -> Option<Vec<u8>> {
 
 pub(crate) fn keyed_set(name: &str, value: &[u8], due: Option<Due>) {
     with_lane(|lane| {
-        let depth = due.filter(|due| due.is_timer).map_or(0, |due| lane.depth(name, due));
+        let depth = match due {
+            Some(due) if due.is_timer => lane.depth(name, due),
+            _ => 0,
+        };
         lane.change(name, Some(Stored { value: value.to_vec(), due, depth }));
     });
 }
@@ -266,6 +327,7 @@ pub(crate) fn keyed_scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Ent
             Some(after) if after >= first => Bound::Excluded(after),
             _ => Bound::Included(first.clone()),
         };
+
         let mut page = Vec::new();
         let mut bytes = 0;
         let found = lane.entries.range((start, Bound::Unbounded));
@@ -282,6 +344,7 @@ pub(crate) fn keyed_scan(prefix: &str, after: Option<&str>, max: u32) -> Vec<Ent
 
 pub(crate) fn table_get(topic: &str, key: &[u8]) -> Option<Vec<u8>> {
     with_lane(|lane| {
+        // Fails unless the module is a stream module.
         lane.attempt();
         check_size("a key", key.len(), KEY_BYTES_MAX);
         let Some(table) = lane.tables.get(topic) else {

@@ -1,10 +1,11 @@
-//! Parses event times as the broker does.
+//! Parses the event times of records in the test driver, as the broker does.
 
 use std::str;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Parses milliseconds since the Unix epoch, or a time in RFC 3339.
+/// Parses a time that is written as milliseconds since the Unix epoch, or in RFC 3339. Returns it
+/// in milliseconds since the epoch, or `None` if it is invalid.
 pub(super) fn parse_time_ms(bytes: &[u8]) -> Option<u64> {
     let text = str::from_utf8(bytes).ok()?;
     number(text).or_else(|| parse_rfc_3339(text))
@@ -17,11 +18,13 @@ fn parse_rfc_3339(text: &str) -> Option<u64> {
     if !(1..=9).contains(&fraction.len()) {
         return None;
     }
+
     let (minutes, second) = time.rsplit_once(':')?;
     // A leap second counts as the second before it.
     let second = number(second).filter(|second| *second <= 60)?.min(59);
     let millisecond = number(&format!("{fraction:0<3.3}"))?;
     let local_ms = parse_date_ms(date)? + parse_minutes_ms(minutes)? + second * 1000 + millisecond;
+
     match zone.split_at_checked(1)? {
         ("Z", "") => Some(local_ms),
         ("+", offset) => local_ms.checked_sub(parse_minutes_ms(offset)?),
@@ -30,7 +33,8 @@ fn parse_rfc_3339(text: &str) -> Option<u64> {
     }
 }
 
-/// Parses `YYYY-MM-DD`.
+/// Parses `YYYY-MM-DD`, and returns the start of that day in UTC, in milliseconds since the Unix
+/// epoch.
 fn parse_date_ms(text: &str) -> Option<u64> {
     if !matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', _, _]) {
         return None;
@@ -38,17 +42,19 @@ fn parse_date_ms(text: &str) -> Option<u64> {
     let year = number(&text[..4]).filter(|year| *year >= 1970)?;
     let month = usize::try_from(number(&text[5..7])?).ok()?.checked_sub(1)?;
     let day = number(&text[8..])?.checked_sub(1)?;
+
     let leap_days = |year: u64| year / 4 - year / 100 + year / 400;
     let february = 28 + leap_days(year) - leap_days(year - 1);
     let months = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
     if day >= *months.get(month)? {
         return None;
     }
+
     let days = (year - 1970) * 365 + leap_days(year - 1) - leap_days(1969);
     Some((days + months[..month].iter().sum::<u64>() + day) * DAY_MS)
 }
 
-/// Parses `HH:MM`.
+/// Parses `HH:MM`, and returns that many hours and minutes in milliseconds.
 fn parse_minutes_ms(text: &str) -> Option<u64> {
     if !matches!(text.as_bytes(), [_, _, b':', _, _]) {
         return None;
@@ -62,8 +68,12 @@ fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
 
+/// Parses a number that consists only of digits.
 fn number(text: &str) -> Option<u64> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }
 
 #[cfg(test)]
