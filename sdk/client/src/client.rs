@@ -1,4 +1,9 @@
-//! A connection to a broker.
+//! A client's connection to a broker, which it reestablishes when it is lost.
+//!
+//! A cluster divides its data into *shards*, each of which is owned by one broker at a time; a
+//! standalone broker has one shard. A [`Client`] is connected to the owner of one shard. The client
+//! that the application has created is the *first* client. It is for shard 0, the *controller*, and
+//! keeps a client for each other shard that has been needed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -42,31 +47,36 @@ pub struct Client {
     inner: Arc<Inner>,
 }
 
+/// The state that all clones of a [`Client`] share.
 #[derive(Debug)]
 struct Inner {
-    /// The connect options, including this connection's shard.
+    /// The connect options, including the shard that this client is for.
     options: ConnectOptions,
+    /// The broker's response to the hello of the initial connection.
     welcome: Welcome,
-    /// Locked only to copy or replace it.
+    /// The current connection, which may be lost. Locked only to copy or replace it.
     link: Mutex<Link>,
-    /// The brokers that may own the shard when the connection is lost.
+    /// The brokers to try when the connection is lost, since any of them may then own the shard.
     brokers: Mutex<Vec<BrokerName>>,
-    /// Held while reconnecting; stores the last failure and its time.
-    linking: tokio::sync::Mutex<Option<(Instant, Error)>>,
-    /// Set when the application has closed the client.
+    /// The time and the error of the last attempt to reconnect, if it failed. The lock is held during
+    /// an attempt, so that concurrent callers share its result.
+    reconnect_failure: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    /// Set once the application has closed the client. The clients of all shards share it.
     closed: Arc<SetOnce<()>>,
-    /// The client of the controller shard; None if this is it.
+    /// The first client, which is that of the controller shard. `None` in the first client itself.
     first: Option<Weak<Self>>,
-    /// The clients of other shards, if this is the first one.
+    /// The clients of the other shards. Only the first client keeps any.
     others: Mutex<BTreeMap<ShardId, Client>>,
 }
 
 impl Client {
-    /// Connects to a broker.
+    /// Connects to a broker, and authenticates with the token of the options.
     ///
     /// # Errors
-    /// [`Error::Connect`], [`Error::Fingerprint`], [`Error::Options`]; [`Error::Rejected`] if the
-    /// token is invalid.
+    /// - [`Error::Connect`] if the broker cannot be reached, or the TLS handshake fails.
+    /// - [`Error::Fingerprint`] if the broker's certificate is not the pinned one.
+    /// - [`Error::Options`] if the options are invalid.
+    /// - [`Error::Rejected`] if the token is invalid.
     pub async fn connect(options: ConnectOptions) -> Result<Self, Error> {
         let (link, welcome) =
             Link::await_owner(&options, options.timeout, options.retry_for).await?;
@@ -85,7 +95,7 @@ impl Client {
             brokers: Mutex::new(link.known_brokers(&welcome)),
             welcome,
             link: Mutex::new(link),
-            linking: tokio::sync::Mutex::default(),
+            reconnect_failure: tokio::sync::Mutex::default(),
             closed,
             first,
             others: Mutex::default(),
@@ -93,15 +103,18 @@ impl Client {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Returns a client connected to the owner of one shard. Only requests that name no topic or
-    /// deployment need it, such as [`Admin::status`]; all others are routed automatically.
+    /// Returns a client that is connected to the owner of one shard.
+    ///
+    /// Only requests that name no topic or deployment need this, such as [`Admin::status`]. All
+    /// others are routed automatically.
     ///
     /// # Errors
-    /// As [`connect`](Self::connect).
+    /// The errors of [`connect`](Self::connect).
     pub async fn shard(&self, shard: ShardId) -> Result<Self, Error> {
         if shard == self.inner.options.shard {
             return Ok(self.clone());
         }
+
         let first = match &self.inner.first {
             None => Some(self.clone()),
             // The application may have dropped it.
@@ -114,6 +127,7 @@ impl Client {
         if let Some(known) = first.as_ref().and_then(known) {
             return Ok(known);
         }
+
         let mut options = self.inner.options.reloaded();
         options.shard = shard;
         let (link, welcome) = self.find_owner(&options).await?;
@@ -125,7 +139,8 @@ impl Client {
         Ok(client)
     }
 
-    /// The broker's reply to the first connection: its release and limits.
+    /// Returns the broker's response to the initial connection, which has its release and its
+    /// limits.
     #[must_use]
     pub fn welcome(&self) -> &Welcome {
         &self.inner.welcome
@@ -137,18 +152,19 @@ impl Client {
         Admin::new(self.clone())
     }
 
-    /// Opens a producer for a topic.
+    /// Opens a producer for a topic, with the default options.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the topic does not exist; [`Error::Disconnected`].
+    /// [`Error::Rejected`] if the topic does not exist, and [`Error::Disconnected`] if the
+    /// connection is lost.
     pub async fn producer(&self, topic: TopicName) -> Result<Producer, Error> {
         self.producer_with(topic, ProducerOptions::default()).await
     }
 
-    /// Opens a producer for a topic, with options.
+    /// Opens a producer for a topic, with these options.
     ///
     /// # Errors
-    /// As [`producer`](Self::producer).
+    /// The errors of [`producer`](Self::producer).
     pub async fn producer_with(
         &self,
         topic: TopicName,
@@ -160,16 +176,18 @@ impl Client {
     /// Subscribes to a topic.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the topic, partition or filter does not exist;
-    /// [`Error::Disconnected`].
+    /// [`Error::Rejected`] if the topic, partition or filter does not exist, and
+    /// [`Error::Disconnected`] if the connection is lost.
     pub async fn subscribe(&self, options: SubscribeOptions) -> Result<Subscriber, Error> {
         Subscriber::open(self, options).await
     }
 
-    /// Reads the dead letters that a [deployment](Admin::deployment) has now, with their records.
+    /// Opens a reader of the dead letters that a [deployment](Admin::deployment) has now, with
+    /// their records.
     ///
     /// # Errors
-    /// As [`subscribe`](Self::subscribe). A missing dead-letter topic counts as empty.
+    /// The errors of [`subscribe`](Self::subscribe), except that a missing dead-letter topic counts
+    /// as empty.
     pub async fn dead_letters(
         &self,
         deployment: &DeploymentDescription,
@@ -183,22 +201,24 @@ impl Client {
         Worker::new(self, options)
     }
 
-    /// The shard that this client is connected to.
+    /// Returns the shard that this client is connected to.
     pub(crate) fn shard_id(&self) -> ShardId {
         self.inner.options.shard
     }
 
-    /// Whether both are for the same shard.
+    /// Returns whether two clients are clones of each other, and so share their connection and
+    /// shard.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// The client name sent in the hello.
+    /// Returns the name with which the client introduces itself to the broker.
     pub(crate) fn name(&self) -> &str {
         &self.inner.options.client_name
     }
 
-    /// A client for each shard, starting with this one.
+    /// Returns a client for each shard of the cluster, starting with this one. Waits for shards
+    /// that have no owner.
     pub(crate) fn all_shards(&self) -> BoxFuture<'_, Result<Vec<Self>, Error>> {
         Box::pin(async move {
             let mut all = vec![self.clone()];
@@ -209,7 +229,8 @@ impl Client {
         })
     }
 
-    /// Like [`shard`](Self::shard), but retries while the shard has no owner.
+    /// Returns the client of a shard like [`shard`](Self::shard), but retries while the shard's
+    /// owner is missing or unreachable.
     pub(crate) async fn wait_for_shard(&self, shard: ShardId) -> Result<Self, Error> {
         let mut retry = self.retry();
         loop {
@@ -233,44 +254,51 @@ impl Client {
         }
     }
 
-    /// The current connection, which may be lost.
+    /// Returns the current connection, which may have been lost.
     pub(crate) fn connection(&self) -> Connection {
         self.inner.link.lock().connection.clone()
     }
 
-    /// The connection, or a new one if it is lost.
+    /// Returns the current connection, after one attempt to reconnect if it has been lost.
     pub(crate) async fn connected(&self) -> Result<Connection, Error> {
         if let Some(connection) = self.alive() {
             return Ok(connection);
         }
-        // On its own task, because other callers wait for it. This caller may not be polled for a
-        // long time, for example if the event loop of a Python binding stops.
+        // Reconnecting runs on its own task, because other callers wait for it. This caller may not
+        // be polled for a long time, for example if the event loop of a Python binding stops.
         let client = self.clone();
         let mut reconnecting = JoinSet::new();
         reconnecting.spawn(async move { client.reconnect().await });
         match reconnecting.join_next().await {
             Some(Ok(result)) => result,
-            _ => Err(Error::Options("the runtime is shutting down".to_owned())),
+            _ => Err(runtime_shutting_down()),
         }
     }
 
-    /// The connection, unless it is lost.
+    /// Returns the current connection, or `None` if it has been lost.
     fn alive(&self) -> Option<Connection> {
-        Some(self.connection()).filter(|connection| connection.close_reason().is_none())
+        let connection = self.connection();
+        if connection.close_reason().is_none() { Some(connection) } else { None }
     }
 
     /// Tries once to reconnect, on behalf of all callers that wait for it. Uses the broker's
     /// current address from its connection file, if there is one.
     async fn reconnect(&self) -> Result<Connection, Error> {
         let requested = Instant::now();
-        let mut failed = self.inner.linking.lock().await;
+        let mut failed = self.inner.reconnect_failure.lock().await;
+
+        // Another caller may have made an attempt while this one waited for the lock.
         if let Some(connection) = self.alive() {
             return Ok(connection);
         }
-        match &*failed {
-            Some((at, error)) if *at >= requested => return Err(error.clone()),
-            _ => self.sleep_unless_closed(Duration::ZERO).await?,
+        if let Some((failed_at, error)) = &*failed
+            && *failed_at >= requested
+        {
+            return Err(error.clone());
         }
+        // Fails if the client has been closed.
+        self.sleep_unless_closed(Duration::ZERO).await?;
+
         match self.find_owner(&self.inner.options.reloaded()).await {
             Ok((link, welcome)) => {
                 *self.inner.brokers.lock() = link.known_brokers(&welcome);
@@ -295,7 +323,8 @@ impl Client {
         }
     }
 
-    /// Concurrently tries all brokers that may own the shard or know its owner.
+    /// Connects to the owner of the shard in `options`. Concurrently tries all known brokers, since
+    /// any of them may own the shard or know its owner.
     fn find_owner<'a>(
         &'a self,
         options: &'a ConnectOptions,
@@ -310,6 +339,7 @@ impl Client {
                         .await
                 });
             }
+
             let mut failure = None;
             while let Some(attempt) = attempts.join_next().await {
                 match attempt {
@@ -321,12 +351,12 @@ impl Client {
                     _ => {}
                 }
             }
-            Err(failure
-                .unwrap_or_else(|| Error::Options("the runtime is shutting down".to_owned())))
+            Err(failure.unwrap_or_else(runtime_shutting_down))
         })
     }
 
-    /// See [`ConnectOptions::retry_for`].
+    /// Returns how long a request retries after a lost connection; see
+    /// [`ConnectOptions::retry_for`].
     pub(crate) fn retry_for(&self) -> Duration {
         self.inner.options.retry_for
     }
@@ -354,6 +384,10 @@ impl Client {
             Ok(_) => Err(Error::Options("the client was closed".to_owned())),
         }
     }
+}
+
+fn runtime_shutting_down() -> Error {
+    Error::Options("the runtime is shutting down".to_owned())
 }
 
 #[cfg(test)]

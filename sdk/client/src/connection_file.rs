@@ -1,4 +1,5 @@
-//! `connection.json`: how to reach a broker on this machine.
+//! The file `connection.json`, in which a broker publishes its addresses and credentials for
+//! clients on its machine.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -7,16 +8,18 @@ use serde::Deserialize;
 
 use crate::{Error, Fingerprint, Trust};
 
+/// The most bytes that are read from a connection file.
 const BYTES_MAX: u64 = 64 * 1024;
-/// Hint for an invalid path.
+/// The advice in the error for a path that leads to no connection file.
 const PATH_HINT: &str =
     "specify a broker's data directory, the connection.json in it, or quic://HOST:PORT";
 
-fn bad(path: &Path, what: String) -> Error {
+fn unusable(path: &Path, what: String) -> Error {
     Error::ConnectionFile { path: path.display().to_string(), what }
 }
 
-/// The file that a broker writes for programs on its machine.
+/// The contents of `connection.json`, which a broker writes so that programs on its machine can
+/// connect to it.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), logmill_client::Error> {
@@ -29,77 +32,79 @@ fn bad(path: &Path, what: String) -> Error {
 /// ```
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 pub struct ConnectionFile {
-    /// The QUIC address: `HOST:PORT`.
+    /// The broker's QUIC address, as `HOST:PORT`.
     pub address: String,
-    /// The HTTP address: `HOST:PORT`.
+    /// The broker's HTTP address as `HOST:PORT`, or `None` if it has no HTTP listener.
     pub http: Option<String>,
-    /// The address for Kafka clients: `HOST:PORT`.
+    /// The address for Kafka clients as `HOST:PORT`, or `None` if the broker has no such listener.
     #[serde(default)]
     pub kafka: Option<String>,
-    /// The address for AMQP clients: `HOST:PORT`.
+    /// The address for AMQP clients as `HOST:PORT`, or `None` if the broker has no such listener.
     #[serde(default)]
     pub amqp: Option<String>,
-    /// The address for Google Pub/Sub clients: `HOST:PORT`.
+    /// The address for Google Pub/Sub clients as `HOST:PORT`, or `None` if the broker has no such
+    /// listener.
     #[serde(default)]
     pub pubsub: Option<String>,
-    /// The address for Redis Streams clients: `HOST:PORT`.
+    /// The address for Redis Streams clients as `HOST:PORT`, or `None` if the broker has no such
+    /// listener.
     #[serde(default)]
     pub redis: Option<String>,
     /// The fingerprint of the broker's certificate.
     pub fingerprint: Fingerprint,
-    /// The certificate's host name, if the operator provides the certificate. Renewing it leaves
-    /// copies of this file with an outdated fingerprint.
+    /// The host name in the broker's certificate, if the operator provides the certificate.
+    /// Renewing such a certificate leaves copies of this file with an outdated fingerprint.
     #[serde(default)]
     pub server_name: Option<String>,
-    /// The client's token. None if the broker doesn't know it, only the operator does.
+    /// The token for clients, or `None` if only the operator knows it and the broker does not.
     #[serde(default)]
     pub token: Option<String>,
     /// The broker's data directory, on its machine.
     #[serde(default)]
     pub data: Option<PathBuf>,
-    /// The path of the file.
+    /// The path from which this file was read. It is not part of the JSON.
     #[serde(skip)]
     pub path: String,
 }
 
 impl ConnectionFile {
-    /// Reads a connection file, given by its path or its directory: a broker's data directory, or a
-    /// project's.
+    /// Reads a connection file. `path` is the file itself, a broker's data directory, or the
+    /// directory of a project that has `.logmill/connection.json`.
     ///
     /// # Errors
-    /// [`Error::ConnectionFile`].
+    /// [`Error::ConnectionFile`] if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, Error> {
         if !path.is_dir() {
             return Self::read(path);
         }
         let candidates =
             ["connection.json", ".logmill/connection.json"].map(|candidate| path.join(candidate));
-        // If its metadata cannot be read, reading the file reports why.
+        // If a file's metadata cannot be read, reading the file reports why.
         let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
         let exists = |candidate: &&PathBuf| !candidate.symlink_metadata().is_err_and(is_missing);
         match candidates.iter().find(exists) {
             Some(file) => Self::read(file),
-            None => Err(bad(path, format!("this directory has no connection.json; {PATH_HINT}"))),
+            None => {
+                Err(unusable(path, format!("this directory has no connection.json; {PATH_HINT}")))
+            }
         }
     }
 
     fn read(path: &Path) -> Result<Self, Error> {
-        let mut bytes = Vec::new();
-        let bad = |what: String| bad(path, what);
-        let opened = std::fs::File::open(path);
-        let read = opened.and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
-        let read = read.and_then(|_| logmill_model::decode_text(bytes));
-        let text = read.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => bad(format!("it does not exist; {PATH_HINT}")),
-            _ => bad(error.to_string()),
+        let text = read_text(path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => unusable(path, format!("it does not exist; {PATH_HINT}")),
+            _ => unusable(path, error.to_string()),
         })?;
-        let mut file: Self = serde_json::from_str(&text).map_err(|error| bad(error.to_string()))?;
+        let mut file: Self =
+            serde_json::from_str(&text).map_err(|error| unusable(path, error.to_string()))?;
         file.path = path.display().to_string();
         Ok(file)
     }
 
-    /// How to verify the broker. A copy cannot use the fingerprint of a certificate that is renewed,
-    /// because it would become outdated.
+    /// Returns how to verify the broker's certificate: normally by the fingerprint in this file.
+    ///
+    /// An operator's certificate is renewed, which outdates the fingerprint in a copy of the file. So
+    /// such a copy relies on the machine's certificate authorities instead.
     pub(crate) fn trust(&self) -> Trust {
         if self.server_name.is_none() || self.is_original() {
             Trust::Fingerprint(self.fingerprint)
@@ -108,11 +113,19 @@ impl ConnectionFile {
         }
     }
 
-    /// Whether the broker keeps this file up to date.
+    /// Returns whether this is the file in the broker's data directory, which the broker keeps up to
+    /// date, rather than a copy.
     fn is_original(&self) -> bool {
-        let original = self.data.as_ref().map(|data| data.join("connection.json").canonicalize());
-        matches!(original, Some(Ok(path)) if Path::new(&self.path).canonicalize().is_ok_and(|canonical| canonical == path))
+        let Some(data) = &self.data else { return false };
+        let Ok(original) = data.join("connection.json").canonicalize() else { return false };
+        Path::new(&self.path).canonicalize().is_ok_and(|path| path == original)
     }
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+    logmill_model::decode_text(bytes)
 }
 
 impl std::fmt::Debug for ConnectionFile {

@@ -1,4 +1,8 @@
-//! Reads the dead letters of one deployment from its topic.
+//! Reads the dead letters of one deployment.
+//!
+//! A *dead letter* is a record that the deployment has given up on, stored in its dead-letter
+//! topic. The topic has the records and their causes. Their statuses change later, so they are
+//! requested separately.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,7 +11,7 @@ use logmill_wire::{DeadLetterStatus, DeploymentDescription, ErrorCode};
 
 use crate::{Admin, Client, ConsumedRecord, Error, SubscribeOptions, Subscriber};
 
-/// Maximum statuses per request.
+/// The most dead-letter statuses that one request fetches.
 const STATUSES_MAX: u32 = 1000;
 
 /// A dead letter: its record, its cause and its status.
@@ -15,27 +19,40 @@ const STATUSES_MAX: u32 = 1000;
 pub struct DeadLetterEntry {
     /// The record, at its position in the dead-letter topic.
     pub consumed: ConsumedRecord,
-    /// Why and where it failed.
+    /// The reason that the record failed, and its original position.
     pub cause: DeadLetter,
-    /// Whether it is still open.
+    /// The dead letter's current status, such as open or redriven.
     pub status: DeadLetterStatus,
 }
 
-/// Reads the dead letters currently in the topic, in order. Skips those of other deployments and
-/// records that are not dead letters. Create it with [`Client::dead_letters`].
+/// Reads the dead letters that a deployment had when the reader was opened, in order. Skips other
+/// deployments' dead letters in the same topic, and records that are not dead letters.
+///
+/// ```no_run
+/// # async fn example(client: logmill_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let deployment = client.admin().deployment("billing".parse()?).await?;
+/// let mut dead_letters = client.dead_letters(&deployment).await?;
+/// while let Some(entry) = dead_letters.next().await? {
+///     println!("{}: {:?}", entry.consumed.offset, entry.status);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct DeadLetterReader {
     deployment: DeploymentName,
     admin: Admin,
-    /// None if the topic doesn't exist yet.
+    /// The subscription to the dead-letter topic, or `None` if that topic does not exist yet.
     records: Option<Subscriber>,
+    /// The most recently fetched page of statuses for each partition.
     statuses: BTreeMap<u32, Statuses>,
 }
 
-/// The statuses of one partition's dead letters, up to an offset.
+/// One page of the statuses of a partition's dead letters.
 #[derive(Debug, Default)]
 struct Statuses {
     by_offset: HashMap<Offset, DeadLetterStatus>,
+    /// The first offset that this page does not cover.
     next: Offset,
 }
 
@@ -53,24 +70,25 @@ impl DeadLetterReader {
         Ok(Self { deployment, admin: client.admin(), records, statuses: BTreeMap::new() })
     }
 
-    /// The next dead letter; None after the last. It is not cancel safe.
+    /// Returns the next dead letter, or `None` after the last. This method is not cancel safe.
     ///
     /// # Errors
-    /// As [`Subscriber::next`] and [`Admin::dead_letters`].
+    /// The errors of [`Subscriber::next`] and [`Admin::dead_letters`].
     pub async fn next(&mut self) -> Result<Option<DeadLetterEntry>, Error> {
         loop {
             let Some(records) = &mut self.records else { return Ok(None) };
             let Some(consumed) = records.next().await.transpose()? else { return Ok(None) };
-            match DeadLetter::from_record(&consumed.record) {
-                Some(cause) if cause.deployment == self.deployment.as_str() => {
-                    let status = self.status(consumed.partition, consumed.offset).await?;
-                    return Ok(Some(DeadLetterEntry { consumed, cause, status }));
-                }
-                _ => {}
+            if let Some(cause) = DeadLetter::from_record(&consumed.record)
+                && cause.deployment == self.deployment.as_str()
+            {
+                let status = self.status(consumed.partition, consumed.offset).await?;
+                return Ok(Some(DeadLetterEntry { consumed, cause, status }));
             }
         }
     }
 
+    /// Returns the status of a dead letter, after fetching the next page of statuses if necessary.
+    /// The offsets of a partition must be requested in ascending order.
     async fn status(&mut self, partition: u32, offset: Offset) -> Result<DeadLetterStatus, Error> {
         let statuses = self.statuses.entry(partition).or_default();
         if offset >= statuses.next {

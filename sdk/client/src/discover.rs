@@ -1,17 +1,33 @@
-//! Finds the broker if no address is given.
+//! Finds the broker to connect to, from explicit settings, environment variables and *connection
+//! files*: the `connection.json` that a running broker writes, and its copies.
 
 use std::path::PathBuf;
 
 use crate::runtime_dir::{connection_files, may_listen, runtime_dir};
 use crate::{ConnectOptions, ConnectionFile, Error, Fingerprint, Trust};
 
+// The names of the environment variables.
 const CONNECT: &str = "LOGMILL_CONNECT";
 const TOKEN: &str = "LOGMILL_TOKEN";
 const CA: &str = "LOGMILL_CA";
 const FINGERPRINT: &str = "LOGMILL_FINGERPRINT";
 const SCHEME: &str = "quic://";
 
-/// Settings for [`ConnectOptions::discover_with`]. Each that is None comes from the environment.
+/// Explicit settings for [`ConnectOptions::discover_with`]. A field that is `None` is taken from
+/// its environment variable.
+///
+/// ```no_run
+/// # fn example() -> Result<(), logmill_client::Error> {
+/// use logmill_client::{ConnectOptions, ConnectTarget};
+///
+/// let options = ConnectOptions::discover_with(&ConnectTarget {
+///     connect: Some("quic://broker.example.com:7460".to_owned()),
+///     ca: Some("ca.pem".into()),
+///     ..ConnectTarget::default()
+/// })?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(derive_more::Debug, Clone, Default)]
 pub struct ConnectTarget {
     /// A connection file, a broker's data directory, or `quic://HOST:PORT`, in place of `LOGMILL_CONNECT`.
@@ -25,37 +41,45 @@ pub struct ConnectTarget {
     pub fingerprint: Option<String>,
 }
 
-/// The environment in which to search for a broker.
+/// The inputs of a search for a broker, which tests replace.
 struct Discovery<'a> {
     target: &'a ConnectTarget,
+    /// Returns the value of an environment variable, or `None` if it is unset or empty.
     variable: &'a dyn Fn(&str) -> Option<String>,
+    /// The working directory, if it can be determined.
     dir: Option<PathBuf>,
+    /// The directory in which this user's brokers leave copies of their connection files.
     runtime_dir: PathBuf,
 }
 
 impl ConnectOptions {
-    /// Finds the broker in this order: `connect` (a connection file, a broker's data directory, or
-    /// `quic://HOST:PORT`); the same in `LOGMILL_CONNECT`; the nearest `.logmill/connection.json`
-    /// from the current directory upwards; the broker that this user runs (a file in `logmill` in
-    /// `XDG_RUNTIME_DIR`, or without that variable in `/run/user/UID/logmill` or
-    /// `/tmp/logmill-UID`).
+    /// Finds a broker, and returns the options for connecting to it. The first of these applies:
     ///
-    /// If no file has the token, it comes from `LOGMILL_TOKEN`. A certificate without a fingerprint
-    /// in a connection file must be signed by an authority that this machine trusts or that is in
-    /// the PEM file `LOGMILL_CA`, or have the fingerprint `LOGMILL_FINGERPRINT`.
+    /// 1. `connect`, which is a connection file, a broker's data directory, or `quic://HOST:PORT`.
+    /// 2. The environment variable `LOGMILL_CONNECT`, with the same forms.
+    /// 3. The nearest `.logmill/connection.json`, from the current directory upward.
+    /// 4. The broker that this user runs. Its connection file is in `$XDG_RUNTIME_DIR/logmill`, or
+    ///    without that variable in `/run/user/UID/logmill` or `/tmp/logmill-UID`.
+    ///
+    /// If no connection file has the token, it comes from `LOGMILL_TOKEN`. Unless a connection file
+    /// pins the broker's certificate, that must have the fingerprint `LOGMILL_FINGERPRINT`, or be
+    /// signed by an authority that this machine trusts or that is in the PEM file `LOGMILL_CA`.
     ///
     /// # Errors
-    /// [`Error::NoBroker`], [`Error::BrokerStopped`], [`Error::ConnectionFile`],
-    /// [`Error::Options`], also if several brokers are running.
+    /// - [`Error::NoBroker`] if no broker is found.
+    /// - [`Error::BrokerStopped`] if the broker of a connection file that was found is not running.
+    /// - [`Error::ConnectionFile`] if a connection file cannot be used.
+    /// - [`Error::Options`] if a setting is invalid, or several brokers are running.
     pub fn discover(connect: Option<&str>) -> Result<Self, Error> {
         let connect = connect.map(str::to_owned);
         Self::discover_with(&ConnectTarget { connect, ..ConnectTarget::default() })
     }
 
-    /// Like [`discover`](Self::discover), with settings that replace those of the environment.
+    /// Finds a broker like [`discover`](Self::discover), with explicit settings that take
+    /// precedence over the environment variables.
     ///
     /// # Errors
-    /// As [`discover`](Self::discover).
+    /// The errors of [`discover`](Self::discover).
     pub fn discover_with(target: &ConnectTarget) -> Result<Self, Error> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let dir = std::env::current_dir().ok();
@@ -68,12 +92,14 @@ impl Discovery<'_> {
         let ConnectTarget { connect, token, ca, fingerprint } = self.target;
         let mut options = self.find_broker(connect.as_deref())?;
         options.has_own_token = token.is_some();
+
         if let Some(fingerprint) = fingerprint
             && options.fingerprint() != Some(fingerprint.parse::<Fingerprint>()?.to_string())
         {
             let text = format!("the certificate in {} is not {fingerprint}", options.origin);
             return Err(Error::Options(text));
         }
+
         match ca.clone().or_else(|| (self.variable)(CA).map(PathBuf::from)) {
             Some(path) => options.trust_ca_file(&path),
             None => Ok(options),
@@ -91,6 +117,7 @@ impl Discovery<'_> {
         if let Some(target) = (self.variable)(CONNECT) {
             return self.resolve_target(&target, CONNECT);
         }
+
         let nearest = self.dir.as_deref().and_then(|dir| {
             dir.ancestors()
                 .map(|dir| dir.join(".logmill/connection.json"))
@@ -101,26 +128,30 @@ impl Discovery<'_> {
         if may_listen(&file.address) { self.resolve_file(file) } else { Err(stopped(file)) }
     }
 
-    /// The broker of this user, if exactly one is running.
+    /// Finds the broker that this user runs, by the connection files in the runtime directory.
+    /// Fails unless exactly one is running.
     fn find_user_broker(&self) -> Result<ConnectOptions, Error> {
         let files = connection_files(&self.runtime_dir);
         // A file that cannot be read was just removed.
         let files = files.iter().filter_map(|path| ConnectionFile::load(path).ok());
-        let (running, mut stale): (Vec<_>, Vec<_>) =
+        let (mut running, mut stale): (Vec<_>, Vec<_>) =
             files.partition(|file| may_listen(&file.address));
-        match <[_; 1]>::try_from(running) {
-            Ok([only]) => self.resolve_file(original(only)),
-            Err(none) if none.is_empty() => Err(stale.pop().map_or(Error::NoBroker, stopped)),
-            Err(several) => {
-                let paths: Vec<_> = several.into_iter().map(|file| original(file).path).collect();
-                let paths = paths.join(", ");
-                Err(Error::Options(format!(
-                    "you are running several brokers; select one with --connect: {paths}"
-                )))
-            }
+
+        if running.len() > 1 {
+            let paths: Vec<_> = running.into_iter().map(|file| original(file).path).collect();
+            let paths = paths.join(", ");
+            return Err(Error::Options(format!(
+                "you are running several brokers; select one with --connect: {paths}"
+            )));
+        }
+        match running.pop() {
+            Some(only) => self.resolve_file(original(only)),
+            None => Err(stale.pop().map_or(Error::NoBroker, stopped)),
         }
     }
 
+    /// Returns the options for a path or a `quic://` address. `origin` names the flag or variable
+    /// that the target comes from, for error messages.
     fn resolve_target(&self, target: &str, origin: &str) -> Result<ConnectOptions, Error> {
         let Some(address) = target.strip_prefix(SCHEME) else {
             return self.resolve_file(ConnectionFile::load(target.as_ref())?);
@@ -129,6 +160,7 @@ impl Discovery<'_> {
         if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
             return Err(Error::Options(format!("{target} has no port; use quic://HOST:PORT")));
         }
+
         let token = self.token().ok_or_else(|| {
             Error::Options(format!(
                 "cannot connect to {target}: no token; set {TOKEN} to one that the broker accepts"
@@ -141,6 +173,8 @@ impl Discovery<'_> {
         Ok(ConnectOptions::new(address, trust, token).origin(origin))
     }
 
+    /// Returns the options for a connection file. The token is the explicit one, else the file's,
+    /// else that of the environment.
     fn resolve_file(&self, mut file: ConnectionFile) -> Result<ConnectOptions, Error> {
         file.token = self.target.token.clone().or(file.token);
         let from_environment = self.token();
@@ -161,8 +195,8 @@ impl Discovery<'_> {
     }
 }
 
-/// The file in the broker's data directory that this is a copy of: the broker keeps that one up to
-/// date.
+/// Returns the original of a copied connection file, which the broker keeps up to date in its data
+/// directory. Returns the copy itself if the original is unreadable or has another address.
 fn original(copy: ConnectionFile) -> ConnectionFile {
     let original = copy.data.as_deref().and_then(|data| ConnectionFile::load(data).ok());
     original.filter(|original| original.address == copy.address).unwrap_or(copy)

@@ -5,27 +5,43 @@ use logmill_wire::{ErrorCode, Fault};
 
 use crate::Fingerprint;
 
-/// Why a request failed, or may have failed.
+/// The reason that a request failed, or may have failed.
 ///
 /// Act on [`is_retryable`](Self::is_retryable) and
 /// [`has_no_side_effects`](Self::has_no_side_effects), or on [`code`](Self::code); the text is for
 /// humans. The client has already retried failures caused by a lost connection, within the time set
 /// in its options. Only idempotent producers resend requests that may have had an effect.
+///
+/// ```
+/// use logmill_client::Error;
+///
+/// fn advice(error: &Error) -> &'static str {
+///     if !error.has_no_side_effects() {
+///         "check whether the request was applied"
+///     } else if error.is_retryable() {
+///         "send the request again later"
+///     } else {
+///         "change the request"
+///     }
+/// }
+///
+/// assert_eq!(advice(&Error::NoSuchPartition { partition: 4, partitions: 2 }), "change the request");
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The broker rejected the request.
     #[error("{code}: {text}")]
     Rejected {
-        /// The error code.
+        /// The broker's code for the cause of the rejection.
         code: ErrorCode,
-        /// Index of the record or change that caused the rejection, if any.
+        /// The index of the record or change in the request that caused the rejection, if any.
         index: Option<u32>,
         /// Whether the same request may succeed later, unchanged.
         retryable: bool,
         /// Whether the request certainly had no effect.
         no_side_effects: bool,
-        /// What failed, why, and what to do.
+        /// A human-readable message that says what failed, why, and what to do.
         text: String,
         /// For [`ErrorCode::ConfirmationRequired`], the impacts to [accept](crate::Mode::accepting).
         impacts: Vec<logmill_wire::Impact>,
@@ -37,7 +53,7 @@ pub enum Error {
         "the outcome is unknown: {reason}; it may have been applied; read back before sending it again"
     )]
     OutcomeUnknown {
-        /// Why there is no reply.
+        /// The reason that no response arrived.
         reason: String,
     },
     /// The connection was lost before the request was sent.
@@ -45,17 +61,17 @@ pub enum Error {
     Disconnected {
         /// The broker's code for closing the connection, if any.
         code: Option<ErrorCode>,
-        /// Why the connection was lost.
+        /// The reason that the connection was lost.
         reason: String,
     },
-    /// Connecting failed.
+    /// The client could not establish a connection to the broker.
     #[error("cannot connect to the broker at {address} ({origin}): {reason}")]
     Connect {
         /// The broker's address.
         address: String,
-        /// Where the address comes from: a file or an option.
+        /// The source of the address, such as a connection file or a flag.
         origin: String,
-        /// Why it failed.
+        /// The reason that connecting failed.
         reason: String,
         /// Whether one end rejected the other, because of the certificate or the protocol version.
         is_rejected: bool,
@@ -67,9 +83,9 @@ pub enum Error {
     Fingerprint {
         /// The broker's address.
         address: String,
-        /// The trusted certificate.
+        /// The fingerprint that the client trusts.
         expected: Fingerprint,
-        /// The broker's certificate.
+        /// The fingerprint of the certificate that the broker presented.
         found: Fingerprint,
     },
     /// No broker address was given or found.
@@ -77,23 +93,23 @@ pub enum Error {
         "no broker found: start one with `logmill dev` or `logmill serve`, or specify its data directory with --connect or LOGMILL_CONNECT"
     )]
     NoBroker,
-    /// The broker of a connection file is not running. It did not remove the file, so the process
-    /// or the machine was killed.
+    /// A connection file was found, but its broker is not running. The broker did not remove the
+    /// file, so its process or the machine was killed.
     #[error(
         "no broker found: the broker in {path} is no longer running at {address}; restart it, or specify another with --connect or LOGMILL_CONNECT"
     )]
     BrokerStopped {
         /// The broker's last address.
         address: String,
-        /// The file.
+        /// The path of the connection file.
         path: String,
     },
     /// A connection file cannot be used.
     #[error("cannot use the connection file {path}: {what}")]
     ConnectionFile {
-        /// The file.
+        /// The path of the connection file.
         path: String,
-        /// What is wrong with it.
+        /// The problem with the file.
         what: String,
     },
     /// Invalid options or arguments.
@@ -116,7 +132,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// The broker's error code, if any.
+    /// Returns the broker's error code, or `None` for an error that has none.
+    /// [`Error::OutcomeUnknown`] has [`ErrorCode::Unknown`].
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
@@ -127,9 +144,9 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed later, unchanged. If
-    /// [`has_no_side_effects`](Self::has_no_side_effects) is false, retrying it may apply it
-    /// twice.
+    /// Returns whether the same request may succeed later, unchanged. If
+    /// [`has_no_side_effects`](Self::has_no_side_effects) is false, retrying the request may apply
+    /// it twice.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -141,13 +158,14 @@ impl Error {
         }
     }
 
-    /// Whether a request that is safe to repeat should be repeated. Besides retryable errors, this
-    /// includes those of a broker whose storage fails. Denial, deletion and fencing are permanent.
+    /// Returns whether a request that is safe to repeat should be repeated after this error.
+    /// Besides retryable errors, this includes those of a broker whose storage fails. Denial,
+    /// deletion and fencing are permanent.
     pub(crate) fn is_transient(&self) -> bool {
         self.is_retryable() || matches!(self.code(), Some(ErrorCode::Unknown | ErrorCode::Internal))
     }
 
-    /// Whether the request certainly had no effect.
+    /// Returns whether the failed request certainly had no effect.
     #[must_use]
     pub fn has_no_side_effects(&self) -> bool {
         match self {
@@ -157,7 +175,8 @@ impl Error {
         }
     }
 
-    /// The shard that has the topic or deployment, if it is another one.
+    /// Returns the shard that the broker redirects the request to, if the topic or deployment is in
+    /// another one.
     pub(crate) fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Rejected { code: ErrorCode::OtherShard, index, .. } => {
@@ -167,7 +186,8 @@ impl Error {
         }
     }
 
-    /// The record that caused the rejection of its batch.
+    /// Returns the index of the record that caused the rejection of its batch, if the error names
+    /// one and the batch had no effect.
     pub(crate) fn rejected_record(&self) -> Option<u32> {
         match self {
             Self::Rejected { code: ErrorCode::OtherShard, .. } => None,
@@ -176,7 +196,8 @@ impl Error {
         }
     }
 
-    /// The error of the other records in a batch that was rejected because of one record.
+    /// Converts the rejection of one record into the error for the other records of its batch,
+    /// which may be sent again.
     pub(crate) fn for_neighbor(&self) -> Self {
         match self.clone() {
             Self::Rejected { code, text, .. } => Self::Rejected {
@@ -193,9 +214,9 @@ impl Error {
         }
     }
 
-    /// Whether a new connection may help: this one was lost or could not be made, the broker was
-    /// shutting down, the shard had no owner or the token was altered, before the request had any
-    /// effect.
+    /// Returns whether the request had no effect, and may succeed on a new connection. That is so
+    /// if the connection was lost or could not be made, the broker was shutting down or did not own
+    /// the shard, or the token was altered.
     pub(crate) fn is_connection_error(&self) -> bool {
         match self {
             Self::Disconnected { .. } | Self::Connect { .. } => self.is_retryable(),
@@ -209,7 +230,8 @@ impl Error {
         }
     }
 
-    /// The error of unsent requests when the stream ends with this error.
+    /// Converts the error that ended a stream into the error for the requests that were not yet
+    /// sent on it.
     pub(crate) fn for_unsent(&self) -> Self {
         match self {
             Self::Disconnected { .. } => self.clone(),
@@ -220,8 +242,9 @@ impl Error {
         }
     }
 
-    /// The error of in-flight requests when the stream ends with this error. A fault that ends a
-    /// stream comes after the replies to everything that the broker accepted.
+    /// Converts the error that ended a stream into the error for the requests that had no response
+    /// on it yet. Their outcome is unknown, unless the broker ended the stream with a fault without
+    /// side effects: such a fault follows the responses to everything that the broker accepted.
     pub(crate) fn for_in_flight(&self) -> Self {
         let reason = match self {
             Self::Rejected { no_side_effects: true, .. } => return self.for_unsent(),
@@ -256,9 +279,9 @@ impl From<quinn::ConnectionError> for Error {
             }
             other => return Self::Disconnected { code: None, reason: other.to_string() },
         };
-        let code = u16::try_from(close.error_code.into_inner()).ok().filter(|number| *number != 0);
+
+        let code = to_error_code(close.error_code);
         let text = String::from_utf8_lossy(&close.reason);
-        let code = code.map(ErrorCode::from_number);
         let reason = match code {
             Some(_) if !text.is_empty() => text.into_owned(),
             _ => "the broker closed the connection".to_owned(),
@@ -267,10 +290,20 @@ impl From<quinn::ConnectionError> for Error {
     }
 }
 
+/// Converts the code with which the broker has closed a connection or reset a stream. Returns `None`
+/// for 0, which is a regular close, and for a number that is too large.
+fn to_error_code(code: quinn::VarInt) -> Option<ErrorCode> {
+    match u16::try_from(code.into_inner()) {
+        Ok(0) | Err(_) => None,
+        Ok(number) => Some(ErrorCode::from_number(number)),
+    }
+}
+
 fn stream_reset(code: quinn::VarInt) -> Error {
-    let code = u16::try_from(code.into_inner()).ok().filter(|number| *number != 0);
-    let code = code.map(ErrorCode::from_number);
-    Error::Disconnected { code, reason: "the broker reset the stream".to_owned() }
+    Error::Disconnected {
+        code: to_error_code(code),
+        reason: "the broker reset the stream".to_owned(),
+    }
 }
 
 impl From<quinn::ReadError> for Error {

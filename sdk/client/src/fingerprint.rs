@@ -15,7 +15,7 @@ use crate::Error;
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// The fingerprint of a certificate.
+    /// Computes the fingerprint of a certificate from its DER encoding.
     #[must_use]
     pub fn from_certificate(der: &[u8]) -> Self {
         Self(Sha256::digest(der).into())

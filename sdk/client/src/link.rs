@@ -1,4 +1,8 @@
-//! Finds the broker that owns the log, and connects to it.
+//! Establishes one connection to the broker that owns a *shard*, which is a part of a cluster's
+//! data, or all of a standalone broker's.
+//!
+//! After the QUIC handshake, the client sends a *hello* with its token and the shard. The broker
+//! responds with a *welcome*, which names the shard's owner if that is another broker.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,29 +16,31 @@ use rustls::AlertDescription;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::tls::{self, Rejected};
+use crate::tls::{self, Mismatch, MismatchSlot};
 use crate::{ConnectOptions, Error, Trust, liveness, stream, transport};
 
-/// Timeout for a broker's first response to a reconnect. After that, a new handshake finds the
-/// broker sooner than waiting would, because QUIC doubles its retransmission interval.
+/// How long to wait for a broker's first response when reconnecting. After that, a new handshake
+/// finds the broker sooner than waiting would, because QUIC doubles its retransmission interval.
 pub(crate) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The head start of one address of a host over the next (RFC 8305, section 5).
+/// The delay between the handshakes with successive addresses of one host (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Polling interval while a shard has no owner.
+/// The delay between attempts to connect while a shard has no owner.
 const NO_OWNER_WAIT: Duration = Duration::from_millis(50);
 
-/// A connection and its socket.
+/// An authenticated connection to a broker, with its socket.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) endpoint: Endpoint,
     pub(crate) connection: Connection,
+    /// The address and fingerprint of the broker at the other end.
     broker: BrokerName,
+    /// The task that closes the connection if the broker stops responding. It ends with the link.
     _watch: JoinSet<()>,
 }
 
 impl Link {
-    /// Connects to the broker that owns the shard. If it has no owner, retries for up to `limit`:
-    /// brokers elect a new owner within seconds.
+    /// Connects to the broker that owns the shard in `options`. While the shard has no owner,
+    /// retries for up to `limit`, since brokers elect a new owner within seconds.
     pub(crate) fn await_owner(
         options: &ConnectOptions,
         response_timeout: Duration,
@@ -55,14 +61,16 @@ impl Link {
         })
     }
 
-    /// Connects to the shard's owner: the broker at this address, or the one that it redirects to.
-    /// Each has `response_timeout` for its first response.
+    /// Makes one attempt to connect to the shard's owner: the broker at the address in `options`,
+    /// or the one that it redirects to. Each broker has up to `response_timeout` for its first
+    /// response.
     async fn establish(
         options: &ConnectOptions,
         response_timeout: Duration,
     ) -> Result<(Self, Welcome), Error> {
         let (link, welcome) = Self::connect(options, response_timeout).await?;
         let Some(owner) = &welcome.owner else { return Ok((link, welcome)) };
+
         tracing::debug!(owner = owner.address, "another broker owns the shard");
         let moving = |reason: String| Fault::new(ErrorCode::NotOwner, reason).into();
         match Self::connect(&options.at(owner), response_timeout.min(FIRST_RESPONSE_TIMEOUT)).await
@@ -75,12 +83,13 @@ impl Link {
         }
     }
 
-    /// This broker, and the others that it knows.
+    /// Returns the brokers that the welcome lists, and the one at the other end of this link.
     pub(crate) fn known_brokers(&self, welcome: &Welcome) -> Vec<BrokerName> {
         welcome.brokers.iter().cloned().chain([self.broker.clone()]).collect()
     }
 
-    /// Connects and sends the hello.
+    /// Connects to the broker at the address in `options` and sends the hello, within the connect
+    /// timeout. Does not follow a redirect.
     async fn connect(
         options: &ConnectOptions,
         response_timeout: Duration,
@@ -112,7 +121,7 @@ pub(crate) async fn handshake(
     race(options, in_order_of_attempts(found.collect()), response_timeout).await
 }
 
-/// Starts a handshake with each address in turn, and returns the first to succeed, as in
+/// Starts a handshake with each address at short intervals, and returns the first to succeed, as in
 /// [Happy Eyeballs](https://www.rfc-editor.org/rfc/rfc8305).
 async fn race(
     options: &ConnectOptions,
@@ -138,6 +147,7 @@ async fn race(
             Err(error) if failure.is_retryable() => failure = error,
             Err(_) => {}
         }
+        // After a rejection, the remaining addresses only get a short time.
         if !failure.is_retryable() {
             wait = FIRST_RESPONSE_TIMEOUT;
         }
@@ -150,11 +160,12 @@ async fn handshake_with(
     remote: SocketAddr,
     response_timeout: Duration,
 ) -> Result<(Endpoint, Connection), Error> {
-    let rejected = Rejected::default();
-    let tls = tls::client_config(&options.trust, &rejected)?;
+    let mismatch = MismatchSlot::default();
+    let tls = tls::client_config(&options.trust, &mismatch)?;
     let endpoint =
         transport::endpoint(remote).map_err(|error| failed(options, error.to_string()))?;
     let config = transport::client_config(tls, remote)?;
+
     let name = options.server_name.as_deref().unwrap_or_else(|| host_of(&options.address));
     let mut connecting = endpoint
         .connect_with(config, remote, name)
@@ -164,11 +175,12 @@ async fn handshake_with(
         return Err(no_response(options, response_timeout));
     }
     let connection =
-        connecting.await.map_err(|error| handshake_failed(options, &rejected, &error))?;
+        connecting.await.map_err(|error| handshake_failed(options, &mismatch, &error))?;
     Ok((endpoint, connection))
 }
 
-/// Alternates between IPv6 and IPv4, and otherwise keeps the resolver's order (RFC 8305, section 4).
+/// Orders a host's addresses for connecting: IPv4 loopback first, then alternating between IPv6 and
+/// IPv4, and otherwise in the resolver's order (RFC 8305, section 4).
 fn in_order_of_attempts(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     // `localhost` often resolves to ::1 first, but brokers listen on 127.0.0.1 by default.
     addresses.sort_by_key(|address| !(address.is_ipv4() && address.ip().is_loopback()));
@@ -182,7 +194,7 @@ fn in_order_of_attempts(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses
 }
 
-/// The host of `HOST:PORT`, without the brackets of an IPv6 address.
+/// Returns the host of `HOST:PORT`, without the brackets of an IPv6 address.
 pub(crate) fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
@@ -198,12 +210,14 @@ fn no_response(options: &ConnectOptions, within: Duration) -> Error {
     failed(options, format!("no response within {seconds} s; is it running?"))
 }
 
+/// Converts the failure of a QUIC handshake into an error with advice. `mismatch` has the
+/// fingerprints if the cause was a certificate other than the pinned one.
 fn handshake_failed(
     options: &ConnectOptions,
-    rejected: &Rejected,
+    mismatch: &MismatchSlot,
     error: &ConnectionError,
 ) -> Error {
-    if let Some(&(expected, found)) = rejected.get() {
+    if let Some(&Mismatch { expected, found }) = mismatch.get() {
         if options.server_name.is_none() {
             return Error::Fingerprint { address: options.address.clone(), expected, found };
         }
@@ -212,6 +226,7 @@ fn handshake_failed(
             format!("its certificate changed to {found}, expected {expected}; connect again");
         return failed(options, reason);
     }
+
     let reason = match error {
         ConnectionError::TransportError(error)
             if !matches!(options.trust, Trust::Fingerprint(_))
@@ -222,6 +237,7 @@ fn handshake_failed(
         }
         error => error.to_string(),
     };
+
     // TLS alerts are transport errors from 0x100 on.
     let is_alert = |code| (0x100..0x200).contains(&u64::from(code));
     // The broker responds but is incompatible: by its certificate, or its protocol version.
@@ -235,8 +251,8 @@ fn handshake_failed(
     Error::Connect { address, origin, reason, is_rejected }
 }
 
-/// Whether a certificate was rejected because of its issuer: an unknown authority, a different
-/// authority with a known name, or self-signed.
+/// Returns whether a TLS alert rejects a certificate because of its issuer: an unknown authority, a
+/// different authority with a known name, or the certificate itself.
 fn is_unknown_authority(code: TransportErrorCode) -> bool {
     [
         AlertDescription::UnknownCA,
@@ -247,6 +263,8 @@ fn is_unknown_authority(code: TransportErrorCode) -> bool {
     .any(|alert| code == TransportErrorCode::crypto(alert.into()))
 }
 
+/// Sends the hello on a new connection, and returns the broker's welcome. Fails if the broker
+/// rejects the token, or speaks another version of the protocol.
 async fn hello(connection: &Connection, options: &ConnectOptions) -> Result<Welcome, Error> {
     let hello = Hello {
         version: logmill_wire::VERSION,
@@ -256,6 +274,7 @@ async fn hello(connection: &Connection, options: &ConnectOptions) -> Result<Welc
     };
     let (mut writer, mut reader) = stream::open(connection, StreamKind::Hello, &hello).await?;
     writer.finish();
+
     let welcome: Welcome = match reader.reply(Accepts::new(&[])).await {
         Ok(welcome) => welcome,
         // The close of the connection can overtake the reply; both have the reason.

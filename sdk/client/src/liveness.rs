@@ -1,4 +1,4 @@
-//! Detects a silent broker sooner than QUIC, whose timeout must also suit slow links.
+//! Detects an unresponsive broker sooner than QUIC's idle timeout, which must also suit slow links.
 
 use std::time::Duration;
 
@@ -7,17 +7,19 @@ use tokio::task::JoinSet;
 
 use crate::transport::{KEEP_ALIVE, WINDOW_BYTES};
 
-/// How often to check for received packets.
+/// How often the watcher checks whether packets have arrived from the broker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum silence of a nearby broker: it acknowledges a keep-alive immediately.
+/// The longest time without a packet from a nearby broker, which acknowledges a keep-alive
+/// immediately.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Maximum silence in round trips, for a distant broker: it allows for several lost packets in a
-/// row.
+/// The longest time without a packet from a distant broker, in round trips. It allows for several
+/// lost packets in a row.
 const SILENCE_ROUND_TRIPS: u32 = 32;
 
 const _: () = assert!(KEEP_ALIVE.as_millis() * 2 <= SILENCE_MAX.as_millis());
 
-/// Closes the connection when the broker is silent, while the returned set exists.
+/// Starts a task that closes the connection once no packet has arrived for too long. Dropping the
+/// returned set stops the task.
 pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
     let mut task = JoinSet::new();
     task.spawn(async move {
@@ -28,10 +30,11 @@ pub(crate) fn watch(connection: Connection) -> JoinSet<()> {
             if tokio::time::timeout(CHECK_INTERVAL, connection.closed()).await.is_ok() {
                 return;
             }
-            let now = connection.stats().udp_rx.datagrams;
+
+            let datagrams = connection.stats().udp_rx.datagrams;
             // Counted in checks instead of time, because this program may have been suspended.
-            silent = if now == received { silent + CHECK_INTERVAL } else { Duration::ZERO };
-            received = now;
+            silent = if datagrams == received { silent + CHECK_INTERVAL } else { Duration::ZERO };
+            received = datagrams;
             if silent > KEEP_ALIVE {
                 // QUIC probes at growing intervals. Growing the window by a byte sends a packet
                 // now, to which a restarted broker responds with a reset.

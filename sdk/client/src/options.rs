@@ -11,27 +11,41 @@ use logmill_wire::BrokerName;
 
 use crate::{ConnectionFile, Error, Fingerprint};
 
+/// The default of [`ConnectOptions::connect_timeout`].
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The default of [`ConnectOptions::retry_for`].
 const RETRY_FOR: Duration = Duration::from_secs(30);
 
-/// Which certificates to trust.
+/// The way in which a client verifies the broker's TLS certificate.
+///
+/// ```no_run
+/// # fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// use logmill_client::{ConnectOptions, Trust};
+///
+/// let trust = Trust::from_pem(&std::fs::read("ca.pem")?)?;
+/// let options = ConnectOptions::new("broker.example.com:7460", trust, std::env::var("TOKEN")?);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Trust {
-    /// Only this certificate: a broker creates its own by default.
+    /// Trusts only the certificate with this fingerprint. This suits the self-signed certificate
+    /// that a broker creates by default.
     Fingerprint(Fingerprint),
-    /// Certificates signed by these authorities, for the host of the address, and these
-    /// certificates themselves.
+    /// Trusts certificates for the host of the address that these authorities have signed, and
+    /// these certificates themselves.
     Roots(Vec<CertificateDer<'static>>),
-    /// Certificates signed by an authority that this machine trusts, for the host of the address.
+    /// Trusts certificates for the host of the address that are signed by an authority that this
+    /// machine trusts.
     System,
 }
 
 impl Trust {
-    /// Trusts the certificates in a PEM file.
+    /// Trusts the certificates in the contents of a PEM file, as [`Trust::Roots`].
     ///
     /// # Errors
-    /// [`Error::Options`] if it has none.
+    /// [`Error::Options`] if the contents are invalid, or have no certificate.
     pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
         let pem = logmill_model::strip_bom(pem)
             .map_err(|error| Error::Options(format!("the PEM file is {error}")))?;
@@ -45,7 +59,7 @@ impl Trust {
     }
 }
 
-/// How to connect.
+/// The address, credentials and timeouts with which a [`Client`](crate::Client) connects.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), logmill_client::Error> {
@@ -60,27 +74,29 @@ impl Trust {
 #[derive(Clone)]
 pub struct ConnectOptions {
     pub(crate) address: String,
-    /// The name in the certificate, if it is not the host of the address.
+    /// The name to expect in the broker's certificate, or `None` for the host of the address.
     pub(crate) server_name: Option<String>,
     pub(crate) trust: Trust,
     pub(crate) token: String,
-    /// Whether the token stays if the connection file has another.
+    /// Whether the token was set explicitly, and so is kept when the connection file is read again.
     pub(crate) has_own_token: bool,
     pub(crate) client_name: String,
     pub(crate) timeout: Duration,
     pub(crate) retry_for: Duration,
+    /// The source of the address, such as a connection file or a flag, for error messages.
     pub(crate) origin: String,
+    /// The broker's data directory, if a connection file names it.
     pub(crate) data: Option<PathBuf>,
-    /// The HTTP address, if a connection file has it.
+    /// The broker's HTTP address, if a connection file has it.
     pub(crate) http: Option<String>,
-    /// The connection file that the address comes from.
+    /// The connection file that the address comes from, if any. Reconnecting reads it again.
     file: Option<PathBuf>,
-    /// The shard that the connection is for.
+    /// The shard to whose owner the client connects.
     pub(crate) shard: ShardId,
 }
 
 impl ConnectOptions {
-    /// Connects to `HOST:PORT`, with a token.
+    /// Creates the options for the broker at `address`, which is `HOST:PORT`.
     #[must_use]
     pub fn new(address: impl Into<String>, trust: Trust, token: impl Into<String>) -> Self {
         Self {
@@ -100,65 +116,71 @@ impl ConnectOptions {
         }
     }
 
-    /// The client's name in the broker's log; at most 200 bytes.
+    /// Sets the name under which the client appears in the broker's log, of at most 200 bytes.
     #[must_use]
     pub fn client_name(self, name: impl Into<String>) -> Self {
         Self { client_name: name.into(), ..self }
     }
 
-    /// Time limit for connecting, including the hello; 5 s by default. If there is no broker at the
-    /// address, connecting takes this long to fail.
+    /// Sets the time limit for connecting, including authentication. The default is 5 s. If there
+    /// is no broker at the address, connecting takes this long to fail.
     #[must_use]
     pub fn connect_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Trusts the authorities in this PEM file instead of the machine's. The broker's own
-    /// certificate is still verified by the fingerprint in its connection file.
+    /// Trusts the authorities in a PEM file instead of the machine's. The file is ignored, with a
+    /// warning, if a connection file pins the broker's self-signed certificate. Fails if a
+    /// fingerprint was set explicitly.
     pub(crate) fn trust_ca_file(self, path: &Path) -> Result<Self, Error> {
         let bad = |reason: String| {
             Error::Options(format!("cannot use the CA file {}: {reason}", path.display()))
         };
         let pem = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
         let trust = Trust::from_pem(&pem).map_err(|error| bad(error.to_string()))?;
+
         let is_pinned = self.file.is_some() && self.server_name.is_none();
         if is_pinned {
             tracing::warn!(path = %path.display(), "the CA file is not used, because the connection file pins the certificate");
-        } else if self.file.is_none() && matches!(self.trust, Trust::Fingerprint(_)) {
+            return Ok(self);
+        }
+        if self.file.is_none() && matches!(self.trust, Trust::Fingerprint(_)) {
             return Err(bad("a fingerprint is also set; choose one".to_owned()));
         }
-        Ok(if is_pinned { self } else { Self { trust, ..self } })
+        Ok(Self { trust, ..self })
     }
 
-    /// How long a request retries after a lost connection; 30 s by default. Also applies to opening
-    /// a producer or subscription, which use their own options afterward. The first connection is
-    /// attempted only once.
+    /// Sets how long a request retries after a lost connection. The default is 30 s.
+    ///
+    /// This also applies to opening a producer or subscription, which use their own options
+    /// afterward. The first connection is attempted only once.
     #[must_use]
     pub fn retry_for(self, limit: Duration) -> Self {
         Self { retry_for: limit, ..self }
     }
 
-    /// The broker's address.
+    /// Returns the broker's address, as `HOST:PORT`.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// The broker's data directory, if the connection file has it. It is on this machine only if
-    /// the broker is.
+    /// Returns the broker's data directory, if the connection file names it. The directory is on
+    /// this machine only if the broker is.
     #[must_use]
     pub fn data(&self) -> Option<&Path> {
         self.data.as_deref()
     }
 
-    /// The connection file that the address comes from, if any.
+    /// Returns the connection file that the address comes from, if any.
     #[must_use]
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
-    /// A sign-in link to the broker's console. The token is in the URL fragment, which browsers do
-    /// not send. None without a connection file.
+    /// Returns a link that signs in to the broker's web console, or `None` if no connection file
+    /// has given the broker's HTTP address. The token is in the URL fragment, which browsers do not
+    /// send.
     #[must_use]
     pub fn console_link(&self) -> Option<String> {
         let http = self.http.as_ref()?;
@@ -174,7 +196,9 @@ impl ConnectOptions {
         })
     }
 
-    /// Reads the connection file again: a restarted broker may have another address.
+    /// Returns these options with the current contents of their connection file, since a restarted
+    /// broker may have another address, certificate or token. Without a readable file, returns them
+    /// unchanged.
     pub(crate) fn reloaded(&self) -> Self {
         let Some(Ok(file)) = self.file.as_deref().map(ConnectionFile::load) else {
             return self.clone();
@@ -183,13 +207,16 @@ impl ConnectOptions {
             Trust::Roots(_) if file.server_name.is_some() => self.trust.clone(),
             _ => file.trust(),
         };
-        let token =
-            file.token.filter(|_| !self.has_own_token).unwrap_or_else(|| self.token.clone());
+        let token = match file.token {
+            Some(token) if !self.has_own_token => token,
+            _ => self.token.clone(),
+        };
         let ConnectionFile { address, server_name, .. } = file;
         Self { address, server_name, trust, token, ..self.clone() }
     }
 
-    /// These options, for another broker that the cluster advertised.
+    /// Returns a copy of these options for connecting to another broker, which the cluster has
+    /// advertised.
     pub(crate) fn at(&self, broker: &BrokerName) -> Self {
         let trust = match (&self.trust, broker.fingerprint.parse()) {
             (Trust::Fingerprint(_), Ok(fingerprint)) => Trust::Fingerprint(fingerprint),
@@ -200,19 +227,21 @@ impl ConnectOptions {
         Self { address, server_name: None, trust, origin, file: None, ..self.clone() }
     }
 
-    /// The fingerprint of the broker's certificate, if known.
+    /// Returns the pinned fingerprint of the broker's certificate, or `None` if the options trust
+    /// authorities instead.
     pub(crate) fn fingerprint(&self) -> Option<String> {
         if let Trust::Fingerprint(pinned) = &self.trust { Some(pinned.to_string()) } else { None }
     }
 
-    /// Sets where the address comes from: a file or an option.
+    /// Sets the source of the address, such as a connection file or a flag, for error messages.
     pub(crate) fn origin(self, origin: impl Into<String>) -> Self {
         Self { origin: origin.into(), ..self }
     }
 }
 
 impl From<ConnectionFile> for ConnectOptions {
-    /// The token is empty if the file has none.
+    /// Creates the options for the broker of a connection file. The token is empty if the file has
+    /// none.
     fn from(file: ConnectionFile) -> Self {
         let trust = file.trust();
         let ConnectionFile { address, token, server_name, http, data, path, .. } = file;

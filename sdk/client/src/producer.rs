@@ -1,4 +1,8 @@
-//! Producing records to a topic.
+//! The producer, which sends records to a topic.
+//!
+//! A topic's partitions may be spread over the *shards* of a cluster. For each shard, the producer
+//! has a queue of batches (`queue.rs`), and a task that sends them on one stream (`sender.rs`). To
+//! bound its memory, a record takes a *permit* for each of its bytes until it has its outcome.
 
 mod delivery;
 mod options;
@@ -44,6 +48,7 @@ pub use options::ProducerOptions;
 /// broker stores only the missing ones. A delivery handle resolves once the outcome is known; the
 /// outcome is unknown only if the broker did not return in time ([`ProducerOptions::retry_for`]).
 /// Records are still sent after the last clone is dropped; [`flush`](Self::flush) waits for them.
+///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// use logmill_client::{Client, ConnectOptions, Record};
@@ -65,28 +70,32 @@ pub struct Producer {
     inner: Arc<Inner>,
 }
 
-/// Dropped with the last producer: the streams then end once everything is sent.
+/// The state that the clones of a [`Producer`] share. When it is dropped, the streams end once
+/// everything is sent.
 #[derive(Debug)]
 struct Inner {
-    /// One for each shard of the topic; partition `p` uses `shards[p % shards.len()]`.
+    /// The queue for each shard of the topic. Partition `p` uses `shards[p % shards.len()]`.
     shards: Vec<Arc<Shared>>,
-    /// The permits of all queues.
+    /// One permit for each byte that may still be queued, shared by the queues of all shards.
     room: Arc<Semaphore>,
-    /// Counts the records without a key, to choose their shards.
+    /// The number of records without a key so far, which selects their shards round-robin.
     keyless: AtomicU32,
     topic: TopicName,
     partitions: u32,
+    /// The total number of permits; see [`ProducerOptions::buffer_bytes`].
     buffer_bytes: usize,
+    /// The size of the largest value that the broker accepts in any topic.
     record_bytes_max: usize,
+    /// The broker's limit on the total size of the batches in one [`Producer::send_all`].
     batch_bytes_max: usize,
 }
 
-/// State shared by a topic's producers and the task that sends their batches to one shard.
+/// The state that a producer shares with the task that sends its batches to one shard.
 #[derive(Debug)]
 struct Shared {
-    /// Locked only briefly, never across an await.
+    /// The batches for this shard. Locked only briefly, never across an await.
     queue: Mutex<Queue>,
-    /// Notifies the stream's task of new work.
+    /// Wakes the sending task when the queue may have a batch to send, or has been closed.
     work: Notify,
 }
 
@@ -113,15 +122,18 @@ impl Producer {
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
             let limits = client.welcome().limits;
-            let at_most =
-                |max: u64, limit: usize| usize::try_from(max).map_or(limit, |n| n.min(limit));
+            let at_most = |announced: u64, own_limit: usize| {
+                usize::try_from(announced).map_or(own_limit, |announced| announced.min(own_limit))
+            };
             let batch_bytes_max = at_most(limits.batch_bytes_max, limits::SHARED_BATCH_BYTES_MAX);
             let options = options.clamped(batch_bytes_max);
+
             let mut started = Box::pin(sender::start_all(client, &topic, &options)).await?;
-            // The shards differ for a moment after partitions are added.
+            // For a moment after partitions are added, the shards report different counts.
             let partitions =
                 started.iter().map(|shard| shard.sender.layout.partitions).min().unwrap_or(1);
             started.truncate(partitions as usize);
+
             let count = u32::try_from(started.len()).unwrap_or(u32::MAX);
             let room = Arc::new(Semaphore::new(options.buffer_bytes));
             let mut shards = Vec::new();
@@ -132,6 +144,7 @@ impl Producer {
                 tokio::spawn(sender::drive(Arc::clone(&shard), sender, stream));
                 shards.push(shard);
             }
+
             let inner = Inner {
                 shards,
                 room,
@@ -146,25 +159,27 @@ impl Producer {
         })
     }
 
-    /// The topic.
+    /// Returns the topic that this producer sends to.
     #[must_use]
     pub fn topic(&self) -> &TopicName {
         &self.inner.topic
     }
 
-    /// The topic's number of partitions.
+    /// Returns the number of partitions that the topic had when the producer was opened.
     #[must_use]
     pub fn partitions(&self) -> u32 {
         self.inner.partitions
     }
 
-    /// Sends a record to the partition of its key, or round-robin if it has none. Waits if the
-    /// producer's buffer is full. The returned handle reports when the record is durable. A
-    /// `create_ts` of 0 is set to the current time.
+    /// Sends a record to the partition of its key, or round-robin if it has none. A `create_ts` of
+    /// 0 is set to the current time.
+    ///
+    /// This waits only while the producer's buffer is full. The returned handle reports when the
+    /// record is durable.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the record is invalid; [`Error::Disconnected`]. The record was not
-    /// sent.
+    /// [`Error::Invalid`] if the record is invalid, and [`Error::Disconnected`] if the producer has
+    /// failed. In both cases, the record was not sent.
     pub async fn send(&self, record: Record) -> Result<DeliveryHandle, Error> {
         let target = match &record.key {
             Some(key) => {
@@ -178,17 +193,19 @@ impl Producer {
     /// Sends a record to this partition, regardless of its key.
     ///
     /// # Errors
-    /// As [`send`](Self::send); [`Error::NoSuchPartition`].
+    /// [`Error::NoSuchPartition`] if the topic lacks the partition, and the errors of
+    /// [`send`](Self::send).
     pub async fn send_to(&self, partition: u32, record: Record) -> Result<DeliveryHandle, Error> {
         self.check_partition(partition)?;
         self.send_record(Target::Partition(partition), record).await
     }
 
     /// Sends a batch unchanged to this partition, after the records sent to it before. The broker
-    /// validates its records. The handle is that of the first record.
+    /// validates its records. Returns the handle of the batch's first record.
     ///
     /// # Errors
-    /// [`Error::NoSuchPartition`], [`Error::Disconnected`]. The batch was not sent.
+    /// [`Error::NoSuchPartition`] if the topic lacks the partition, and [`Error::Disconnected`] if
+    /// the producer has failed. In both cases, the batch was not sent.
     pub async fn send_batch(
         &self,
         partition: u32,
@@ -197,12 +214,12 @@ impl Producer {
         self.append(partition, batch, None).await
     }
 
-    /// Like [`send_batch`](Self::send_batch), but the broker appends the batch only if the
-    /// partition then ends at `expected_end`. Otherwise it rejects it with `end moved`, and
-    /// the text has the actual end.
+    /// Sends a batch like [`send_batch`](Self::send_batch), but the broker appends it only if the
+    /// partition then ends at `expected_end`. Otherwise the handle reports the rejection
+    /// `end moved`, whose text has the actual end.
     ///
     /// # Errors
-    /// As [`send_batch`](Self::send_batch).
+    /// The errors of [`send_batch`](Self::send_batch).
     pub async fn send_batch_at(
         &self,
         partition: u32,
@@ -212,14 +229,19 @@ impl Producer {
         self.append(partition, batch, Some(expected_end)).await
     }
 
-    /// Sends batches for several partitions, at most one for each: the broker appends all of them
-    /// in one commit, or none. Waits until everything sent before has completed. Several batches may
-    /// total 2 MiB. The handles are those of their first records.
+    /// Sends batches to several partitions atomically: the broker appends all of them in one
+    /// commit, or none. Returns the handle of each batch's first record.
+    ///
+    /// This first waits until everything sent before has completed.
     ///
     /// # Errors
-    /// [`Error::NoSuchPartition`], [`Error::Invalid`], [`Error::Options`] if a partition is
-    /// repeated, there are no batches, or the partitions are in different shards of a cluster,
-    /// [`Error::Disconnected`]. No batch was sent.
+    /// No batch was sent in any of these cases:
+    ///
+    /// - [`Error::NoSuchPartition`] if the topic lacks a partition.
+    /// - [`Error::Invalid`] if there are several batches, and they total more than 2 MiB.
+    /// - [`Error::Options`] if a partition is repeated, there are no batches or too many, or the
+    ///   partitions are in different shards of a cluster.
+    /// - [`Error::Disconnected`] if the producer has failed.
     pub async fn send_all(
         &self,
         batches: Vec<(u32, RecordBatch)>,
@@ -236,6 +258,7 @@ impl Producer {
             let max = logmill_wire::limits::APPEND_BATCHES_MAX;
             return Err(Error::Options(format!("must send 1 to {max} batches at a time")));
         }
+
         let first = batches[0].0;
         let is_elsewhere = |other: &&u32| !Arc::ptr_eq(self.shard(**other), self.shard(first));
         if let Some(other) = partitions.iter().find(is_elsewhere) {
@@ -244,20 +267,23 @@ impl Producer {
                 self.inner.topic
             )));
         }
+
         let bytes = batches.iter().map(|(_, batch)| batch.bytes().len()).sum();
         let max = self.inner.batch_bytes_max;
         if batches.len() > 1 && bytes > max {
             return Err(logmill_model::Error::BatchTooLarge { bytes, max }.into());
         }
+
         // Earlier records report their outcome in their own handles.
         let _ = self.flush().await;
         self.enqueue(first, bytes, |queue, permits| queue.push_atomic(batches, permits)).await
     }
 
-    /// Waits until everything sent before is acknowledged or has failed.
+    /// Waits until every record sent before is acknowledged or has failed.
     ///
     /// # Errors
-    /// The first failure; the handles have the others.
+    /// The error of one of the records that failed. The delivery handles report each record's own
+    /// outcome.
     pub async fn flush(&self) -> Result<(), Error> {
         let outstanding: Vec<_> =
             self.inner.shards.iter().flat_map(|shard| shard.queue().outstanding()).collect();
@@ -304,8 +330,9 @@ impl Producer {
         &self.inner.shards[partition as usize % self.inner.shards.len()]
     }
 
-    /// Waits until there is room for this many bytes, and pushes them to the queue of the
-    /// partition's shard, which releases the permits on response.
+    /// Waits until the buffer has room for this many bytes, and then calls `push` with the queue of
+    /// the partition's shard and the acquired permits. The queue releases the permits once the
+    /// records have their outcome.
     async fn enqueue<T>(
         &self,
         partition: u32,
@@ -313,15 +340,18 @@ impl Producer {
         push: impl FnOnce(&mut Queue, u32) -> Result<(T, Due), Error>,
     ) -> Result<T, Error> {
         let permits = u32::try_from(bytes.min(self.inner.buffer_bytes)).unwrap_or(u32::MAX);
-        let room = self.inner.room.acquire_many(permits).await.ok();
-        if room.is_none() {
-            // The producer has failed, in any of its shards.
-            self.inner.shards.iter().try_for_each(|shard| shard.queue().check())?;
+        let acquired = self.inner.room.acquire_many(permits).await.ok();
+        if acquired.is_none() {
+            // The semaphore is closed once the producer has failed, in any of its shards.
+            for shard in &self.inner.shards {
+                shard.queue().check()?;
+            }
         }
+
         let shard = self.shard(partition);
         let (handles, due) = push(&mut shard.queue(), permits)?;
-        if let Some(room) = room {
-            room.forget();
+        if let Some(acquired) = acquired {
+            acquired.forget();
         }
         if due == Due::Now {
             shard.work.notify_one();
@@ -337,8 +367,8 @@ impl Producer {
         Err(Error::NoSuchPartition { partition, partitions })
     }
 
-    /// Checks a record for errors that would get its whole batch rejected. Only the broker knows the size limit of
-    /// the topic.
+    /// Checks a record for errors that would get its whole batch rejected. The topic's own size
+    /// limit is not checked, since only the broker knows it.
     fn check_record(&self, record: &Record) -> Result<(), Error> {
         let bytes = record.value.as_ref().map_or(0, |value| value.len());
         let max = self.inner.record_bytes_max;

@@ -14,16 +14,16 @@ pub struct RawConnection {
 }
 
 impl RawConnection {
-    /// Connects.
+    /// Completes the QUIC handshake with the address in the options, without sending a hello.
     ///
     /// # Errors
-    /// As [`Client::connect`](crate::Client::connect).
+    /// The errors of [`Client::connect`](crate::Client::connect).
     pub async fn open(options: &ConnectOptions) -> Result<Self, Error> {
         let (endpoint, connection) = handshake(options, options.timeout).await?;
         Ok(Self { endpoint, connection })
     }
 
-    /// The connection.
+    /// Returns the underlying QUIC connection.
     #[must_use]
     pub fn quic(&self) -> &Connection {
         &self.connection

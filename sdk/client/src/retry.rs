@@ -7,31 +7,38 @@ use tokio::time::Instant;
 
 use crate::{Client, Error};
 
-/// Minimum and maximum backoff, from the start of one attempt to the start of the next.
+/// The first backoff, which counts from the start of one attempt to the start of the next.
 const WAIT_MIN: Duration = Duration::from_millis(20);
+/// The longest backoff between the starts of two attempts.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// A resumed operation that lasts this long counts as a success, even without a response.
+/// An operation that has resumed and then lasts this long counts as a success, even if the broker has
+/// sent no response.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// How often an operation that keeps failing is reported.
+/// The interval between warnings about an operation that keeps failing.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Retries an operation with exponential backoff, for a limited time.
 #[derive(Debug)]
 pub(crate) struct Retry {
+    /// The client of the shard that the operation was last directed to.
     client: Client,
+    /// How long the operation may keep failing before its error is returned.
     limit: Duration,
-    /// When the operation began to fail, if it is failing.
+    /// The time at which the operation began to fail, or `None` if it is not failing.
     failing_since: Option<Instant>,
-    /// How long it must have been failing for the next warning.
+    /// How long the operation must have been failing before the next warning is logged.
     next_warning: Duration,
+    /// The time at which the latest attempt started.
     last_attempt: Instant,
+    /// The backoff before the next attempt, which doubles each time.
     wait: Duration,
-    /// When the last attempt succeeded.
+    /// The time at which [`run`](Self::run) last completed an attempt, unless there has been a
+    /// failure since.
     done: Option<Instant>,
 }
 
 impl Retry {
-    /// Fails after `limit` without success.
+    /// Creates a policy that gives up once an operation has been failing for `limit`.
     pub(crate) fn new(client: Client, limit: Duration) -> Self {
         let last_attempt = Instant::now();
         Self {
@@ -52,14 +59,15 @@ impl Retry {
         self.wait = WAIT_MIN;
     }
 
-    /// Waits before the next attempt, after this error.
+    /// Records a failure, and waits for the backoff before the next attempt.
     ///
     /// # Errors
-    /// `error` once the limit is reached; or an error if the client was closed.
+    /// Returns `error` once the time limit is reached, and another error if the client is closed.
     pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
         if self.done.take().is_some_and(|done| done.elapsed() > STABLE_AFTER) {
             self.succeeded();
         }
+
         let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if failing + self.wait > self.limit {
             return Err(error);
@@ -69,6 +77,7 @@ impl Retry {
             tracing::warn!(%error, "still retrying after {} s", failing.as_secs());
         }
         tracing::debug!(%error, "retrying");
+
         // The duration of the last attempt counts toward the backoff.
         self.client
             .sleep_unless_closed(self.wait.saturating_sub(self.last_attempt.elapsed()))
@@ -78,16 +87,18 @@ impl Retry {
         Ok(())
     }
 
-    /// The client of the shard in which the last operation has succeeded.
+    /// Returns the client of the shard that the operation was last directed to. After a success,
+    /// that shard has the operation's topic or deployment.
     pub(crate) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Runs an operation on the connection, and again on a new one while `is_transient` is true for its
-    /// error. Follows a topic or deployment to its shard.
+    /// Runs an operation on the client's connection, and repeats it while `is_transient` is true
+    /// for its error, reconnecting if necessary. Follows the broker's redirects to the shard of a
+    /// topic or deployment.
     ///
     /// # Errors
-    /// The permanent error, or the last one within the limit.
+    /// The first error that is not transient, or the last one within the time limit.
     pub(crate) async fn run<T, F: Future<Output = Result<T, Error>>>(
         &mut self,
         is_transient: fn(&Error) -> bool,
@@ -95,32 +106,33 @@ impl Retry {
     ) -> Result<T, Error> {
         let mut was_redirected = false;
         loop {
-            let done = match self.client.connected().await {
+            let mut result = match self.client.connected().await {
                 Ok(connection) => work(connection).await,
                 Err(error) => Err(error),
             };
-            let done = match done {
-                Err(error) if let Some(shard) = error.shard() => {
-                    if was_redirected {
-                        // A shard has not applied the latest definitions yet.
-                        self.wait(error).await?;
-                    }
-                    was_redirected = true;
-                    match self.client.shard(shard).await {
-                        Ok(client) => {
-                            self.client = client;
-                            continue;
-                        }
-                        Err(error) => Err(error),
-                    }
+
+            if let Err(error) = &result
+                && let Some(shard) = error.shard()
+            {
+                if was_redirected {
+                    // A shard has not applied the latest definitions yet.
+                    self.wait(error.clone()).await?;
                 }
-                done => done,
-            };
-            match done {
+                was_redirected = true;
+                match self.client.shard(shard).await {
+                    Ok(client) => {
+                        self.client = client;
+                        continue;
+                    }
+                    Err(error) => result = Err(error),
+                }
+            }
+
+            match result {
                 Err(error) if is_transient(&error) => self.wait(error).await?,
-                done => {
+                result => {
                     self.done = Some(Instant::now());
-                    return done;
+                    return result;
                 }
             }
         }

@@ -1,5 +1,8 @@
-//! The directory with the connection files of a user's brokers. Only the user may write to it,
-//! because another user could redirect the user's commands to another broker.
+//! The *runtime directory*, in which a user's running brokers leave copies of their connection
+//! files, so that commands can find them.
+//!
+//! Only the user may write to it, because another user could redirect the user's commands to
+//! another broker.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
@@ -7,15 +10,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const VARIABLE: &str = "XDG_RUNTIME_DIR";
-/// Permissions that others must not have.
+/// The permission bits that let the group or other users write.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
-/// Maximum number of files to read.
+/// The most connection files that are read from the runtime directory.
 const FILES_MAX: usize = 64;
 /// How long to wait for this machine to report that a port is not in use.
 const REJECTION_WAIT: Duration = Duration::from_millis(5);
 
-/// The directory, which may be missing: in `XDG_RUNTIME_DIR`, or if that is not set, in the login's
-/// directory or in `/tmp`.
+/// Returns the path of the directory in which this user's brokers leave their connection files,
+/// which may not exist. It is in `XDG_RUNTIME_DIR`, or if that is not set, in `/run/user/UID` or in
+/// `/tmp`.
 #[must_use]
 pub fn runtime_dir() -> PathBuf {
     if let Some(dir) = std::env::var_os(VARIABLE).filter(|dir| !dir.is_empty()) {
@@ -23,14 +27,15 @@ pub fn runtime_dir() -> PathBuf {
     }
     let user = rustix::process::geteuid().as_raw();
     let login_dir = PathBuf::from(format!("/run/user/{user}"));
-    match is_private_dir(&login_dir) {
-        true => login_dir.join("logmill"),
-        false => format!("/tmp/logmill-{user}").into(),
+    if is_private_dir(&login_dir) {
+        login_dir.join("logmill")
+    } else {
+        format!("/tmp/logmill-{user}").into()
     }
 }
 
-/// Whether this directory is owned by this user and writable by no one else. In `/tmp`, any user
-/// can create a directory with this name.
+/// Returns whether a path is a directory that this user owns and no other user can write to. In
+/// `/tmp`, any user could have created a directory of the expected name.
 #[must_use]
 pub fn is_private_dir(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| {
@@ -40,7 +45,8 @@ pub fn is_private_dir(path: &Path) -> bool {
     })
 }
 
-/// The connection files in the directory, by name.
+/// Lists the connection files in the runtime directory, sorted by name. Returns none if the
+/// directory is not private.
 pub(crate) fn connection_files(dir: &Path) -> Vec<PathBuf> {
     if !is_private_dir(dir) {
         return Vec::new();
@@ -53,8 +59,8 @@ pub(crate) fn connection_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Whether a broker may be listening on this address. Only a closed loopback port can be detected
-/// immediately.
+/// Returns whether a broker may be listening on this address. Only a closed loopback port can be
+/// ruled out immediately.
 pub(crate) fn may_listen(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => !is_rejected(address).unwrap_or(false),
@@ -62,14 +68,16 @@ pub(crate) fn may_listen(address: &str) -> bool {
     }
 }
 
+/// Sends a datagram to a local address, and returns whether the operating system reports that its
+/// port is closed.
 fn is_rejected(address: SocketAddr) -> std::io::Result<bool> {
     let socket = UdpSocket::bind((address.ip(), 0))?;
     socket.connect(address)?;
     socket.set_read_timeout(Some(REJECTION_WAIT))?;
     // QUIC packets are longer, so a broker ignores this one.
     socket.send(&[0])?;
-    let answer = socket.recv(&mut [0]);
-    Ok(answer.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused))
+    let response = socket.recv(&mut [0]);
+    Ok(response.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Frames over a QUIC stream, in both directions.
+//! Sends and receives the frames of Logmill's protocol over a QUIC stream. Each request, producer
+//! and partition of a subscription has a stream of its own.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,13 +13,15 @@ use tokio::time::timeout;
 
 use crate::Error;
 
+/// The most bytes that one read takes from a stream.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// The time after which a wait for a free stream is logged.
+/// How long opening a stream waits for the broker's limit on streams before it logs a warning.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
-/// How much longer it waits before it fails.
+/// How long opening a stream continues to wait after that warning, before it fails.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Opens a stream with its first message.
+/// Opens a stream of this kind, and sends its first message. If the connection has no free stream,
+/// waits up to a minute for one.
 pub(crate) async fn open(
     connection: &Connection,
     kind: StreamKind,
@@ -26,6 +29,7 @@ pub(crate) async fn open(
 ) -> Result<(FrameWriter, FrameReader), Error> {
     // The message may exceed its size limit.
     let bytes = message.to_bytes().map_err(|error| Error::Options(error.to_string()))?;
+
     let mut opening = pin!(connection.open_bi());
     let (send, receive) = match timeout(STREAM_PATIENCE, &mut opening).await {
         Ok(opened) => opened?,
@@ -37,6 +41,7 @@ pub(crate) async fn open(
             timeout(STREAM_TIMEOUT, opening).await.map_err(none_free)??
         }
     };
+
     let mut writer = FrameWriter::new(send);
     let reader = FrameReader::new(receive, Accepts::REPLY);
     match writer.send(&Frame::Open(kind, bytes)).await {
@@ -50,7 +55,7 @@ pub(crate) async fn open(
 pub(crate) struct FrameReader {
     stream: RecvStream,
     decoder: Decoder,
-    /// Received and not yet decoded.
+    /// The bytes that have been received, but not yet passed to the decoder.
     rest: Bytes,
 }
 
@@ -59,8 +64,8 @@ impl FrameReader {
         Self { stream, decoder: Decoder::new(accepts), rest: Bytes::new() }
     }
 
-    /// The next frame; None at a regular end of the stream. Cancel safe: no frame is lost if the
-    /// future is dropped.
+    /// Returns the next frame, or `None` at a regular end of the stream. This method is cancel
+    /// safe: no frame is lost if the future is dropped.
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, Error> {
         loop {
             match self.decoder.feed(&mut self.rest) {
@@ -76,8 +81,8 @@ impl FrameReader {
         }
     }
 
-    /// Receives the reply to an opening or upload, joining its pages. `then` are the frame types
-    /// accepted after it.
+    /// Receives the broker's response to the opening of the stream or to an upload, which may be
+    /// split into pages. Afterward, the stream accepts the frame types in `then`.
     pub(crate) async fn reply<M: Message>(&mut self, then: Accepts) -> Result<M, Error> {
         let mut message = Vec::new();
         loop {
@@ -99,7 +104,7 @@ impl FrameReader {
         }
     }
 
-    /// The unframed bytes after the last frame, up to the end of the stream.
+    /// Reads the unframed bytes after the last frame, up to the end of the stream.
     #[cfg(test)]
     pub(crate) async fn rest(&mut self, bytes_max: usize) -> Vec<u8> {
         let mut rest = self.rest.to_vec();
@@ -107,14 +112,15 @@ impl FrameReader {
         rest
     }
 
-    /// Asks the broker to stop sending (QUIC `STOP_SENDING`).
+    /// Requests that the broker stop sending on this stream (QUIC `STOP_SENDING`).
     pub(crate) fn stop(&mut self) {
         // This fails if the stream has already ended.
         let _ = self.stream.stop(VarInt::from_u32(0));
     }
 }
 
-/// The error for a frame that the decoder accepts but the caller doesn't expect.
+/// Returns the error for a frame that is valid on its stream, but that the caller does not expect
+/// at this point.
 pub(crate) fn unexpected(frame: &Frame) -> Error {
     Error::Protocol(format!("unexpected {} frame", frame.frame_type()))
 }
@@ -136,12 +142,13 @@ impl FrameWriter {
         self.queue.push(frame).map_err(|_| quinn::WriteError::ClosedStream)
     }
 
-    /// The queued bytes.
+    /// Returns the total size of the frames that are queued for the next flush.
     pub(crate) fn buffered(&self) -> usize {
         self.queue.bytes()
     }
 
-    /// Sends the queue; waits for flow control. If the future is dropped, the stream is unusable.
+    /// Sends the queued frames, and waits for flow control. If the future is dropped, the stream is
+    /// unusable.
     pub(crate) async fn flush(&mut self) -> Result<(), quinn::WriteError> {
         let chunks = self.queue.chunks();
         self.stream.write_all_chunks(chunks).await?;
@@ -155,12 +162,12 @@ impl FrameWriter {
         self.flush().await
     }
 
-    /// Sends unframed bytes.
+    /// Sends bytes without a frame around them, as for the body of an upload.
     pub(crate) async fn send_raw(&mut self, bytes: Bytes) -> Result<(), quinn::WriteError> {
         self.stream.write_chunk(bytes).await
     }
 
-    /// Ends the sending half.
+    /// Ends the sending half of the stream, which tells the broker that nothing more follows.
     pub(crate) fn finish(&mut self) {
         // This fails if the broker has already stopped the stream.
         let _ = self.stream.finish();

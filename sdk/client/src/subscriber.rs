@@ -1,4 +1,13 @@
-//! Reading records of a topic.
+//! The subscriber, which reads the records of a topic.
+//!
+//! Background tasks read the partitions, normally with one stream each, and pass the frames to the
+//! [`Subscriber`] through one channel. *Credit* is the number of bytes that the broker may send on
+//! a stream. The subscriber returns a frame's credit once the application has finished with it,
+//! which bounds its memory.
+//!
+//! In a consumer *group*, the broker divides the partitions among the members, and stores the
+//! offsets that they commit. A topic's *corrected view* has its records as repairs have corrected
+//! them.
 
 mod added_partitions;
 mod group;
@@ -12,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use logmill_model::{Offset, ShardId};
+use logmill_model::{GroupName, Offset, ShardId};
 use logmill_wire::{CorrectedRead, ErrorCode, SubscribeOpen, SubscribeOpened};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -27,9 +36,10 @@ use round_robin::RoundRobinReader;
 pub use options::SubscribeOptions;
 pub use record::{ConsumedBatch, ConsumedRecord, UnevaluatedRecords};
 
-/// Maximum number of batches between the streams and the application; credit limits their size.
+/// The most frames that wait between the reading tasks and the application. Credit limits their
+/// size.
 const EVENTS_MAX: usize = 64;
-/// How long to wait for a shard to get an added partition.
+/// How long to wait for a shard to learn of a partition that was just added to its topic.
 const ADDED_PARTITION_WAIT: Duration = Duration::from_secs(30);
 
 /// Reads one partition of a topic, or all of them.
@@ -70,21 +80,26 @@ const ADDED_PARTITION_WAIT: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Debug)]
 pub struct Subscriber {
-    /// Closed when all partitions are finished.
+    /// The frames and errors from the reading tasks. The channel closes when all partitions are
+    /// finished.
     events: mpsc::Receiver<Event>,
-    /// Remaining records of the current batch.
+    /// The records of the current batch that have not been returned yet.
     records: VecDeque<ConsumedRecord>,
-    /// The credit of the current batch, to return when it is done.
+    /// The credit of the current frame, in bytes, and the reader to return it to when the
+    /// application moves on.
     current: Option<(Arc<ReturnedCredit>, u64)>,
+    /// The subscriber's membership in a consumer group, if it has joined one.
     membership: Option<Membership>,
     unevaluated: Option<UnevaluatedRecords>,
 }
 
-/// A subscriber's group membership.
+/// A subscriber's membership in a consumer group.
 #[derive(Debug)]
 struct Membership {
     member: Member,
     progress: Arc<Progress>,
+    /// The task that polls for the member's assignment, reads its partitions and commits its
+    /// offsets.
     task: JoinHandle<()>,
 }
 
@@ -95,93 +110,33 @@ impl Subscriber {
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
             let (sender, events) = mpsc::channel(EVENTS_MAX);
-            if let Some(group) = &options.group {
-                if options.is_corrected {
-                    let text =
-                        "a group cannot read the corrected view; let it read TOPIC.corrections too";
-                    return Err(Error::Options(text.to_owned()));
+            let mut membership = None;
+            match options.group.clone() {
+                Some(group) => {
+                    membership = Some(join_group(client, &group, options, sender).await?)
                 }
-                if options.partition.is_some() || options.to.is_some() || options.to_time.is_some()
-                {
-                    let text = "a group subscription cannot set partition, to or to_time; use until_end to stop";
-                    return Err(Error::Options(text.to_owned()));
-                }
-                // If the topic is missing, it may be created now.
-                client.admin().topic(options.topic.clone()).await?;
-                let member = Member::new(client, group, &options.topic);
-                let progress = Arc::<Progress>::default();
-                let reader = GroupReader {
-                    member: member.clone(),
-                    options,
-                    events: Some(sender),
-                    progress: Arc::clone(&progress),
-                };
-                let task = tokio::spawn(reader.run());
-                let membership = Some(Membership { member, progress, task });
-                return Ok(Self { membership, ..Self::new(events) });
+                None => start_readers(client, options, sender).await?,
             }
-            let partitions = match options.partition {
-                Some(partition) => partition..partition.saturating_add(1),
-                None => {
-                    let topic = client.admin().topic(options.topic.clone()).await?;
-                    let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-                    if count > streamed_max(client, &options) && options.is_corrected {
-                        tokio::spawn(read_in_turn(client.clone(), options, count, sender));
-                        return Ok(Self::new(events));
-                    }
-                    if count > streamed_max(client, &options) {
-                        let reader =
-                            RoundRobinReader::open(client, options, sender, &topic).await?;
-                        tokio::spawn(reader.run(topic));
-                        return Ok(Self::new(events));
-                    }
-                    0..count
-                }
-            };
-            let credit = options.credit_per_partition(partitions.len());
-            let count = partitions.end;
-            let mut readers = Vec::new();
-            for partition in partitions {
-                readers
-                    .push(open_reader(client, &options, partition, credit, sender.clone()).await?);
-            }
-            if options.partition.is_none() && !options.until_end {
-                let topic_id = readers.first().and_then(|reader| reader.open.topic_id);
-                let from = options.start_of_added_partition();
-                let watcher = PartitionWatcher {
-                    client: client.clone(),
-                    options: SubscribeOptions { from, topic_id, ..options },
-                    events: sender.downgrade(),
-                    partitions: count,
-                };
-                tokio::spawn(watcher.run());
-            }
-            for reader in readers {
-                tokio::spawn(reader.run());
-            }
-            Ok(Self::new(events))
+            Ok(Self {
+                events,
+                records: VecDeque::new(),
+                current: None,
+                membership,
+                unevaluated: None,
+            })
         })
     }
 
-    fn new(events: mpsc::Receiver<Event>) -> Self {
-        Self {
-            events,
-            records: VecDeque::new(),
-            current: None,
-            membership: None,
-            unevaluated: None,
-        }
-    }
-
-    /// The next record; None after the last requested one, or after an error. A record shares the
-    /// memory of its batch, so copy records that you keep for long.
+    /// Returns the next record, or `None` after the last requested one or after an error. A record
+    /// shares the memory of its batch, so copy records that you keep for long.
     ///
-    /// Cancel safe: no record is lost if the future is dropped.
+    /// This method is cancel safe: no record is lost if the future is dropped.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the broker ends the subscription (such as `filter failed`);
-    /// [`Error::Disconnected`] or [`Error::Connect`] if it could not resume in time;
-    /// [`Error::Protocol`], also for a wrong checksum.
+    /// - [`Error::Rejected`] if the broker ends the subscription, such as with `filter failed`.
+    /// - [`Error::Disconnected`] or [`Error::Connect`] if the subscription could not resume in
+    ///   time.
+    /// - [`Error::Protocol`] if the broker violates the protocol, or a batch has a wrong checksum.
     pub async fn next(&mut self) -> Option<Result<ConsumedRecord, Error>> {
         self.finish();
         loop {
@@ -192,7 +147,8 @@ impl Subscriber {
                 self.records.clear();
             }
             match self.receive().await? {
-                // A group commits past markers and aborted batches, or its lag would never reach zero.
+                // A group commits past transaction markers and aborted batches, or its lag would
+                // never reach zero.
                 Ok(batch) if batch.envelope.records == 0 => {
                     let after = batch.envelope.end_offset().min(Offset(batch.wanted.end));
                     if self.begin(batch.partition, after) {
@@ -205,17 +161,20 @@ impl Subscriber {
         }
     }
 
-    /// The next batch, to handle many records at a time. Skips records of the current batch that
-    /// [`next`](Self::next) has not returned. A batch may have no records, such as one of an aborted
-    /// transaction.
+    /// Returns the next batch, to handle many records at a time, or `None` at the end of the
+    /// subscription.
+    ///
+    /// This skips any records of the current batch that [`next`](Self::next) has not returned. A
+    /// batch may have no records, such as one of an aborted transaction.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// The errors of [`next`](Self::next).
     pub async fn next_batch(&mut self) -> Option<Result<ConsumedBatch, Error>> {
         self.finish();
         self.records.clear();
         loop {
             match self.receive().await? {
+                // The batch's partition has been revoked from this group member.
                 Ok(batch) if !self.begin(batch.partition, batch.envelope.end_offset()) => {}
                 received => return Some(received),
             }
@@ -225,9 +184,8 @@ impl Subscriber {
     /// Commits the group's offsets for all records returned so far, including the last one.
     ///
     /// # Errors
-    /// [`Error::Rejected`] with [`ErrorCode::NotMember`] if a partition
-    /// has been reassigned: its new owner reprocesses the records. [`Error::Options`] without a
-    /// group.
+    /// [`Error::Rejected`] with [`ErrorCode::NotMember`] if a partition has been reassigned; its
+    /// new owner then reprocesses the records. [`Error::Options`] if the subscription has no group.
     pub async fn commit(&self) -> Result<(), Error> {
         let Some(Membership { member, progress, .. }) = &self.membership else {
             return Err(Error::Options("only a group member can commit offsets".to_owned()));
@@ -236,16 +194,17 @@ impl Subscriber {
         progress.commit(member).await
     }
 
-    /// The number of offsets that this group member has skipped because retention removed them
-    /// before the group processed them. Each gap is also logged as a warning. Always 0 without a
-    /// group: such a subscription fails instead.
+    /// Returns the number of offsets that this group member has skipped because retention removed
+    /// them before the group processed them. Each gap is also logged as a warning. Without a group,
+    /// this is always 0, since such a subscription fails instead.
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.membership.as_ref().map_or(0, |membership| membership.progress.skipped())
     }
 
-    /// The records that were omitted because the expression of [`SubscribeOptions::matching`] failed on
-    /// them, up to the end of the current batch; None if there are none.
+    /// Returns a summary of the records that were omitted because the expression of
+    /// [`SubscribeOptions::matching`] failed on them, up to the end of the current batch. Returns
+    /// `None` if there are no such records.
     #[must_use]
     pub fn unevaluated(&self) -> Option<&UnevaluatedRecords> {
         self.unevaluated.as_ref()
@@ -258,8 +217,8 @@ impl Subscriber {
         self.abandon().await;
     }
 
-    /// Like [`close`](Self::close), but the last returned record or batch does not count as processed, so a group
-    /// reads it again. Use it when processing has failed.
+    /// Closes the subscription like [`close`](Self::close), but the last returned record or batch
+    /// does not count as processed, so a group reads it again. Use this when processing has failed.
     pub async fn abandon(mut self) {
         if let Some(mut membership) = self.membership.take() {
             membership.progress.close();
@@ -268,41 +227,48 @@ impl Subscriber {
         }
     }
 
-    /// Marks the last returned record or batch as processed.
+    /// Counts the last returned record or batch as processed, so that a group may commit it.
     fn finish(&self) {
         if let Some(membership) = &self.membership {
             membership.progress.finish();
         }
     }
 
-    /// Whether the application may process the record or batch that ends at `after`.
+    /// Notes that the application begins to process the record or batch that ends before the offset
+    /// `after`. Returns false if it must be skipped, because the group has revoked its partition.
     fn begin(&self, partition: u32, after: Offset) -> bool {
         match (&self.membership, &self.current) {
-            (Some(membership), Some((from, _))) => {
-                membership.progress.begin(partition, after, from)
+            (Some(membership), Some((reader, _))) => {
+                membership.progress.begin(partition, after, reader)
             }
             _ => true,
         }
     }
 
+    /// Returns the credit of the current frame, and waits for the next batch. Returns `None` once all
+    /// readers have finished. An error stops the subscription.
     async fn receive(&mut self) -> Option<Result<ConsumedBatch, Error>> {
         let received = loop {
             if let Some((returned, bytes)) = self.current.take() {
                 returned.give_back(bytes);
             }
             let event = self.events.recv().await?;
-            if let Some(received) = event.and_then(|received| self.unpack(received)).transpose() {
-                break received;
+            match event.and_then(|received| self.unpack(received)) {
+                Ok(Some(batch)) => break Ok(batch),
+                Ok(None) => {}
+                Err(error) => break Err(error),
             }
         };
         if received.is_err() {
-            // Stops reading: the new channel has no sender.
+            // Dropping the receiver stops the readers. The new channel has no sender, so it is at
+            // its end.
             (_, self.events) = mpsc::channel(1);
         }
         Some(received)
     }
 
-    /// Makes a frame the current one, and returns its batch if it has one.
+    /// Makes a received frame the current one. Returns its decompressed batch, or `None` if the
+    /// frame only reports records that a filter expression failed on.
     fn unpack(&mut self, received: Received) -> Result<Option<ConsumedBatch>, Error> {
         let Received { content, returned, cost } = received;
         self.current = Some((returned, cost));
@@ -331,19 +297,101 @@ impl Drop for Membership {
     }
 }
 
+/// Starts the task of a new member of a consumer group.
+async fn join_group(
+    client: &Client,
+    group: &GroupName,
+    options: SubscribeOptions,
+    events: mpsc::Sender<Event>,
+) -> Result<Membership, Error> {
+    if options.is_corrected {
+        let text = "a group cannot read the corrected view; let it read TOPIC.corrections too";
+        return Err(Error::Options(text.to_owned()));
+    }
+    if options.partition.is_some() || options.to.is_some() || options.to_time.is_some() {
+        let text =
+            "a group subscription cannot set partition, to or to_time; use until_end to stop";
+        return Err(Error::Options(text.to_owned()));
+    }
+    // If the topic is missing, it may be created now.
+    client.admin().topic(options.topic.clone()).await?;
+
+    let member = Member::new(client, group, &options.topic);
+    let progress = Arc::<Progress>::default();
+    let reader = GroupReader {
+        member: member.clone(),
+        options,
+        events: Some(events),
+        progress: Arc::clone(&progress),
+    };
+    let task = tokio::spawn(reader.run());
+    Ok(Membership { member, progress, task })
+}
+
+/// Starts the reading tasks of a subscription without a group: one for each partition, unless the
+/// topic has more partitions than the connection may have streams.
+async fn start_readers(
+    client: &Client,
+    options: SubscribeOptions,
+    events: mpsc::Sender<Event>,
+) -> Result<(), Error> {
+    let partitions = match options.partition {
+        Some(partition) => partition..partition.saturating_add(1),
+        None => {
+            let topic = client.admin().topic(options.topic.clone()).await?;
+            let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+            if count > streamed_max(client, &options) {
+                if options.is_corrected {
+                    tokio::spawn(read_sequentially(client.clone(), options, count, events));
+                } else {
+                    let reader = RoundRobinReader::open(client, options, events, &topic).await?;
+                    tokio::spawn(reader.run(topic));
+                }
+                return Ok(());
+            }
+            0..count
+        }
+    };
+
+    let credit = options.credit_per_partition(partitions.len());
+    let count = partitions.end;
+    let mut readers = Vec::new();
+    for partition in partitions {
+        readers.push(open_reader(client, &options, partition, credit, events.clone()).await?);
+    }
+
+    if options.partition.is_none() && !options.until_end {
+        let topic_id = readers.first().and_then(|reader| reader.open.topic_id);
+        let from = options.start_of_added_partition();
+        let watcher = PartitionWatcher {
+            client: client.clone(),
+            options: SubscribeOptions { from, topic_id, ..options },
+            events: events.downgrade(),
+            partitions: count,
+        };
+        tokio::spawn(watcher.run());
+    }
+    for reader in readers {
+        tokio::spawn(reader.run());
+    }
+    Ok(())
+}
+
 /// Reads the first `count` partitions to their ends, one after the other.
-async fn read_in_turn(
+async fn read_sequentially(
     client: Client,
     options: SubscribeOptions,
     count: u32,
     events: mpsc::Sender<Event>,
 ) {
     let read_all = async {
-        for partition in (0..count).take_while(|_| !events.is_closed()) {
-            open_reader(&client, &options, partition, options.credit, events.clone())
-                .await?
-                .read_round()
-                .await?;
+        for partition in 0..count {
+            if events.is_closed() {
+                break;
+            }
+            let mut reader =
+                open_reader(&client, &options, partition, options.credit, events.clone()).await?;
+            reader.read_round().await?;
         }
         Ok(())
     };
@@ -353,6 +401,8 @@ async fn read_in_turn(
     }
 }
 
+/// Opens the stream for one partition, with `credit` bytes of credit. The returned reader sends its
+/// frames to `events` once it runs.
 async fn open_reader(
     client: &Client,
     options: &SubscribeOptions,
@@ -372,9 +422,10 @@ async fn open_reader(
             .then(|| CorrectedRead { to: options.to, ..CorrectedRead::default() }),
     };
     let opening = |connection| partition_reader::open(connection, open.clone());
-    // A later partition, or one that a group has assigned, is opened in the background and outlasts any outage.
-    // The first one of a plain subscription gives up, since the application waits for `subscribe` to return.
-    // A corrected one also waits for a repair that is writing its corrections.
+
+    // A partition that is added later, or that a group has assigned, is opened in the background and
+    // outlasts any outage. The first one of a plain subscription gives up, since the application waits
+    // for `subscribe` to return. A corrected one also waits for a repair that is writing corrections.
     let is_running = options.topic_id.is_some() || options.group.is_some() || options.is_corrected;
     let mut catching_up = Retry::new(client.clone(), ADDED_PARTITION_WAIT);
     let ((stream, opened), owner) = loop {
@@ -394,14 +445,17 @@ async fn open_reader(
             result => break (result?, retry.client().clone()),
         }
     };
+
     // Resumes in the partition's shard, without depending on the first one.
     let retry = Retry::new(owner, options.retry_limit());
     let SubscribeOpened { start, end, topic_id, snapshot } = opened;
     let corrected = open.corrected.map(|read| CorrectedRead { snapshot, ..read });
-    let to = match options.until_end {
-        _ if options.is_corrected => Some(CorrectedRead::END),
-        true => Some(options.to.map_or(end, |to| to.min(end))),
-        false => options.to,
+    let to = if options.is_corrected {
+        Some(CorrectedRead::END)
+    } else if options.until_end {
+        Some(options.to.map_or(end, |to| to.min(end)))
+    } else {
+        options.to
     };
     Ok(PartitionReader {
         open: SubscribeOpen { topic_id, corrected, ..open },

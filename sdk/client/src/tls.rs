@@ -1,4 +1,5 @@
-//! TLS 1.3 with a verified certificate.
+//! The client's TLS 1.3 configuration, which verifies the broker's certificate by a pinned
+//! fingerprint or by certificate authorities.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,19 +14,26 @@ use rustls::{
 
 use crate::{Error, Fingerprint, Trust};
 
-/// The expected fingerprint, and that of the rejected certificate.
-pub(crate) type Rejected = Arc<OnceLock<(Fingerprint, Fingerprint)>>;
+/// The fingerprints of a pinned certificate, and of a different one that the broker has presented.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Mismatch {
+    pub(crate) expected: Fingerprint,
+    pub(crate) found: Fingerprint,
+}
 
-/// The TLS configuration. Its verifier records in `refused` any certificate that is not
-/// the pinned one.
-pub(crate) fn client_config(trust: &Trust, rejected: &Rejected) -> Result<ClientConfig, Error> {
+/// The place where a handshake's verifier records a [`Mismatch`], which the TLS error cannot carry.
+pub(crate) type MismatchSlot = Arc<OnceLock<Mismatch>>;
+
+/// Creates the TLS configuration for one handshake. If the broker's certificate is not the pinned one,
+/// the verifier records that in `mismatch`.
+pub(crate) fn client_config(trust: &Trust, mismatch: &MismatchSlot) -> Result<ClientConfig, Error> {
     let bad = |error: rustls::Error| Error::Options(format!("cannot configure TLS: {error}"));
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(bad)?;
     let trusted = match trust {
-        Trust::Fingerprint(expected) => Trusted::Certificate(*expected, Arc::clone(rejected)),
+        Trust::Fingerprint(expected) => Trusted::Certificate(*expected, Arc::clone(mismatch)),
         Trust::Roots(roots) => Trusted::signed_by(roots.clone(), &provider)?,
         // Unreadable certificates are skipped: others may work.
         Trust::System => {
@@ -39,10 +47,11 @@ pub(crate) fn client_config(trust: &Trust, rejected: &Rejected) -> Result<Client
     Ok(config)
 }
 
+/// The certificates that a [`Verifier`] accepts.
 #[derive(Debug)]
 enum Trusted {
-    /// A single certificate, regardless of its name and dates.
-    Certificate(Fingerprint, Rejected),
+    /// The single certificate with this fingerprint, regardless of its name and dates.
+    Certificate(Fingerprint, MismatchSlot),
     /// Certificates signed by these authorities, for the expected name and within their dates.
     SignedBy(Vec<CertificateDer<'static>>, Arc<WebPkiServerVerifier>),
 }
@@ -64,7 +73,8 @@ impl Trusted {
     }
 }
 
-/// Verifies the certificate, and by the signature in the handshake that the other end has its key.
+/// Verifies that the broker's certificate is trusted, and by the signature in the handshake that
+/// the broker has its private key.
 #[derive(Debug)]
 struct Verifier {
     trusted: Trusted,
@@ -82,17 +92,18 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let (authorities, verifier) = match &self.trusted {
             Trusted::SignedBy(authorities, verifier) => (authorities, verifier),
-            Trusted::Certificate(expected, rejected) => {
+            Trusted::Certificate(expected, mismatch) => {
                 let found = Fingerprint::from_certificate(end_entity);
                 if found == *expected {
                     return Ok(ServerCertVerified::assertion());
                 }
                 // A handshake verifies one certificate; if there were two, the first would be
                 // reported.
-                let _ = rejected.set((*expected, found));
+                let _ = mismatch.set(Mismatch { expected: *expected, found });
                 return Err(CertificateError::ApplicationVerificationFailure.into());
             }
         };
+
         match verifier.verify_server_cert(
             end_entity,
             intermediates,

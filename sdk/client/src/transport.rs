@@ -1,4 +1,4 @@
-//! QUIC settings.
+//! The QUIC settings and the UDP socket of a client's connection.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use quinn::{
 
 use crate::Error;
 
-/// Keep-alive interval. A restarted broker responds to a keep-alive with a stateless reset.
+/// The interval between QUIC keep-alive packets. A restarted broker responds to one with a
+/// stateless reset.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Both ends close a connection after this much silence.
+/// QUIC's idle timeout: both ends close a connection after this long without a packet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial round-trip time for handshakes: lost packets are retransmitted after three times this,
-/// with the interval doubling each time.
+/// The round-trip time that a handshake assumes. Lost packets are retransmitted after three times
+/// this, with the interval doubling each time.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// Receive window per stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
@@ -25,13 +26,15 @@ const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 pub(crate) const WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Send window, in bytes.
 const SEND_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
-/// Datagram size on loopback: twice the throughput of Ethernet's size. At 8952 it collapses.
+/// The size of datagrams on loopback, in bytes. It doubles the throughput compared with Ethernet's
+/// size, whereas at 8,952 bytes the throughput collapses.
 const LOOPBACK_MTU: u16 = 4096;
 
 const _: () = assert!(STREAM_WINDOW_BYTES < WINDOW_BYTES);
 const _: () = assert!(KEEP_ALIVE.as_secs() * 2 < IDLE_TIMEOUT.as_secs());
 
-/// From the operating system. Forked processes would get the same IDs from a generator in memory.
+/// Returns 16 random bytes from the operating system. A generator in memory would give forked
+/// processes the same IDs.
 pub(crate) fn random_id() -> [u8; 16] {
     let mut id = [0; 16];
     let source = rustls::crypto::ring::default_provider().secure_random;
@@ -58,7 +61,7 @@ pub(crate) fn endpoint(remote: SocketAddr) -> Result<Endpoint, Error> {
     Endpoint::new(config, None, socket, Arc::new(TokioRuntime)).map_err(failed)
 }
 
-/// The settings for a connection to this address.
+/// Creates the QUIC configuration for a connection to this address.
 pub(crate) fn client_config(
     tls: rustls::ClientConfig,
     remote: SocketAddr,
@@ -66,6 +69,7 @@ pub(crate) fn client_config(
     let crypto = QuicClientConfig::try_from(tls)
         .map_err(|error| Error::Options(format!("cannot configure TLS: {error}")))?;
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("seconds fit 62 bits of ms");
+
     let mut transport = TransportConfig::default();
     transport
         // Only clients open streams.
@@ -83,6 +87,7 @@ pub(crate) fn client_config(
         discovery.upper_bound(LOOPBACK_MTU);
         transport.initial_mtu(LOOPBACK_MTU).mtu_discovery_config(Some(discovery));
     }
+
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
     config.initial_dst_cid_provider(Arc::new(|| ConnectionId::new(&random_id())));

@@ -1,4 +1,9 @@
-//! Queue workers: call a handler for each record, concurrently.
+//! The queue worker, which calls a handler for each record of a queue, concurrently.
+//!
+//! The broker *leases* a record to one worker for a limited time. The worker extends the lease
+//! while the handler runs, and then *settles* it with the handler's disposition, such as done or
+//! retry. One kind of request, a *poll*, carries settlements and extensions, and can also wait for
+//! new records.
 
 use std::collections::HashMap;
 use std::future::{Future, pending, poll_fn};
@@ -12,14 +17,23 @@ use tokio::time::Instant;
 
 use crate::{Admin, Client, Error};
 
-/// Long-poll timeout of a request for records.
+/// How long the broker holds a poll while the queue has no record to lease.
 const WAIT: Duration = Duration::from_secs(20);
 /// Delay before resending a settlement that the broker failed to store.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The least time for the last settlements of a worker that has stopped.
+/// The minimum time for which a stopping worker tries to store its last settlements.
 const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// How a [`Worker`] handles records.
+/// The queue, concurrency and lease duration of a [`Worker`].
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use logmill_client::WorkerOptions;
+///
+/// let options = WorkerOptions::new("mails".parse()?).concurrency(8).lease(Duration::from_secs(10));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkerOptions {
     queue: DeploymentName,
@@ -29,14 +43,15 @@ pub struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// Options for this queue: one record at a time, with a 30 s lease that is extended as needed.
+    /// Creates the default options for this queue: one record at a time, with a lease of 30 s that
+    /// is extended as needed.
     #[must_use]
     pub fn new(queue: DeploymentName) -> Self {
         Self { queue, concurrency: 1, lease: Duration::from_secs(30), name: None }
     }
 
-    /// Sets the name under which `logmill queue pending` lists its leases, of 1 to 128 bytes. The
-    /// default is the address of its connection.
+    /// Sets the worker's name, of 1 to 128 bytes, under which `logmill queue pending` lists its
+    /// leases. The default is the address of its connection.
     #[must_use]
     pub fn name(self, name: impl Into<String>) -> Self {
         Self { name: Some(name.into()), ..self }
@@ -66,13 +81,13 @@ pub struct LeasedRecord {
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
-    /// When it was appended.
+    /// The time at which the broker appended the record.
     pub append_ts: Timestamp,
-    /// 1 for the first attempt.
+    /// The number of this attempt at the record, starting at 1.
     pub attempt: u32,
-    /// The record.
+    /// The record's key, value, headers and create time.
     pub record: Record,
-    /// Lease ID, used to acknowledge this record.
+    /// The ID of the lease, with which the record is settled.
     pub lease: LeaseId,
 }
 
@@ -85,10 +100,14 @@ impl LeasedRecord {
         let LeasedRecords { topic, partition, leases, batch, crc, .. } = records;
         let bad = |error: logmill_model::Error| Error::Protocol(error.to_string());
         let batch = RecordBatch::check(batch, crc).map_err(bad)?;
-        let plain = batch.plain().filter(|plain| plain.record_count() as usize == leases.len());
-        let plain = plain.ok_or_else(|| {
-            Error::Protocol("the response has different numbers of leases and records".to_owned())
-        })?;
+        let plain = match batch.plain() {
+            Some(plain) if plain.record_count() as usize == leases.len() => plain,
+            _ => {
+                let text = "the response has different numbers of leases and records";
+                return Err(Error::Protocol(text.to_owned()));
+            }
+        };
+
         let pairs = leases.into_iter().zip(plain.to_records());
         let leased = pairs.map(|(lease, (_, record))| Self {
             topic: topic.clone(),
@@ -125,28 +144,35 @@ pub struct Worker {
     stop_timeout: Duration,
 }
 
-/// An in-flight poll and the settlements that it carries.
+/// A poll that awaits its response.
 struct Poll<'a> {
+    /// The settlements and extensions that the poll carries.
     answers: Vec<(LeaseId, Disposition)>,
-    /// Some of the settlements may already have been applied.
+    /// Whether an abandoned poll may already have applied some of these settlements, so that a lost
+    /// lease is no reason for a warning.
     is_repeated: bool,
     reply: Pin<Box<dyn Future<Output = Result<QueueReply, Error>> + Send + 'a>>,
 }
 
-/// The events that the worker waits for.
+/// An event that wakes the worker's loop.
 enum Event {
+    /// A call of the handler has returned or panicked.
     Handled(Result<(Id, Disposition), JoinError>),
+    /// The poll that waits for records has its response.
     Received(Result<QueueReply, Error>),
+    /// The poll that only carries settlements has its response.
     Settled(Result<QueueReply, Error>),
+    /// The lease of a running call is due to be extended.
     Extend,
+    /// The application has requested the worker to stop.
     Stop,
 }
 
-/// The records that are being handled.
+/// The running calls of the handler.
 #[derive(Default)]
 struct Jobs {
     tasks: JoinSet<Disposition>,
-    /// The lease of each, and when to extend it.
+    /// The lease of each running call and the time at which to extend it, by the ID of its task.
     leases: HashMap<Id, (LeaseId, Instant)>,
 }
 
@@ -156,32 +182,37 @@ impl Worker {
         Self { admin: client.admin().persistent(), options, stop_timeout }
     }
 
-    /// Calls `handle` for each record until `stop` resolves, then returns once all calls have
+    /// Calls `handle` for each record until `stop` resolves. Then returns once all calls have
     /// finished and their results are durable. A call that panics counts as a failed attempt.
     ///
-    /// The worker outlasts an outage of any length. The broker redelivers a record only after
-    /// its lease expires, so a record may be handled twice if its lease expires during the outage.
+    /// The worker outlasts an outage of any length. The broker redelivers a record only after its
+    /// lease expires, so a record may be handled twice if its lease expires during the outage.
     ///
     /// # Errors
     /// If the queue is deleted, the token is denied or the client is closed; running calls are then
-    /// canceled. [`Error::OutcomeUnknown`] if it stops during an outage, and cannot store its last
-    /// results within [`retry_for`](crate::ConnectOptions::retry_for).
+    /// canceled. [`Error::OutcomeUnknown`] if the worker stops during an outage, and cannot store
+    /// its last results within [`retry_for`](crate::ConnectOptions::retry_for).
     pub async fn run<F, A>(&self, handle: F, stop: impl Future<Output = ()>) -> Result<(), Error>
     where
         F: Fn(LeasedRecord) -> A,
         A: Future<Output = Disposition> + Send + 'static,
     {
         let mut jobs = Jobs::default();
+        // The settlements and extensions that no poll carries yet.
         let mut answers = Vec::new();
         let mut is_stopping = false;
-        let mut receiving = None::<Poll<'_>>;
-        let mut settling = None::<Poll<'_>>;
+        // At most two polls are in flight: one that waits for records, and one that only carries
+        // settlements, so that these need not wait for the first.
+        let mut receiving: Option<Poll<'_>> = None;
+        let mut settling: Option<Poll<'_>> = None;
         let mut stop = pin!(stop);
         let mut stop_deadline = None;
+
         loop {
             let free = self.options.concurrency - jobs.leases.len();
             if receiving.is_none() && !is_stopping {
-                // A record that is leased to an abandoned poll waits until that lease expires.
+                // Checks for a stop before polling, since a record that is leased to an abandoned
+                // poll waits until that lease expires.
                 is_stopping =
                     poll_fn(|context| stop.as_mut().poll(context).is_ready().into()).await;
             }
@@ -191,6 +222,7 @@ impl Worker {
                 let poll = self.poll(std::mem::take(&mut answers), 0);
                 settling = Some(Poll { is_repeated: is_stopping, ..poll });
             }
+
             if is_stopping && jobs.leases.is_empty() {
                 if receiving.is_none() && settling.is_none() {
                     return Ok(());
@@ -198,6 +230,7 @@ impl Worker {
                 stop_deadline =
                     stop_deadline.or_else(|| Instant::now().checked_add(self.stop_timeout));
             }
+
             let extension = jobs.next_extension();
             let event = tokio::select! {
                 // Records that have arrived are handled, even if the worker is stopping.
@@ -209,15 +242,17 @@ impl Worker {
                 () = &mut stop, if !is_stopping => Event::Stop,
                 () = until(stop_deadline) => return Err(results_not_stored()),
             };
+
             match event {
                 Event::Handled(handled) => answers.extend(jobs.answer(handled)),
                 Event::Received(reply) => {
                     let sent = receiving.take();
                     let reply = reply?;
                     answers.extend(unstored(sent, reply.outcomes).await);
-                    let records = reply.records.map_or(Ok(Vec::new()), LeasedRecord::decode_all)?;
-                    for record in records {
-                        jobs.start(record.lease, self.options.lease, handle(record));
+                    if let Some(records) = reply.records {
+                        for record in LeasedRecord::decode_all(records)? {
+                            jobs.start(record.lease, self.options.lease, handle(record));
+                        }
                     }
                 }
                 Event::Settled(reply) => {
@@ -233,6 +268,8 @@ impl Worker {
         }
     }
 
+    /// Creates a poll that carries these settlements, and waits for up to `records` new records.
+    /// With 0, it does not wait.
     fn poll(&self, answers: Vec<(LeaseId, Disposition)>, records: usize) -> Poll<'_> {
         let poll = QueuePoll {
             answers: answers.clone(),
@@ -252,6 +289,7 @@ fn results_not_stored() -> Error {
     Error::OutcomeUnknown { reason: reason.to_owned() }
 }
 
+/// Sleeps until `time`, or forever if it is `None`.
 async fn until(time: Option<Instant>) {
     match time {
         Some(at) => tokio::time::sleep_until(at).await,
@@ -266,8 +304,9 @@ async fn wait_for_reply(poll: &mut Option<Poll<'_>>) -> Result<QueueReply, Error
     }
 }
 
-/// Returns the settlements that the broker failed to store, such as on a full disk. Backs off if
-/// there are any.
+/// Returns the settlements of a poll that the broker failed to store, such as on a full disk, given
+/// the outcomes in its response. If there are any, first waits for a moment, since they will be
+/// resent.
 async fn unstored(
     sent: Option<Poll<'_>>,
     outcomes: Vec<SettleOutcome>,
@@ -311,6 +350,7 @@ impl Jobs {
         }
     }
 
+    /// Removes a finished call, and returns the settlement for its lease. A panic becomes a retry.
     fn answer(
         &mut self,
         result: Result<(Id, Disposition), JoinError>,
@@ -327,12 +367,15 @@ impl Jobs {
         self.leases.values().map(|(_, at)| *at).min()
     }
 
-    /// Adds an extension to the `unsent` answers for each long-running call. During an outage, a
-    /// call's previous one is still among them.
+    /// Adds an extension by `duration` to `unsent` for each lease that is due for one. Skips a
+    /// lease whose previous extension is still unsent, as during an outage.
     fn extend(&mut self, duration: Duration, unsent: &mut Vec<(LeaseId, Disposition)>) {
         let now = Instant::now();
-        for (lease, at) in self.leases.values_mut().filter(|(_, at)| *at <= now) {
-            *at = now + duration / 2;
+        for (lease, extend_at) in self.leases.values_mut() {
+            if *extend_at > now {
+                continue;
+            }
+            *extend_at = now + duration / 2;
             if unsent.iter().all(|(other, _)| other != lease) {
                 unsent.push((*lease, Disposition::extend(duration)));
             }

@@ -5,7 +5,17 @@ use std::time::Duration;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{Compression, ProducerName};
 
-/// Limits of a producer, its compression, and its retries.
+/// The batching, memory limit, compression and retries of a [`Producer`](crate::Producer).
+///
+/// ```no_run
+/// # async fn example(client: logmill_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use logmill_client::ProducerOptions;
+///
+/// let options = ProducerOptions { batch_bytes: 1 << 20, ..ProducerOptions::default() };
+/// let producer = client.producer_with("events".parse()?, options).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerOptions {
     /// Size at which a batch is complete, in bytes; 256 KiB by default. Larger batches cost less
@@ -17,17 +27,18 @@ pub struct ProducerOptions {
     /// Maximum size of pending and in-flight records of all shards, in bytes; 16 MiB by default. This is roughly
     /// the memory that a producer uses. At the limit, sending waits. A single record may be larger.
     pub buffer_bytes: usize,
-    /// Compression of batches; [`Compression::None`] by default. Batches are stored and served
-    /// compressed, and readers decompress them. A batch is sent uncompressed if compression does
-    /// not make it smaller, and a complete batch is sent unchanged. All other limits count
-    /// uncompressed bytes.
+    /// The compression of batches; [`Compression::None`] by default.
+    ///
+    /// Batches are stored and served compressed, and readers decompress them. A batch is sent
+    /// uncompressed if compression does not make it smaller, and a batch that the application has
+    /// built is sent unchanged. All other limits count uncompressed bytes.
     pub compression: Compression,
     /// Whether the producer registers and numbers its batches, so it can resend them after a lost
     /// connection without duplicates; true by default. Otherwise nothing is resent, and the outcome
     /// of in-flight batches is unknown.
     pub idempotent: bool,
-    /// A stable name for the producer; None by default. Registering a name again fences the
-    /// previous producer with that name.
+    /// A stable name for the producer; `None` by default. Registering a name again fences the
+    /// previous producer with that name: the broker rejects its further batches.
     pub name: Option<ProducerName>,
     /// How long an idempotent producer tries to reach the broker again; 2 min by default. After
     /// that, its pending records fail, and the outcome of those in flight is unknown. Later records

@@ -1,5 +1,9 @@
-//! The task that sends a producer's batches and receives the responses, on one stream at a time.
-//! Opens a new stream if it is lost.
+//! The task that sends a producer's batches to one shard, and receives the responses.
+//!
+//! It uses one stream at a time, and opens a new one if that is lost. An idempotent producer
+//! *registers* with the shard to get an *identity*, under which the broker recognizes resent
+//! batches. Registering with a name *fences* the previous producer of that name, whose batches are
+//! rejected from then on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +15,18 @@ use quinn::Connection;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::queue::{Outgoing, StreamFailure};
+use super::queue::{InFlightOutcome, Outgoing, StreamFailure};
 use super::{ProducerOptions, Shared};
 use crate::admin::register_producer;
 use crate::retry::Retry;
 use crate::stream::{self, FrameReader, FrameWriter, unexpected};
 use crate::{Client, Error};
 
-/// How long to wait for the broker's reason after it stopped the stream.
+/// How long to wait for the broker's reason after a write to the stream has failed.
 const REASON_WAIT: Duration = Duration::from_secs(2);
 
-/// Up to this size, batches are compressed inline: it takes microseconds.
+/// Batches up to this size are compressed on the sending task, since that takes microseconds.
+/// Larger ones are compressed on a blocking thread.
 const COMPRESS_INLINE_BYTES_MAX: usize = 16 * 1024;
 
 /// Buffered frames are flushed at this size, in bytes.
@@ -29,26 +34,29 @@ const WRITE_BYTES: usize = 16 << 10;
 
 /// The state that a producer needs to open its streams.
 pub(super) struct BatchSender {
+    /// The message that opens a stream, with the producer's identity once it has registered.
     open: ProduceOpen,
     name: Option<ProducerName>,
     /// Whether the producer registers and resends unacknowledged batches.
     idempotent: bool,
-    /// The topic as its shard knew it when the first stream was opened.
+    /// The topic's partitions and shards, as this shard reported them when the first stream was
+    /// opened.
     pub(super) layout: Layout,
-    /// Attempts to resume since the last ack.
+    /// The backoff and time limit for opening another stream, which each ack resets.
     retry: Retry,
 }
 
-/// The partitions of a topic, and their shards.
+/// The number of a topic's partitions, and the shards that they are spread over.
 #[derive(Clone)]
 pub(super) struct Layout {
     pub(super) partitions: u32,
-    /// Never empty.
+    /// The topic's shards, to which the partitions are assigned round-robin. Never empty.
     shards: Vec<ShardId>,
 }
 
 impl Layout {
-    /// Reads the response of `shard`.
+    /// Creates the layout from the response with which `shard` has opened a stream. An empty list
+    /// of shards means that the whole topic is in that shard.
     fn new(
         ProduceOpened { partitions, shards }: ProduceOpened,
         shard: ShardId,
@@ -60,7 +68,8 @@ impl Layout {
         Ok(Self { partitions, shards: if shards.is_empty() { vec![shard] } else { shards } })
     }
 
-    /// Whether both can describe the same topic: it may grow, but no partition changes its shard.
+    /// Returns whether two layouts can describe the same topic, which may gain partitions but never
+    /// moves one to another shard.
     fn agrees_with(&self, other: &Self) -> bool {
         (0..self.partitions.min(other.partitions)).all(|partition| {
             shard_of_partition(&self.shards, partition)
@@ -69,21 +78,21 @@ impl Layout {
     }
 }
 
-/// A stream on a connection.
+/// A produce stream, with the connection that it is on.
 pub(super) struct Stream {
     connection: Connection,
     writer: FrameWriter,
     reader: FrameReader,
 }
 
-/// Opens a stream.
+/// Opens a produce stream, and waits for the broker's response.
 async fn open(connection: Connection, open: ProduceOpen) -> Result<(Stream, ProduceOpened), Error> {
     let (writer, mut reader) = stream::open(&connection, StreamKind::Produce, &open).await?;
     let opened = reader.reply(Accepts::ACKS).await?;
     Ok((Stream { connection, writer, reader }, opened))
 }
 
-/// The first stream to a shard.
+/// The sender for one shard of a topic, with the first stream that was opened to that shard.
 pub(super) struct Started {
     pub(super) sender: BatchSender,
     pub(super) stream: Stream,
@@ -97,6 +106,7 @@ pub(super) async fn start_all(
 ) -> Result<Vec<Started>, Error> {
     let first = start(client, topic, options).await?;
     let layout = first.sender.layout.clone();
+
     let mut starting = JoinSet::new();
     for shard in layout.shards.iter().copied().filter(|shard| *shard != first.sender.shard()) {
         starting.spawn(start_in(
@@ -107,6 +117,7 @@ pub(super) async fn start_all(
             options.clone(),
         ));
     }
+
     let mut all = vec![first];
     while let Some(started) = starting.join_next().await {
         all.push(started.map_err(|error| Error::Options(error.to_string()))??);
@@ -120,7 +131,8 @@ pub(super) async fn start_all(
     Ok(all)
 }
 
-/// Opens a stream to one shard of a spread topic, which redirects until it has its partitions.
+/// Opens a stream to one particular shard of a topic that is spread over several. Retries while
+/// that shard redirects the stream, because it does not have its partitions yet.
 async fn start_in(
     client: Client,
     shard: ShardId,
@@ -150,7 +162,8 @@ async fn start_in(
     }
 }
 
-/// Opens a stream to the client's shard, or to the one that it redirects to.
+/// Opens a stream to the client's shard, or to the shard that the broker redirects it to. A named
+/// producer registers first.
 async fn start(
     client: &Client,
     topic: &TopicName,
@@ -183,7 +196,7 @@ async fn start(
 }
 
 impl BatchSender {
-    /// The shard of its last stream.
+    /// Returns the shard that this sender's latest stream was opened to.
     fn shard(&self) -> ShardId {
         self.retry.client().shard_id()
     }
@@ -194,7 +207,8 @@ fn replaced(topic: &TopicName) -> Error {
     Fault::new(ErrorCode::TopicReplaced, text).into()
 }
 
-/// Runs until all producers are dropped and all batches complete, or until the producer fails.
+/// Runs the sending task of one shard: until the producer is dropped and all its batches are
+/// complete, or until it fails permanently.
 pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stream: Stream) {
     let end = loop {
         let failure = match ensure_registered(&shared, &mut sender, stream).await {
@@ -204,7 +218,7 @@ pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stre
         if shared.queue().is_settled() {
             break ended();
         }
-        match outlast(&shared, &mut sender, failure).await {
+        match reopen(&shared, &mut sender, failure).await {
             Ok(next) => stream = next,
             Err(error) => break error,
         }
@@ -212,8 +226,9 @@ pub(super) async fn drive(shared: Arc<Shared>, mut sender: BatchSender, mut stre
     shared.queue().fail(&end);
 }
 
-/// Registers the producer once it has a batch, so an idle producer leaves no state. If the broker
-/// rejects the registration, its batches fail.
+/// Registers an idempotent producer once it has a batch to send, so that an idle producer leaves no
+/// state in the broker. Returns the stream to send on. If the broker rejects the registration, the
+/// pending batches fail.
 async fn ensure_registered(
     shared: &Shared,
     sender: &mut BatchSender,
@@ -245,7 +260,8 @@ async fn ensure_registered(
     Ok(stream)
 }
 
-/// The error of a stream that ends with this frame.
+/// Converts the result of reading from a stream, when it is not a response to a batch, into the
+/// error that ends the stream.
 fn end_error(frame: Result<Option<Frame>, Error>) -> Error {
     match frame {
         Ok(Some(Frame::Fault(fault))) => fault.into(),
@@ -255,9 +271,11 @@ fn end_error(frame: Result<Option<Frame>, Error>) -> Error {
     }
 }
 
-/// Opens another stream after an outage of any length. Whenever `retry_for` has passed, the pending
-/// batches fail, and the next record starts another attempt.
-async fn outlast(
+/// Opens another stream after a failure, however long the outage lasts.
+///
+/// Whenever `retry_for` has passed, the pending batches fail, and the next record starts another
+/// attempt. An error from this function fails the producer permanently.
+async fn reopen(
     shared: &Shared,
     sender: &mut BatchSender,
     mut failure: StreamFailure,
@@ -280,6 +298,7 @@ async fn outlast(
             queue.renew(&error);
             queue.fail_unsent(&error.for_unsent());
         }
+
         while shared.queue().is_idle() {
             if shared.queue().is_settled() {
                 return Err(error);
@@ -291,7 +310,8 @@ async fn outlast(
     }
 }
 
-/// Opens another stream after a failure, within `retry_for`.
+/// Queues the in-flight batches for resending and opens another stream, retrying for up to
+/// `retry_for`. Registers again first if the failure requires it.
 async fn resume(
     shared: &Shared,
     sender: &mut BatchSender,
@@ -302,11 +322,19 @@ async fn resume(
     if !sender.idempotent || !(must_register || error.is_transient()) {
         return Err(error);
     }
+
+    // A fault without side effects follows the responses to all batches that were appended.
     let is_final_fault = matches!(error, Error::Rejected { no_side_effects: true, .. });
-    shared.queue().suspend(must_register || !is_final_fault);
+    let in_flight = if is_final_fault && !must_register {
+        InFlightOutcome::NotAppended
+    } else {
+        InFlightOutcome::Unknown
+    };
+    shared.queue().suspend(in_flight);
     if must_register {
         shared.queue().renew(&error);
     }
+
     let shard = sender.shard();
     let BatchSender { open: opening, name, retry, .. } = sender;
     retry.wait(error).await?;
@@ -322,6 +350,8 @@ async fn resume(
     Ok(stream)
 }
 
+/// Sends batches and receives their responses concurrently on one stream. Returns the reason that
+/// the stream ended, also after a regular end.
 async fn exchange(shared: &Shared, stream: Stream, retry: &mut Retry) -> StreamFailure {
     let Stream { mut writer, mut reader, .. } = stream;
     let mut receive = std::pin::pin!(receive(shared, &mut reader, retry));
@@ -336,7 +366,8 @@ async fn exchange(shared: &Shared, stream: Stream, retry: &mut Retry) -> StreamF
     }
 }
 
-/// Sends batches until all have completed and no more can come. Coalesces small batches.
+/// Sends the queue's batches until all have completed and no more can come. Small batches that are
+/// ready together share one write.
 async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
     loop {
         let (batch, finished) = {
@@ -364,7 +395,8 @@ async fn send(shared: &Shared, writer: &mut FrameWriter) -> Result<(), Error> {
     }
 }
 
-/// Encodes a batch, compressing it if configured.
+/// Encodes an append request as a frame, and compresses its batches if the producer is configured
+/// to.
 async fn encode_frame(mut batch: Outgoing) -> Frame {
     if !batch.compresses(COMPRESS_INLINE_BYTES_MAX) {
         return batch.into_frame();
@@ -378,6 +410,7 @@ async fn encode_frame(mut batch: Outgoing) -> Frame {
     })
 }
 
+/// Passes the broker's responses to the queue, until the stream ends or fails. Returns the reason.
 async fn receive(shared: &Shared, reader: &mut FrameReader, retry: &mut Retry) -> StreamFailure {
     loop {
         let (request, response) = match reader.next().await {

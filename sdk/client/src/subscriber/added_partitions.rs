@@ -11,25 +11,29 @@ use super::round_robin::RoundRobinReader;
 use super::{SubscribeOptions, open_reader};
 use crate::{Client, Error};
 
-/// How often to poll the partition count.
+/// The interval at which the watcher polls the topic's number of partitions.
 const POLL_WAIT: Duration = Duration::from_secs(1);
-/// Timeout of a poll, so that the task exits even if the client reconnects forever.
+/// The time limit of one poll, so that the watcher's task exits even if the client reconnects
+/// forever.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Streams that a follower leaves free, for polls and for partitions that are read round-robin.
+/// The number of streams that a subscription without an end leaves free, for polls and for
+/// partitions that are read round-robin.
 const SPARE_STREAMS: u32 = 8;
 
-/// Maximum number of partitions that a subscription reads with one stream each.
+/// Returns the most partitions that a subscription reads with one stream each. If the topic has
+/// more, they are read round-robin.
 pub(super) fn streamed_max(client: &Client, options: &SubscribeOptions) -> u32 {
     let spare = if options.until_end { 0 } else { SPARE_STREAMS };
     client.welcome().limits.streams_max.saturating_sub(spare)
 }
 
-/// Starts a reader for each added partition.
+/// The task that polls a topic for added partitions, and starts a reader for each.
 pub(super) struct PartitionWatcher {
     pub(super) client: Client,
-    /// The options for added partitions, with the ID of the topic.
+    /// The options for reading added partitions, with the ID of the topic.
     pub(super) options: SubscribeOptions,
-    /// Weak, so that the subscription ends with its last reader.
+    /// The channel to the subscriber. It is weak, so that the subscription ends with its last
+    /// reader.
     pub(super) events: mpsc::WeakSender<Event>,
     /// The number of partitions that have a reader.
     pub(super) partitions: u32,
@@ -45,6 +49,7 @@ impl PartitionWatcher {
             }
             let Some(topic) = self.describe().await else { continue };
             let Some(events) = self.events.upgrade() else { return };
+
             let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
             if count > streamed_max(&self.client, &self.options) {
                 let streamed = self.partitions as usize;
@@ -63,8 +68,9 @@ impl PartitionWatcher {
         }
     }
 
-    /// Returns None after a failure. The readers report a lasting one, such as a deleted topic or a
-    /// lost connection, and only they can tell whether the topic was replaced.
+    /// Requests the topic's current description, or returns `None` if that fails. The partition
+    /// readers report a lasting failure, such as a deleted topic or a lost connection, and only
+    /// they can tell whether the topic was replaced.
     async fn describe(&self) -> Option<TopicDescription> {
         let admin = self.client.admin();
         let described =
@@ -72,6 +78,7 @@ impl PartitionWatcher {
         described.inspect_err(|error| tracing::debug!(%error, "failed to poll for partitions")).ok()
     }
 
+    /// Starts a reader for each of the first `count` partitions that has none yet.
     async fn start_readers(
         &mut self,
         count: u32,

@@ -1,8 +1,12 @@
-//! A group member: reads its assigned partitions and commits the application's progress.
+//! A member of a consumer group, which reads the partitions that the broker assigns to it, and
+//! commits the application's progress.
 //!
-//! Reading stops on a revoked partition. Once the application has finished its current record, the
-//! offset is committed, and only then does the new owner start. Other partitions are not
-//! interrupted.
+//! The member polls the broker for its assignment. That also keeps its *session* alive; without
+//! polls, the broker removes the member.
+//!
+//! When a partition is *revoked* from the member, reading stops on it. Once the application has
+//! finished its current record, the offset is committed, and only then does the new owner start.
+//! Other partitions are not interrupted.
 
 mod reading;
 
@@ -23,50 +27,63 @@ use crate::retry::Retry;
 use crate::{Client, Error};
 use reading::Reading;
 
-/// How long the broker holds a poll without a change. Also the offset commit interval.
+/// How long the broker holds a poll if the assignment does not change. Offsets are committed after
+/// each poll, so this is also the commit interval.
 const POLL_WAIT: Duration = Duration::from_secs(1);
-/// The same for a subscription that stops at the durable end.
+/// How long the broker holds a poll of a subscription that stops at the end of its partitions. It is
+/// shorter than [`POLL_WAIT`], because that end is only noticed after a poll.
 const LAST_POLL_WAIT: Duration = Duration::from_millis(200);
-/// Timeout of the first poll.
+/// The session timeout that a member assumes until the broker has reported the actual one.
 const SESSION_MAX: Duration = Duration::from_secs(30);
 /// How long the application may take to finish a record of a revoked partition.
 const FINISH_MAX: Duration = Duration::from_secs(3);
-/// More partitions than this are read round-robin, because a connection has limited streams.
+/// A member with more partitions than this reads them round-robin, because a connection has a limited
+/// number of streams.
 const STREAMS_MAX: usize = 128;
-/// Delay between reads of a partition that is read round-robin.
+/// The delay between two reads of a partition that is read round-robin.
 const ROUND_ROBIN_WAIT: Duration = Duration::from_millis(200);
 
-/// The application's progress in this member's partitions.
+/// The application's progress in a group member's partitions. The subscriber shares it with the
+/// member's tasks.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     tracks: Mutex<Tracks>,
+    /// Notified whenever the application finishes a record or batch.
     changed: Notify,
+    /// Set once the subscriber has been closed or dropped.
     closed: SetOnce<()>,
     /// Held while offsets are committed, so that no commit overtakes another.
     committing: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// The part of a member's [`Progress`] that is protected by its lock.
 #[derive(Debug, Default)]
 struct Tracks {
+    /// The progress in each partition that the member owns.
     by_partition: BTreeMap<u32, Track>,
-    /// The partition and end offset of the record or batch being processed.
+    /// The partition and end offset of the record or batch that the application is processing, if any.
     current: Option<(u32, Offset)>,
     /// The number of offsets that retention removed before they were read.
     skipped: u64,
 }
 
+/// A member's progress in one partition.
 #[derive(Debug)]
 struct Track {
-    /// The reader whose batches are valid; None once the partition is revoked.
+    /// The identity of the only reader whose batches may be processed, as its handle for credit.
+    /// `None` before a reader has started, and once the partition is revoked.
     reader: Option<Arc<ReturnedCredit>>,
     /// The offset of the next record to process.
     next: Offset,
+    /// The group's committed offset, or `None` if it has no valid one. A commit is due whenever this
+    /// differs from `next`.
     committed: Option<Offset>,
 }
 
 impl Progress {
-    /// Marks the record or batch that ends at `after` as being processed. Returns false if the
-    /// partition was revoked, in which case it must be skipped.
+    /// Notes that the application begins to process the record or batch that ends before the offset
+    /// `after`, which the reader `from` has delivered. Returns false if the partition has been
+    /// revoked since, in which case the record or batch must be skipped.
     pub(super) fn begin(&self, partition: u32, after: Offset, from: &Arc<ReturnedCredit>) -> bool {
         let mut tracks = self.tracks.lock();
         let reader = tracks.by_partition.get(&partition).and_then(|track| track.reader.as_ref());
@@ -77,7 +94,7 @@ impl Progress {
         is_valid
     }
 
-    /// Marks the current record or batch as processed.
+    /// Counts the current record or batch as processed, which advances the offset to commit.
     pub(super) fn finish(&self) {
         let mut tracks = self.tracks.lock();
         if let Some((partition, after)) = tracks.current.take()
@@ -89,19 +106,25 @@ impl Progress {
         self.changed.notify_waiters();
     }
 
-    /// Marks the subscription as closed.
+    /// Signals the member's task that the subscription is closed, so that it commits and leaves the
+    /// group.
     pub(super) fn close(&self) {
         // This fails if it was closed before.
         let _ = self.closed.set(());
     }
 
-    /// Registers a partition whose reader has not started yet.
+    /// Registers an assigned partition whose reader has not started yet. Its placeholder offsets
+    /// are equal, so nothing is committed for it.
     fn expect(&self, partition: u32) {
         let track = Track { reader: None, next: Offset::ZERO, committed: Some(Offset::ZERO) };
         self.tracks.lock().by_partition.insert(partition, track);
     }
 
-    /// Accepts the batches of a reader that begins at `next`. Without a committed offset, that is committed first.
+    /// Makes `reader`, which begins at the offset `next`, the one whose batches may be processed
+    /// for a partition. Progress that the partition already has is kept.
+    ///
+    /// `is_committed` says whether the group has a committed offset for the partition. If not, the
+    /// next commit stores `next`.
     fn track(
         &self,
         partition: u32,
@@ -122,13 +145,14 @@ impl Progress {
         tracks.by_partition.insert(partition, Track { reader, next, committed });
     }
 
-    /// Moves a partition whose position was out of range. The move is committed like any progress,
-    /// so that it is reported once.
+    /// Moves a partition whose position was out of range to `next`, and counts the `skipped`
+    /// offsets. The move is committed like any progress, so that it is reported once.
     fn move_to(&self, partition: u32, next: Offset, skipped: u64) {
         let mut tracks = self.tracks.lock();
         tracks.skipped += skipped;
         if let Some(track) = tracks.by_partition.get_mut(&partition) {
-            (track.next, track.committed) = (next, None);
+            track.next = next;
+            track.committed = None;
         }
     }
 
@@ -136,11 +160,15 @@ impl Progress {
         self.tracks.lock().skipped
     }
 
-    /// Accepts no more batches of revoked partitions.
+    /// Rejects all further batches of these partitions, which have been revoked. Their progress is
+    /// kept, so that it can be committed.
     fn stop(&self, partitions: &[u32]) {
         let mut tracks = self.tracks.lock();
-        let moved = |(partition, _): &(&u32, &mut Track)| partitions.contains(partition);
-        tracks.by_partition.iter_mut().filter(moved).for_each(|(_, track)| track.reader = None);
+        for partition in partitions {
+            if let Some(track) = tracks.by_partition.get_mut(partition) {
+                track.reader = None;
+            }
+        }
     }
 
     fn forget(&self, partitions: &[u32]) {
@@ -151,7 +179,7 @@ impl Progress {
         self.tracks.lock().by_partition.keys().copied().collect()
     }
 
-    /// Waits until the application processes nothing in these partitions.
+    /// Waits until the application is not processing a record or batch of these partitions.
     async fn wait_until_finished(&self, partitions: &[u32]) {
         loop {
             let changed = self.changed.notified();
@@ -163,7 +191,7 @@ impl Progress {
         }
     }
 
-    /// Commits the offsets processed since the last commit.
+    /// Commits the offsets of the partitions that have advanced since the last commit.
     pub(super) async fn commit(&self, member: &Member) -> Result<(), Error> {
         let guard = Arc::clone(&self.committing).lock_owned().await;
         let uncommitted = |(partition, track): (&u32, &Track)| {
@@ -174,6 +202,7 @@ impl Progress {
         if offsets.is_empty() {
             return Ok(());
         }
+
         let named =
             offsets.iter().map(|(partition, next)| (member.partition(*partition), *next)).collect();
         let Member { client, group, id, .. } = member.clone();
@@ -184,6 +213,7 @@ impl Progress {
             client.admin().call(ops::GroupCommit { group, member: Some(id), offsets: named }).await
         });
         committing.await.unwrap_or_else(|error| Err(Error::Options(error.to_string())))?;
+
         let mut tracks = self.tracks.lock();
         for (partition, next) in offsets {
             tracks.by_partition.entry(partition).and_modify(|track| track.committed = Some(next));
@@ -192,11 +222,12 @@ impl Progress {
     }
 }
 
-/// The identity of a group member.
+/// The identity of a group member, with the client that it uses.
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     client: Client,
     group: GroupName,
+    /// The member's random ID, as 32 hexadecimal digits.
     id: String,
     topic: TopicName,
 }
@@ -212,28 +243,31 @@ impl Member {
     }
 }
 
-/// The task of a member.
+/// The task of a group member: polls for its assignment, starts and stops the readers of its
+/// partitions, and commits offsets.
 pub(super) struct GroupReader {
     pub(super) member: Member,
     pub(super) options: SubscribeOptions,
-    /// None after the requested end: then the application only has to finish.
+    /// The channel to the subscriber. `None` once all partitions have been read to the requested
+    /// end, which lets the channel close while the application finishes.
     pub(super) events: Option<mpsc::Sender<Event>>,
     pub(super) progress: Arc<Progress>,
 }
 
-/// The partition reader tasks, which are aborted on drop.
+/// The task that reads each assigned partition, by partition. Dropping a set aborts its task.
 type Readers = BTreeMap<u32, JoinSet<()>>;
 
 impl GroupReader {
     /// Runs until the subscriber is closed or fails, then commits its offsets and leaves the group.
     pub(super) async fn run(mut self) {
         let progress = Arc::clone(&self.progress);
-        // The channel has to close at the requested end.
+        // This sender is weak, because the channel has to close at the requested end.
         let errors = self.events.as_ref().map(mpsc::Sender::downgrade);
         let result = tokio::select! {
             result = self.read() => result,
             _ = progress.closed.wait() => Ok(()),
         };
+
         if self.options.commits
             && let Err(error) = progress.commit(&self.member).await
         {
@@ -248,6 +282,8 @@ impl GroupReader {
         }
     }
 
+    /// Polls for the assignment, applies it and commits offsets, in a loop that only ends with a
+    /// permanent error.
     async fn read(&mut self) -> Result<(), Error> {
         let mut readers = Readers::new();
         let slots = Arc::new(Semaphore::new(STREAMS_MAX / 2));
@@ -269,6 +305,7 @@ impl GroupReader {
                     continue;
                 }
             };
+
             retry.succeeded();
             session = Duration::from_millis(assignment.session_ms);
             let is_settling = assignment.is_settling;
@@ -279,6 +316,7 @@ impl GroupReader {
             {
                 committed.or_else(ignore_lost)?;
             }
+
             let is_done =
                 |tasks: &mut JoinSet<()>| tasks.try_join_next().is_some() || tasks.is_empty();
             if self.options.until_end
@@ -299,6 +337,8 @@ impl GroupReader {
         let _ = timeout(FINISH_MAX, self.progress.wait_until_finished(partitions)).await;
     }
 
+    /// Reports the partitions that the member owns, and waits for its assignment. If it has no
+    /// readers, first commits and forgets any progress that is left from an expired session.
     async fn poll(&self, is_reading: bool) -> Result<GroupAssignment, Error> {
         if !is_reading {
             // A broker that was down for longer than a session has kept the member, and accepts its progress.
@@ -310,6 +350,7 @@ impl GroupReader {
             }
             self.progress.forget(&self.progress.partitions());
         }
+
         let owned = self.progress.partitions();
         let wait = if self.options.until_end { LAST_POLL_WAIT } else { POLL_WAIT };
         let Member { client, group, id, topic } = &self.member;
@@ -324,7 +365,8 @@ impl GroupReader {
         client.admin().call(ops::GroupPoll(poll)).await
     }
 
-    /// Stops and starts readers; returns whether there was nothing to do.
+    /// Applies an assignment: stops and commits the revoked partitions, and starts readers for the new
+    /// ones. Returns true if there was nothing to change, or reading has already reached its end.
     async fn apply(
         &self,
         assignment: GroupAssignment,
@@ -333,19 +375,21 @@ impl GroupReader {
     ) -> Result<bool, Error> {
         let assigned = assignment.partitions.into_iter();
         let assigned: BTreeMap<_, _> =
-            assigned.map(|(at, offset)| (at.partition, offset)).collect();
+            assigned.map(|(name, committed)| (name.partition, committed)).collect();
         let owned = self.progress.partitions();
-        let moved: Vec<u32> =
+
+        let revoked: Vec<u32> =
             owned.iter().copied().filter(|partition| !assigned.contains_key(partition)).collect();
-        if !moved.is_empty() {
-            self.stop_reading(&moved, readers).await;
+        if !revoked.is_empty() {
+            self.stop_reading(&revoked, readers).await;
             if self.options.commits {
                 self.progress.commit(&self.member).await.or_else(ignore_lost)?;
             }
-            self.progress.forget(&moved);
+            self.progress.forget(&revoked);
         }
+
         let Some(events) = &self.events else { return Ok(true) };
-        let mut is_unchanged = moved.is_empty();
+        let mut is_unchanged = revoked.is_empty();
         let is_round_robin = assigned.len() > STREAMS_MAX;
         for (partition, committed) in
             assigned.iter().filter(|(partition, _)| !owned.contains(partition))
@@ -368,13 +412,14 @@ impl GroupReader {
     }
 }
 
-/// Whether to retry.
+/// Returns whether a member continues after this error. That includes having been removed from the
+/// group, which the next poll joins again.
 fn is_transient(error: &Error) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::NotMember)
 }
 
-/// Ignores a reassignment or an unreachable broker: the offsets are committed later, or another
-/// member reprocesses the records.
+/// Ignores the failure of a commit that is due to a reassignment or an unreachable broker. The
+/// offsets are then committed later, or another member reprocesses the records.
 fn ignore_lost(error: Error) -> Result<(), Error> {
     if is_transient(&error) { Ok(()) } else { Err(error) }
 }

@@ -1,5 +1,10 @@
-//! The task that reads one partition: it receives batches and returns credit, on one stream at a
-//! time. Opens a new stream if it is lost.
+//! The task that reads one partition for a subscriber. It uses one stream at a time, and opens a
+//! new one if that is lost.
+//!
+//! *Credit* is the number of bytes that the broker may send. Each frame with records uses some, and
+//! the task returns it to the broker once the application has finished that frame. A record is
+//! *unevaluated* if the subscription's filter expression failed on it, so that the broker omitted
+//! it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,33 +20,38 @@ use crate::Error;
 use crate::retry::Retry;
 use crate::stream::{self, FrameReader, FrameWriter, unexpected};
 
-/// A frame, or why reading failed.
+/// A message from a partition's reader to the subscriber: a received frame, or the error that ended
+/// the reading.
 pub(super) type Event = Result<Received, Error>;
 
-/// A frame that uses credit.
+/// A received frame that uses credit, on its way to the application.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) content: Content,
-    /// Where to return the credit that it uses.
+    /// The handle through which the frame's credit is returned to its reader.
     pub(super) returned: Arc<ReturnedCredit>,
+    /// The credit that the frame uses, in bytes.
     pub(super) cost: u64,
 }
 
+/// The payload of a received frame.
 #[derive(Debug)]
 pub(super) enum Content {
-    /// A batch that may be compressed.
+    /// A batch of records, which may be compressed.
     Batch {
         partition: u32,
         envelope: Envelope,
         batch: RecordBatch,
-        /// The requested offsets that were not yet delivered.
+        /// The offsets that the subscription has requested and not yet delivered.
         wanted: Range<u64>,
     },
-    /// Requested records that were not yet reported, if the frame has any.
+    /// A report of unevaluated records. `None` if all records in the frame have been reported
+    /// before, or are outside of the requested range.
     Unevaluated(Option<UnevaluatedRecords>),
 }
 
-/// Credit to return, from the application to the stream's task.
+/// The credit that the application has freed, until the partition's reader passes it on to the
+/// broker.
 #[derive(Debug, Default)]
 pub(super) struct ReturnedCredit {
     bytes: AtomicU64,
@@ -54,43 +64,48 @@ impl ReturnedCredit {
         self.wake.notify_one();
     }
 
+    /// Waits until the application has returned credit, and takes all of it.
     async fn take(&self) -> u64 {
         self.wake.notified().await;
         self.bytes.swap(0, Ordering::Relaxed)
     }
 }
 
-/// A stream, in both directions.
-pub(super) type Stream = (FrameWriter, FrameReader);
+/// The two halves of a subscribe stream.
+pub(super) struct Stream {
+    writer: FrameWriter,
+    reader: FrameReader,
+}
 
-/// Opens a subscribe stream.
+/// Opens a subscribe stream, and waits for the broker's response.
 pub(super) async fn open(
     connection: Connection,
     open: SubscribeOpen,
 ) -> Result<(Stream, SubscribeOpened), Error> {
     let (writer, mut reader) = stream::open(&connection, StreamKind::Subscribe, &open).await?;
     let opened = reader.reply(Accepts::DATA).await?;
-    Ok(((writer, reader), opened))
+    Ok((Stream { writer, reader }, opened))
 }
 
-/// Reads one partition.
+/// Reads one partition, and passes its frames to the subscriber.
 pub(super) struct PartitionReader {
-    /// The message to open a stream, except for the offset.
+    /// The message that opens a stream. Resuming replaces its start position.
     pub(super) open: SubscribeOpen,
     pub(super) stream: Stream,
-    /// The first offset not yet delivered.
+    /// The first offset that has not been passed to the subscriber yet.
     pub(super) next: Offset,
-    /// The last offset reported as unevaluated. A resumed stream may repeat it.
+    /// The last offset that was reported as unevaluated, if any. A resumed stream may repeat it.
     pub(super) last_unevaluated: Option<Offset>,
-    /// Where to stop, if anywhere.
+    /// The offset before which reading stops, or `None` to read indefinitely.
     pub(super) to: Option<Offset>,
-    /// Stop before the first batch appended at this time or later.
+    /// If set, reading stops before the first batch that was appended at this time or later.
     pub(super) to_time: Option<Timestamp>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) returned: Arc<ReturnedCredit>,
-    /// Credit of batches that the application has not finished.
+    /// The credit of the delivered frames that the application has not finished, in bytes.
     pub(super) held: u64,
-    /// Attempts to resume since the last frame.
+    /// The backoff and time limit for opening another stream, which are reset when the broker sends
+    /// records or progress.
     pub(super) retry: Retry,
 }
 
@@ -103,7 +118,8 @@ impl PartitionReader {
         }
     }
 
-    /// Reads until the stop or until the subscriber is dropped, and ends the stream.
+    /// Reads until the stop offset or time, or until the subscriber is dropped, and then ends the
+    /// stream. Resumes after transient errors.
     pub(super) async fn read_to_stop(&mut self) -> Result<(), Error> {
         let events = self.events.clone();
         let read_all = async {
@@ -116,14 +132,14 @@ impl PartitionReader {
             end = read_all => end,
             () = events.closed() => Ok(()),
         };
-        let (writer, reader) = &mut self.stream;
-        reader.stop();
-        writer.finish();
+        self.stream.reader.stop();
+        self.stream.writer.finish();
         end
     }
 
-    /// Opens a new stream at the next offset. First waits until the application has finished all
-    /// batches, so it never holds more than the credit, however often the connection is lost.
+    /// Opens a new stream at the next offset after a transient error, and returns any other error.
+    /// First waits until the application has finished all batches, so that it never holds more than
+    /// the credit, however often the connection is lost.
     async fn resume(&mut self, error: Error) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
@@ -131,6 +147,7 @@ impl PartitionReader {
         while self.held > 0 {
             self.held = self.held.saturating_sub(self.returned.take().await);
         }
+
         self.retry.wait(error).await?;
         let opening = SubscribeOpen { from: StartPosition::Offset(self.next), ..self.open.clone() };
         let open = |connection| open(connection, opening.clone());
@@ -138,8 +155,8 @@ impl PartitionReader {
         Ok(())
     }
 
-    /// Reads to the stop offset, and waits until the application has finished all of it, to free its
-    /// memory for other partitions. Returns the offset to continue at.
+    /// Reads to the stop offset, and waits until the application has finished all those records,
+    /// which frees their memory for other partitions. Returns the offset at which to continue.
     pub(super) async fn read_round(&mut self) -> Result<Offset, Error> {
         self.read_to_stop().await?;
         self.wait_until_processed().await;
@@ -156,13 +173,14 @@ impl PartitionReader {
         }
     }
 
+    /// Receives frames and returns credit on the current stream, until the stop offset or an error.
     async fn read(&mut self) -> Result<(), Error> {
         while self.to.is_none_or(|to| self.next < to) {
             let returned = Arc::clone(&self.returned);
             tokio::select! {
-                frame = self.stream.1.next() => match frame? {
-                    Some(Frame::Data(data)) => self.take(data).await?,
-                    Some(Frame::Unevaluated(records)) => self.take_unevaluated(records).await,
+                frame = self.stream.reader.next() => match frame? {
+                    Some(Frame::Data(data)) => self.handle_data(data).await?,
+                    Some(Frame::Unevaluated(records)) => self.handle_unevaluated(records).await,
                     Some(Frame::Progress(progress)) => {
                         self.retry.succeeded();
                         self.next = self.next.max(progress.next);
@@ -179,14 +197,15 @@ impl PartitionReader {
 
     async fn give_back(&mut self, bytes: u64) -> Result<(), Error> {
         self.held = self.held.saturating_sub(bytes);
-        match self.stream.0.send(&Frame::Credit(bytes)).await {
+        match self.stream.writer.send(&Frame::Credit(bytes)).await {
             // Stopped: the broker has ended the subscription, and its last frame has the reason.
             Ok(()) | Err(quinn::WriteError::Stopped(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn take(&mut self, data: Data) -> Result<(), Error> {
+    /// Verifies a received batch and passes it to the subscriber, unless it is past the stop time.
+    async fn handle_data(&mut self, data: Data) -> Result<(), Error> {
         self.retry.succeeded();
         let cost = data.body_bytes();
         let partition = self.open.partition;
@@ -198,9 +217,11 @@ impl PartitionReader {
             self.to = Some(self.next);
             return Ok(());
         }
+
         let mut wanted = self.next.0..self.to.map_or(u64::MAX, |to| to.0);
         match &mut self.open.corrected {
-            // The offsets do not ascend, so the broker has left out the unwanted records.
+            // The offsets of a corrected view do not ascend, so the broker has left out the
+            // unwanted records.
             Some(read) => {
                 read.after = Some(envelope.last_offset());
                 wanted.start = 0;
@@ -211,11 +232,15 @@ impl PartitionReader {
         Ok(())
     }
 
-    async fn take_unevaluated(&mut self, records: Unevaluated) {
+    /// Passes a report of unevaluated records to the subscriber, without those that were reported
+    /// before or are outside of the requested range.
+    async fn handle_unevaluated(&mut self, records: Unevaluated) {
         let cost = records.body_bytes() as u64;
         let Unevaluated { append_ts, mut offsets, first_error } = records;
         offsets.retain(|offset| {
-            (Some(*offset) > self.last_unevaluated || self.open.corrected.is_some())
+            // The offsets of a corrected view do not ascend.
+            let is_new = Some(*offset) > self.last_unevaluated || self.open.corrected.is_some();
+            is_new
                 && self.to.is_none_or(|to| *offset < to)
                 && self.to_time.is_none_or(|time| append_ts < time)
         });
@@ -238,7 +263,7 @@ impl PartitionReader {
     }
 }
 
-/// The error for an invalid batch.
+/// Returns the protocol error for a batch that fails its checks, or cannot be decompressed.
 pub(super) fn bad_batch(base: Offset, partition: u32, error: &logmill_model::Error) -> Error {
     Error::Protocol(format!("the batch at offset {base} of partition {partition}: {error}"))
 }

@@ -4,36 +4,39 @@ use std::ops::Range;
 
 use logmill_model::{Envelope, Offset, PlainBatch, Record, RecordBatch, Timestamp};
 
-/// A record and its position.
+/// A record that a subscriber has read, with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumedRecord {
     /// The record's partition.
     pub partition: u32,
     /// The record's offset.
     pub offset: Offset,
-    /// When the broker sequenced it.
+    /// The time at which the broker appended the record.
     pub append_ts: Timestamp,
-    /// The record.
+    /// The record's key, value, headers and create time.
     pub record: Record,
 }
 
-/// A batch with a verified checksum, and its position.
+/// A batch of records that a subscriber has read, with its position. Its checksum has been
+/// verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumedBatch {
     /// The batch's partition.
     pub partition: u32,
-    /// The broker's metadata.
+    /// The metadata that the broker stores with the batch, such as its offsets and its append time.
     pub envelope: Envelope,
     /// The batch as stored on disk, compressed or not. It may have records outside the requested
     /// range.
     pub batch: RecordBatch,
+    /// The decompressed records of the batch.
     pub(super) plain: PlainBatch,
+    /// The offsets that the subscription has requested and not yet delivered.
     pub(super) wanted: Range<u64>,
 }
 
 impl ConsumedBatch {
-    /// The requested records, in order.
+    /// Iterates over the batch's records that are within the subscription's range, in order.
     pub fn records(&self) -> impl Iterator<Item = ConsumedRecord> + '_ {
         let Self { partition, envelope, wanted, .. } = self;
         self.plain.to_records().filter_map(move |(delta, record)| {
@@ -53,12 +56,13 @@ impl ConsumedBatch {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnevaluatedRecords {
-    /// Their number, at least 1.
+    /// The number of omitted records, which is at least 1.
     pub count: u64,
-    /// The partition of the first.
+    /// The partition of the first omitted record.
     pub first_partition: u32,
-    /// The offset of the first.
+    /// The offset of the first omitted record.
     pub first_offset: Offset,
-    /// The error for the first, at most 1 KiB. It may quote the record.
+    /// The expression's error for the first omitted record, of at most 1 KiB. It may quote the
+    /// record.
     pub first_error: String,
 }

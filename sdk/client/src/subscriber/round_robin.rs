@@ -17,9 +17,9 @@ use super::{SubscribeOptions, open_reader};
 use crate::retry::Retry;
 use crate::{Client, Error};
 
-/// How many partitions to read at a time; leaves streams for other requests.
+/// The most partitions that are read at a time, which leaves streams for other requests.
 const READERS_MAX: usize = 64;
-/// How long to wait before polling for new records.
+/// The delay before the next round, after one that has found no new records.
 const POLL_WAIT: Duration = Duration::from_millis(200);
 
 /// Reads the partitions of a topic round-robin, including those that are added.
@@ -27,9 +27,10 @@ pub(super) struct RoundRobinReader {
     client: Client,
     options: SubscribeOptions,
     events: mpsc::Sender<Event>,
+    /// The time at which the subscription was opened, to which a relative start position refers.
     opened: Instant,
-    /// The next position of each partition, by number; None once it has reached the end set in the
-    /// options.
+    /// The position at which to continue in each partition, by number. `None` if the partition has
+    /// reached the end that the options set, or has a reader of its own.
     positions: Vec<Option<StartPosition>>,
 }
 
@@ -54,7 +55,8 @@ impl RoundRobinReader {
         Ok(Self { client: client.clone(), options, events, opened: Instant::now(), positions })
     }
 
-    /// Reads the added partitions after the first `streamed` ones, which have their own readers.
+    /// Creates a reader for the added partitions after the first `streamed` ones, which have their
+    /// own readers.
     pub(super) fn after(
         client: Client,
         options: SubscribeOptions,
@@ -64,8 +66,8 @@ impl RoundRobinReader {
         Self { client, options, events, opened: Instant::now(), positions: vec![None; streamed] }
     }
 
-    /// Runs until the end, an error, or until the subscriber is dropped. `topic` is its description
-    /// when the subscription was opened.
+    /// Runs until the requested end, an error, or until the subscriber is dropped. `topic` is the
+    /// topic's description for the first round.
     pub(super) async fn run(mut self, topic: TopicDescription) {
         if let Err(error) = self.read(topic).await {
             // Sending fails if the subscriber was dropped.
@@ -78,6 +80,7 @@ impl RoundRobinReader {
             let count = topic.partitions.len().max(self.positions.len());
             self.positions.resize(count, Some(self.options.start_of_added_partition()));
             let has_read = self.round(&topic).await?;
+
             let is_over = self.options.until_end || self.positions.iter().all(Option::is_none);
             if is_over || self.events.is_closed() {
                 return Ok(());
@@ -92,7 +95,7 @@ impl RoundRobinReader {
         }
     }
 
-    /// Describes the topic now, after reconnecting if necessary.
+    /// Requests the topic's current description, after reconnecting if necessary.
     async fn describe(&self) -> Result<TopicDescription, Error> {
         let mut retry = Retry::new(self.client.clone(), self.options.retry_limit());
         let admin = self.client.admin();
@@ -104,11 +107,13 @@ impl RoundRobinReader {
         let mut readers = JoinSet::new();
         let before = self.positions.clone();
         for PartitionDescription { partition, end, .. } in topic.partitions.iter().copied() {
-            let position = self.positions.get(partition as usize).copied().flatten();
-            let Some(from) = position.filter(|position| *position != StartPosition::Offset(end))
-            else {
+            let Some(from) = self.positions.get(partition as usize).copied().flatten() else {
                 continue;
             };
+            if from == StartPosition::Offset(end) {
+                continue;
+            }
+
             if readers.len() >= READERS_MAX {
                 self.join_reader(&mut readers).await?;
             }
@@ -123,7 +128,8 @@ impl RoundRobinReader {
         Ok(self.positions != before)
     }
 
-    /// Makes a relative start position refer to the time when the subscription was opened.
+    /// Adjusts a relative start position so that it refers to the time at which the subscription
+    /// was opened.
     fn since_opened(&self, from: StartPosition) -> StartPosition {
         let elapsed = as_ms(self.opened.elapsed());
         match from {
@@ -132,20 +138,26 @@ impl RoundRobinReader {
         }
     }
 
+    /// Waits for the next of the running readers to finish, and stores its partition's new
+    /// position.
     async fn join_reader(
         &mut self,
         readers: &mut JoinSet<Result<NextPosition, Error>>,
     ) -> Result<(), Error> {
         if let Some(Ok(result)) = readers.join_next().await {
-            let (partition, position) = result?;
+            let NextPosition { partition, position } = result?;
             self.positions[partition as usize] = position;
         }
         Ok(())
     }
 }
 
-/// A partition, and its next position.
-type NextPosition = (u32, Option<StartPosition>);
+/// The result of reading one partition in a round.
+struct NextPosition {
+    partition: u32,
+    /// Where to continue, or `None` if the partition has reached the end that the options set.
+    position: Option<StartPosition>,
+}
 
 /// Reads one partition up to `end`, or up to an open transaction.
 async fn read_partition(
@@ -162,7 +174,9 @@ async fn read_partition(
     let mut reader = open_reader(&client, &options, partition, credit, events).await?;
     let stop = reader.to.unwrap_or(stop);
     let next = reader.read_round().await?;
-    // If it stops before the end, it found the first record that is past `to_time`.
+
+    // A reader that stops before `stop` has found the first record that is past `to_time`.
     let is_over = next < stop || to.is_some_and(|to| next >= to);
-    Ok((partition, (!is_over).then_some(StartPosition::Offset(next))))
+    let position = if is_over { None } else { Some(StartPosition::Offset(next)) };
+    Ok(NextPosition { partition, position })
 }

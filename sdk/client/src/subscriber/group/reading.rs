@@ -1,4 +1,4 @@
-//! Reads one partition for a group member.
+//! Reads one assigned partition for a member of a consumer group.
 //!
 //! If retention has removed the next records, the member reports them and continues after them.
 
@@ -15,11 +15,12 @@ use super::super::{SubscribeOptions, open_reader};
 use super::{Progress, ROUND_ROBIN_WAIT};
 use crate::{Client, Error};
 
-/// One partition that this member reads.
+/// The settings for reading one partition that is assigned to a group member.
 pub(super) struct Reading {
     pub(super) client: Client,
     pub(super) options: SubscribeOptions,
     pub(super) partition: u32,
+    /// The most bytes that the broker may send for this partition ahead of the application.
     pub(super) credit: u64,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) progress: Arc<Progress>,
@@ -27,13 +28,24 @@ pub(super) struct Reading {
     pub(super) is_committed: bool,
 }
 
+/// The origin of the position at which a partition's reader starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// The application chose the position, so it is an error if that is out of range.
+    Requested,
+    /// The position is the group's own progress. If it is out of range, reading continues at the
+    /// nearest offset that exists.
+    Resumed,
+}
+
 impl Reading {
-    /// Starts reading; round-robin if `slots` limits the number of concurrent readers.
+    /// Starts the task that reads the partition. Without `slots`, the task keeps a stream open.
+    /// Otherwise it reads round-robin, and opens a stream only while it holds one of the slots.
     pub(super) async fn start(self, slots: Option<Arc<Semaphore>>) -> Result<JoinSet<()>, Error> {
         let mut running = JoinSet::new();
         match slots {
             None => {
-                let reader = self.open(&self.options, self.is_committed).await?;
+                let reader = self.open(&self.options, self.initial_start()).await?;
                 running.spawn(async move {
                     let result = self.read_stream(reader).await;
                     self.report(result).await;
@@ -57,12 +69,15 @@ impl Reading {
         }
     }
 
-    /// Opens a reader. If `is_resuming`, the start position is the group's own, not the application's
-    /// choice, and is moved into the partition's range.
+    fn initial_start(&self) -> Start {
+        if self.is_committed { Start::Resumed } else { Start::Requested }
+    }
+
+    /// Opens a reader at the start position of `options`, and makes it the partition's current one.
     async fn open(
         &self,
         options: &SubscribeOptions,
-        is_resuming: bool,
+        start: Start,
     ) -> Result<PartitionReader, Error> {
         let events = self.events.clone();
         let open = async |options: &SubscribeOptions| {
@@ -71,7 +86,7 @@ impl Reading {
         let (reader, missing) = match (open(options).await, options.from) {
             // Retention removed the next record, or the committed offset is invalid.
             (Err(error), StartPosition::Offset(wanted))
-                if is_resuming && is_out_of_range(&error) =>
+                if start == Start::Resumed && is_out_of_range(&error) =>
             {
                 let topic = self.client.admin().persistent().topic(options.topic.clone()).await?;
                 let partition = topic.partitions.get(self.partition as usize).ok_or(error)?;
@@ -85,6 +100,7 @@ impl Reading {
             }
             (opened, _) => (opened?, None),
         };
+
         self.progress.track(self.partition, reader.next, &reader.returned, self.is_committed);
         if let Some(wanted) = missing {
             self.report_move(wanted, reader.next);
@@ -110,6 +126,8 @@ impl Reading {
         self.progress.move_to(partition, next, skipped);
     }
 
+    /// Reads the partition on one stream, which it opens again whenever retention has overtaken the
+    /// reader.
     async fn read_stream(&self, mut reader: PartitionReader) -> Result<(), Error> {
         loop {
             match reader.read_to_stop().await {
@@ -119,18 +137,20 @@ impl Reading {
             let from = StartPosition::Offset(reader.next);
             let topic_id = reader.open.topic_id;
             let options = SubscribeOptions { from, topic_id, ..self.options.clone() };
-            reader = self.open(&options, true).await?;
+            reader = self.open(&options, Start::Resumed).await?;
         }
     }
 
+    /// Repeatedly takes one of the `slots`, reads the partition to its current end, and releases
+    /// the slot.
     async fn read_round_robin(&self, slots: &Semaphore) -> Result<(), Error> {
         let mut from = self.options.from;
-        let mut is_resuming = self.is_committed;
+        let mut start = self.initial_start();
         loop {
             let permit = slots.acquire().await;
             let options = self.options.clone().from(from).for_one_turn();
-            let mut reader = self.open(&options, is_resuming).await?;
-            is_resuming = true;
+            let mut reader = self.open(&options, start).await?;
+            start = Start::Resumed;
             match reader.read_round().await {
                 Err(error) if is_out_of_range(&error) => {
                     reader.wait_until_processed().await;
@@ -141,6 +161,7 @@ impl Reading {
             }
             drop(reader);
             drop(permit);
+
             if self.options.until_end {
                 return Ok(());
             }

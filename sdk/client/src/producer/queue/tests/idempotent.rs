@@ -53,7 +53,7 @@ impl Model {
     fn lose(&mut self, queue: &mut Queue) {
         self.frames.clear();
         self.responses.clear();
-        queue.suspend(true);
+        queue.suspend(InFlightOutcome::Unknown);
     }
 
     /// Delivers the oldest response.
@@ -173,7 +173,7 @@ fn an_atomic_append_is_sent_with_nothing_else_in_flight() {
     let atomic = queue.next_batch().unwrap();
     assert_eq!(queue.next_batch(), None, "an atomic append is in flight");
     // Lost, and sent again with the same sequences.
-    queue.suspend(true);
+    queue.suspend(InFlightOutcome::Unknown);
     let again = queue.next_batch().unwrap();
     assert_eq!(again.parts, atomic.parts);
     let partitions: Vec<u32> = again.parts.iter().map(|part| part.partition).collect();
@@ -194,14 +194,14 @@ fn a_fenced_or_expired_producer_reports_unknown_outcomes() {
     let batch = |value| RecordBatch::from_records([&record(value)]).unwrap();
     let (sent_twice, _) = queue.push_batch(0, batch(0), None, 1).unwrap();
     queue.next_batch().unwrap();
-    queue.suspend(true);
+    queue.suspend(InFlightOutcome::Unknown);
     let (sent_once, _) = queue.push_batch(0, batch(1), None, 1).unwrap();
     let first = queue.next_batch().unwrap();
     queue.next_batch().unwrap();
     let unknown = Error::from(Fault::new(ErrorCode::UnknownProducer, "idle"));
     let failure = queue.handle_response(first.request, Err(unknown.clone()));
     assert_eq!(failure, Err(StreamFailure::Identity(unknown.clone())));
-    queue.suspend(true);
+    queue.suspend(InFlightOutcome::Unknown);
     queue.renew(&unknown);
     assert_eq!(released(&queue), 1);
     assert!(matches!(outcome(&sent_twice), Some(Err(Error::OutcomeUnknown { .. }))));
