@@ -3,7 +3,7 @@
 import zipfile
 from pathlib import Path
 
-from logmill.build._patch import sized, vector
+from logmill.build._wasm import sized, vector
 
 # A `PyModuleDef` with the addresses of its name and docstring, which follow it.
 _DEFINITION_BYTES, _NAME_AT, _DOC_AT = 52, 20, 24

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from . import BuildError
 from ._library import library
-from ._patch import free_passed_bytes, sized
+from ._patch import free_passed_bytes
 from ._stage import Stage
+from ._wasm import sized
 
 # Runs in the stage, whose root is the first entry of the guest's `sys.path`.
 _ENTRY = """\

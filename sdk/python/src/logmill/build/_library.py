@@ -8,25 +8,30 @@ constructors run before the interpreter starts. This one:
 - keeps a few freed blocks of each small size for reuse. CPython for WASI is built without its own
   allocator, so it would pass each object to dlmalloc, which splits and merges blocks every time.
   The blocks stay allocated in dlmalloc, whose `calloc` and `realloc` therefore need no wrapper.
+
+`tests/upstream/README.md` in the repository has a reproduction, and the steps for an upgrade.
 """
 
-from ._patch import sized, vector
+from . import _wasm
+from ._wasm import sized, vector
 
 # A block of dlmalloc is a multiple of 16 bytes. That includes the 4 before its address, which have
 # its size and, in the lowest bits, flags. Check this for each new version of componentize-py.
 _HEADER_BYTES = 4
+# The size of the largest block that is kept for reuse, with its header.
 _BLOCK_BYTES_MAX = 512
-# For each size, so at most 528 KiB are kept.
+# The most blocks that are kept of each size, so at most 528 KiB in total.
 _BLOCKS_MAX = 64
 
-# The data has a list head for each size, a `PyMemAllocatorEx`, and the setting. A block in a list
-# has the address of the next, and the number of those that follow it.
+# The library's data has a list head for each size, then a `PyMemAllocatorEx`, and then the text for
+# `putenv`. A block in a list has the address of the next, and the number of blocks that follow it.
 _ALLOCATOR_AT = _BLOCK_BYTES_MAX // 4 + 4
 _SETTING_AT = _ALLOCATOR_AT + 20
 _DATA = bytes(_SETTING_AT) + b"PYTHONHASHSEED=0\0"
-_PYMEM_DOMAIN_MEM, _PYMEM_DOMAIN_OBJ = 1, 2
+_PYMEM_DOMAIN_MEM = 1
+_PYMEM_DOMAIN_OBJ = 2
 
-# The numbers of parameters and results, which are all i32.
+# The functions that the library imports, with their numbers of parameters and results, all i32.
 _IMPORTS = {
     "putenv": (1, 1),
     "malloc": (1, 1),
@@ -35,8 +40,9 @@ _IMPORTS = {
     "PyMem_SetAllocator": (2, 0),
 }
 
-# The functions are lists of instructions, so operands come first. A number is `i32.const`, a
-# variable `local.get`, `=VARIABLE` `local.set`, and an import `call`.
+# The library's functions, as WebAssembly instructions for `_assemble`. Operands come first. A
+# number stands for `i32.const`, a variable for `local.get`, `=VARIABLE` for `local.set`, and the
+# name of an import for `call`.
 _MALLOC = f"""
     size {_BLOCK_BYTES_MAX - _HEADER_BYTES} le_u if
         size {_HEADER_BYTES + 15} add -16 and 2 shr_u memory_base add =list
@@ -94,6 +100,7 @@ _INSTRUCTIONS = {
 
 
 def library() -> bytes:
+    """Assembles the shared library, in the format of WebAssembly's dynamic linking convention."""
     # Each function has its own type, with the same index.
     types = [*_IMPORTS.values(), (2, 1), (2, 0), (0, 0)]
     malloc, free, initialize = (bytes([len(_IMPORTS) + index]) for index in range(3))
@@ -108,17 +115,21 @@ def library() -> bytes:
     memory_info = b"\x01" + sized(_number(len(_DATA)) + bytes([2, 2, 0]))
     needed = b"\x02" + sized(vector(sized(b"libc.so"), sized(b"libpython3.14.so")))
     sections = {
-        1: [b"\x60" + sized(_I32 * taken) + sized(_I32 * returned) for taken, returned in types],
-        2: [sized(b"env") + sized(name.encode()) + kind for name, kind in imports.items()],
-        3: [malloc, free, initialize],
-        7: [sized(b"_initialize") + b"\0" + initialize],
-        9: [b"\0" + _assemble("table_base") + vector(malloc, free)],
-        10: [
+        _wasm.TYPE_SECTION: [
+            b"\x60" + sized(_I32 * taken) + sized(_I32 * returned) for taken, returned in types
+        ],
+        _wasm.IMPORT_SECTION: [
+            sized(b"env") + sized(name.encode()) + kind for name, kind in imports.items()
+        ],
+        _wasm.FUNCTION_SECTION: [malloc, free, initialize],
+        _wasm.EXPORT_SECTION: [sized(b"_initialize") + b"\0" + initialize],
+        _wasm.ELEMENT_SECTION: [b"\0" + _assemble("table_base") + vector(malloc, free)],
+        _wasm.CODE_SECTION: [
             _function(_MALLOC, ["context", "size"], ["list", "block"]),
             _function(_FREE, ["context", "block"], ["size", "list", "next", "count"]),
             _function(_INITIALIZE, [], ["allocator"]),
         ],
-        11: [b"\0" + _assemble("memory_base") + sized(_DATA)],
+        _wasm.DATA_SECTION: [b"\0" + _assemble("memory_base") + sized(_DATA)],
     }
     encoded = (bytes([id]) + sized(vector(*items)) for id, items in sections.items())
     dylink = b"\0" + sized(sized(b"dylink.0") + memory_info + needed)
@@ -130,6 +141,7 @@ def _function(code: str, parameters: list[str], locals: list[str]) -> bytes:
 
 
 def _assemble(code: str, *variables: str) -> bytes:
+    """Encodes the words of `code` as instructions. `variables` names the locals, in order."""
     known = dict(_INSTRUCTIONS)
     for index, name in enumerate(variables):
         known |= {name: bytes([0x20, index]), f"={name}": bytes([0x21, index])}
@@ -138,7 +150,7 @@ def _assemble(code: str, *variables: str) -> bytes:
 
 
 def _number(number: int) -> bytes:
-    """Signed LEB128, which for a positive number is also valid as unsigned."""
+    """Encodes a number as signed LEB128, which for a positive number is also valid as unsigned."""
     if -64 <= number < 64:
         return bytes([number & 0x7F])
     return bytes([number & 0x7F | 0x80]) + _number(number >> 7)
