@@ -1,6 +1,8 @@
 /**
  * Replaces the bindings that componentize-js generates, for which it has no option. They would take
  * most of a module's time, and keep the arguments of each import until the export returns.
+ *
+ * `test/upstream/README.md` in the repository has a reproduction, and the steps for an upgrade.
  */
 
 import { join } from "node:path";

@@ -1,39 +1,62 @@
-/** Changes the code of the engine, where it has no setting for what a module needs. */
+/**
+ * Patches the *engine*: StarlingMonkey, the WebAssembly build of SpiderMonkey in componentize-js.
+ *
+ * The engine has no settings for three things that a module needs: earlier garbage collection, a
+ * report of unhandled rejections, and a way to run the event loop. Each patch overwrites bytes in
+ * place, so no other code or data moves. The locations are valid for one build only, which is
+ * identified by its hash.
+ *
+ * `test/upstream/README.md` in the repository has a reproduction of each problem, and describes how
+ * to find the locations in a new release.
+ */
 
 import { createHash } from "node:crypto";
 
-/** Of the engine in the pinned version of componentize-js. The positions below apply to no other. */
-const SHA256 = "6094cd93d966f9bec9b01332db6e0eedbaf22f60b745c9f823f21e33cbd4d365";
+/** @typedef {{ offset: number, bytes: number }} Body The range of a function's body in the file. */
+
+/** The locations in the pinned engine, as printed by `test/upstream/locate.mjs`. */
+export const LOCATIONS = {
+  /** The hash of the only engine that the other locations apply to. */
+  sha256: "6094cd93d966f9bec9b01332db6e0eedbaf22f60b745c9f823f21e33cbd4d365",
+  /** The file offset of the `i64.const` operand with the default of `gcZoneAllocThresholdBase`. */
+  heapThresholdOffset: 2282634,
+  /** The file offset of the `i64.const` operand with the default of `mallocThresholdBase`. */
+  mallocThresholdOffset: 2282514,
+  /** The body of `rejection_tracker(cx, mutedErrors, promise, state, data)`. */
+  rejectionTracker: { offset: 2259329, bytes: 2094 },
+  /** An error message that only the tracker uses: its offset in the file and address in memory. */
+  trackerMessage: { offset: 9455757, address: 1245684 },
+  /** The function index of `JS_SetProperty(cx, object, name, value)`. */
+  setPropertyIndex: 7880,
+  /** The body of `queueMicrotask(cx, argc, vp)`. */
+  queueMicrotask: { offset: 2420398, bytes: 411 },
+  /** The function index of `run_event_loop(engine)`. */
+  runEventLoopIndex: 5216,
+  /** The address of `Runtime.engine`, the pointer that is passed to `run_event_loop`. */
+  engineAddress: 2384820,
+  /** The offset of the field `status` in `JSContext`. */
+  statusFieldOffset: 1096,
+};
 
 const MIB = 1n << 20n;
+
+/** The value that replaces the defaults of both garbage collection thresholds. */
 const THRESHOLD_BYTES = 4n * MIB;
 
 /**
- * The fields `gcZoneAllocThresholdBase` and `mallocThresholdBase` of `GCSchedulingTunables`. Its
- * constructor writes each together with the next field, as one 64-bit constant.
+ * The defaults of the thresholds in SpiderMonkey's `GCSchedulingTunables`. Its constructor writes
+ * each together with the next 32-bit field, as one 64-bit constant.
  */
-const THRESHOLDS = [
-  { bytes: 27n * MIB, next: 100n * MIB },
-  { bytes: 38n * MIB, next: MIB },
-];
+export const DEFAULT_THRESHOLDS = {
+  heap: { bytes: 27n * MIB, nextField: 100n * MIB },
+  malloc: { bytes: 38n * MIB, nextField: MIB },
+};
 
-/** The body of `rejection_tracker(cx, mutedErrors, promise, state, data)`, which uses `MESSAGE`. */
-const TRACKER = { offset: 2_259_329, bytes: 2094 };
-/** The text "Adding an unhandled rejected promise ...", in the file and in memory. */
-const MESSAGE = { offset: 9_455_757, address: 1_245_684n };
-/** The index of `JS_SetProperty(cx, object, name, value)`, the function that gets "$source_mod". */
-const SET_PROPERTY = 7880n;
+/** The lowest value of `JSContext.status` at which an exception is pending. */
+export const STATUS_THROWING = 2;
 
-/** The body of `queueMicrotask(cx, argc, vp)`, the function that uses this name. */
-const QUEUE_MICROTASK = { offset: 2_420_398, bytes: 411 };
-/** The index of `run_event_loop(engine)`, which uses the text "cannot run event loop ...". */
-const RUN_EVENT_LOOP = 5216n;
-/** The address of `Runtime.engine`, which the export `call` passes to it. */
-const ENGINE = 2_384_820n;
-/** The field `status` of `JSContext`, and its least value with a pending exception. */
-const STATUS = { offset: 1096n, throwing: 2 };
-
-const OP = {
+/** WebAssembly opcodes. */
+export const OP = {
   nop: 0x01,
   end: 0x0b,
   call: 0x10,
@@ -53,14 +76,15 @@ const OP = {
 };
 
 /**
- * Encodes a positive number as LEB128.
+ * Encodes a non-negative number as LEB128, in a form that is valid both as signed and as unsigned.
  *
- * @param {bigint} value
+ * @param {bigint | number} number
  */
-function leb128(value) {
+export function leb128(number) {
   const bytes = [];
-  for (; value >= 0x40n; value >>= 7n) bytes.push(Number(value & 0x7fn) | 0x80);
-  return [...bytes, Number(value)];
+  let rest = BigInt(number);
+  for (; rest >= 0x40n; rest >>= 7n) bytes.push(Number(rest & 0x7fn) | 0x80);
+  return [...bytes, Number(rest)];
 }
 
 /**
@@ -75,63 +99,72 @@ function leb128(value) {
  * @param {Buffer} engine
  */
 function lowerGcThresholds(engine) {
-  for (const { bytes, next } of THRESHOLDS) {
-    const index = engine.indexOf(Buffer.from([OP.i64Const, ...leb128((next << 32n) | bytes)]));
-    // The high half determines the length, so no other code moves.
-    engine.set(leb128((next << 32n) | THRESHOLD_BYTES), index + 1);
-  }
+  const { heap, malloc } = DEFAULT_THRESHOLDS;
+  // The high half determines the length of the encoding, so no other code moves.
+  engine.set(leb128((heap.nextField << 32n) | THRESHOLD_BYTES), LOCATIONS.heapThresholdOffset);
+  engine.set(leb128((malloc.nextField << 32n) | THRESHOLD_BYTES), LOCATIONS.mallocThresholdOffset);
 }
 
 /**
- * Makes the engine tell `src/runtime/promises.ts` about rejected promises without a handler.
+ * Makes the engine report rejected promises without a handler to `src/runtime/promises.ts`.
  *
  * The engine has no `unhandledrejection` event. Its tracker adds such promises to a set that no script
- * can read, and that only grows. This replaces the tracker with `promise.$logmillHandled = state`.
+ * can read, and that only grows. This replaces the tracker with `promise.$logmillHandled = state`. The
+ * name of that property overwrites the tracker's error message.
  *
  * @param {Buffer} engine
  */
 function exposeRejections(engine) {
-  // `value` reuses the last parameter.
-  const [cx, promise, state, value, stack] = [0, 2, 3, 4, 0];
-  const code = [
+  const { rejectionTracker, trackerMessage, setPropertyIndex } = LOCATIONS;
+  // The indexes of the parameters. `value` reuses the last one, `data`, as a local variable.
+  const cx = 0;
+  const promise = 2;
+  const state = 3;
+  const value = 4;
+  // The index of the global variable that has the stack pointer.
+  const stack = 0;
+
+  replaceBody(engine, rejectionTracker, [
     // Pushes the state as a JavaScript number.
     [OP.globalGet, stack, OP.i32Const, 16, OP.i32Sub, OP.localTee, value, OP.globalSet, stack],
     [OP.localGet, value, OP.localGet, state, OP.f64FromI32, OP.f64Store, 3, 0],
     // Sets the property.
-    [OP.localGet, cx, OP.localGet, promise, OP.i32Const, ...leb128(MESSAGE.address)],
-    [OP.localGet, value, OP.call, ...leb128(SET_PROPERTY), OP.drop],
+    [OP.localGet, cx, OP.localGet, promise, OP.i32Const, ...leb128(trackerMessage.address)],
+    [OP.localGet, value, OP.call, ...leb128(setPropertyIndex), OP.drop],
     // Pops the number.
     [OP.localGet, value, OP.i32Const, 16, OP.i32Add, OP.globalSet, stack],
-  ];
-  replaceBody(engine, TRACKER, code);
-  engine.write("$logmillHandled\0", MESSAGE.offset);
+  ]);
+  engine.write("$logmillHandled\0", trackerMessage.offset);
 }
 
 /**
  * Turns `queueMicrotask`, which the SDK replaces anyway, into a function that runs the event loop.
  *
- * The engine runs promises only after an export has returned, and no script can tell whether any are
- * waiting. In a batch call, those of one record would continue in the attempt at another. While an
- * export is in progress, the loop returns once it has nothing left to run.
+ * The engine runs promise jobs only after an export's function has returned, and no script can tell
+ * whether any are waiting. So in a call that handles a batch, the jobs of one record would run while
+ * another record is being handled. While an export is in progress, the loop returns once it has
+ * nothing left to run.
  *
  * @param {Buffer} engine
  */
 function exposeEventLoop(engine) {
+  const { queueMicrotask, engineAddress, runEventLoopIndex, statusFieldOffset } = LOCATIONS;
   const cx = 0;
-  replaceBody(engine, QUEUE_MICROTASK, [
-    [OP.i32Const, ...leb128(ENGINE), OP.i32Load, 2, 0],
-    [OP.call, ...leb128(RUN_EVENT_LOOP), OP.drop],
+
+  replaceBody(engine, queueMicrotask, [
+    [OP.i32Const, ...leb128(engineAddress), OP.i32Load, 2, 0],
+    [OP.call, ...leb128(runEventLoopIndex), OP.drop],
     // Succeeds unless an exception is pending.
-    [OP.localGet, cx, OP.i32Load, 2, ...leb128(STATUS.offset)],
-    [OP.i32Const, STATUS.throwing, OP.i32LessThan],
+    [OP.localGet, cx, OP.i32Load, 2, ...leb128(statusFieldOffset)],
+    [OP.i32Const, STATUS_THROWING, OP.i32LessThan],
   ]);
 }
 
 /**
- * Replaces a function with shorter code that has no locals.
+ * Overwrites a function's body with shorter code that declares no locals, and pads it with `nop`.
  *
  * @param {Buffer} engine
- * @param {{ offset: number, bytes: number }} place
+ * @param {Body} body
  * @param {number[][]} code
  */
 function replaceBody(engine, { offset, bytes }, code) {
@@ -141,15 +174,16 @@ function replaceBody(engine, { offset, bytes }, code) {
 }
 
 /**
- * Returns the changed engine, or undefined if it is not the pinned one.
+ * Returns a patched copy of the engine, or undefined if the engine is not the pinned one.
  *
  * @param {Uint8Array} engine
  */
 export function patchEngine(engine) {
-  if (createHash("sha256").update(engine).digest("hex") !== SHA256) return undefined;
-  const changed = Buffer.from(engine);
-  lowerGcThresholds(changed);
-  exposeRejections(changed);
-  exposeEventLoop(changed);
-  return changed;
+  if (createHash("sha256").update(engine).digest("hex") !== LOCATIONS.sha256) return undefined;
+
+  const patched = Buffer.from(engine);
+  lowerGcThresholds(patched);
+  exposeRejections(patched);
+  exposeEventLoop(patched);
+  return patched;
 }

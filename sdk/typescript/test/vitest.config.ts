@@ -19,6 +19,7 @@ export default defineConfig({
     include: [
       "sdk/typescript/test/*.test.ts",
       "sdk/typescript/test/samples/*.test.ts",
+      "sdk/typescript/test/upstream/*.test.ts",
       "examples/js-redactor/*.test.js",
       "broker/cli/templates/{typescript,javascript}/*/src/*.test.{ts,js}",
       "tests/scenarios/typescript/src/*.test.ts",
