@@ -1,10 +1,17 @@
-//! A lane is one deployment on one partition, or for a [stream module](stream) on several: its *inputs*.
-//! While it runs, it is the only writer of their cursors.
+//! The lane of a consumer module: the task that passes the records of a partition through the
+//! module.
 //!
-//! A lane reads records, [runs](run) the module on them, settles each with its
-//! [`Delivery`](logmill_state::delivery::Delivery), and commits outputs, dead letters, state, claims and the cursor
-//! atomically, so a crash cannot separate them. It shares its driver with the lanes of queues and
-//! webhooks.
+//! A lane is one deployment on one partition, or for a [stream module](stream) on several. These
+//! partitions are its *inputs*, and the first is its *home*. While the lane runs, it is the only
+//! writer of their cursors.
+//!
+//! The lane reads records, and handles them in a [*run*](run): a sequence of module invocations on
+//! one worker thread. It settles each record with its input's
+//! [`Delivery`](logmill_state::delivery::Delivery). It then commits the run's outputs, dead
+//! letters, state, claims and cursors atomically, so a crash cannot separate them.
+//!
+//! A *step* is one turn of the lane's loop: it executes a run, finishes a commit or waits. The
+//! lanes of queues and webhooks use the same [`driver`] and commit pipeline.
 
 pub mod blocker;
 pub mod breaker;
@@ -38,11 +45,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
-use logmill_model::{CommitClass, LaneId, Timestamp};
+use logmill_model::{CommitClass, Timestamp};
 use logmill_state::database::Database;
-use logmill_state::delivery::{
-    DeliveryChanges, ExpiryPolicy, InputOffset, LaneDelivery as _, align_keys,
-};
+use logmill_state::delivery::{ExpiryPolicy, InputOffset, LaneDelivery as _, align_keys};
 use logmill_state::store::LaneState;
 use logmill_wasm::Failure;
 use logmill_wire::LostOffsets;
@@ -57,7 +62,7 @@ use crate::{Error, StateError};
 use blocker::Blocker;
 use call::LaneContext;
 use calls::LaneCalls;
-use commits::InFlightCommit;
+use commits::{InFlightCommit, UnsentCommit};
 use driver::{Event, LaneDriver, Redriven};
 use pipeline::CommitPipeline;
 use poison::PoisonCheck;
@@ -67,66 +72,76 @@ use store::{ClaimWait, LaneStore, ReadError};
 use stream::links::{Changes, Links};
 use stream::watermarks::Watermarks;
 
-/// The lane of a consumer module.
+/// The task that runs a consumer module on the records of one partition, or on several for a stream
+/// module.
 pub(crate) struct Lane {
     db: Arc<Database>,
-    /// One for each of the [inputs](call::Consumer::inputs).
+    /// One driver for each of the lane's [inputs](call::Consumer::inputs), in the same order.
     drivers: Vec<LaneDriver>,
     commits: CommitPipeline<InFlightCommit>,
-    /// Set for a stream module.
+    /// The event-time progress of the inputs; `None` unless the module is a stream module.
     watermarks: Option<Watermarks>,
     links: Links,
-    /// Those since the last observation.
+    /// Signals the changes outside the lane that may have affected its watermark since it last
+    /// [observed](Self::observe) them.
     changes: Changes,
-    /// The wall clock before the lane last looked for new records.
+    /// The wall-clock time just before the lane last looked for new records.
     observed_ts: Timestamp,
-    /// What had arrived from other shards by then.
+    /// How far the records of other shards had arrived at the last observation.
     arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
     calls: LaneCalls,
-    /// How soon the next run should start.
+    /// The priority with which the next run waits for a worker thread.
     urgency: Urgency,
-    /// See [`Run::must_replace_instance`].
+    /// Whether the last invocation lost its module instance, so that the next run must start a new
+    /// one.
     must_replace_instance: bool,
-    /// By input.
+    /// The batches that were read but not completely handled, by input index.
     read_ahead: HashMap<usize, ReadAhead>,
-    /// The result of the last run, until its commit is proposed.
-    unsent: Option<(RunResult, Vec<(LaneId, DeliveryChanges)>)>,
-    /// Record limit per run. Reduced when a run's outputs do not fit in one commit.
+    /// The last run, until its commit is proposed.
+    unsent: Option<UnsentCommit>,
+    /// The maximum number of records in the next run. It is reduced when a run's outputs do not fit
+    /// in one commit.
     records_max: usize,
-    /// A record to settle as failed without another call.
+    /// A record that the next run settles with this failure, without invoking the module.
     failed: Option<(InputOffset, Failure)>,
     poison: PoisonCheck,
-    /// Number of consecutive waits for a key held by another lane.
+    /// How many times in a row the lane has waited for an idempotency key that another lane held.
     claim_waits: u32,
 }
 
+/// The result of a part of a step: it continues with a value, or is interrupted.
 type Flow<T = ()> = ControlFlow<Interrupt, T>;
 
-/// The reason a step ended early.
+/// The reason why a step of a lane ended early.
 enum Interrupt {
-    /// The step's premises have changed; the next step starts at once.
+    /// The conditions under which the step began have changed, so the next step starts at once.
     Restart,
     /// A dependency is unavailable for the given reason; the lane retries later.
     Wait(WaitReason),
     /// The lane cannot continue until an operator changes the deployment.
     Halt(String),
-    /// The state's cache has failed.
+    /// The cache of the module's state has failed, so the lane must rebuild it from the log.
     Recover(ReadError),
-    /// These offsets of this input are unreadable. Corruption of a table has no offsets, and is reported
-    /// for the home input.
-    Corrupt(usize, String, Option<LostOffsets>),
+    /// Corrupt data keeps the lane from reading an input or a table.
+    Corrupt {
+        /// The index of the input. Corruption of a table is reported for the home input.
+        input: usize,
+        why: String,
+        /// The unreadable offsets; `None` for a table.
+        lost: Option<LostOffsets>,
+    },
     /// The disk has no room for a commit of this class.
     WaitForSpace(CommitClass),
-    /// A record is blocked on a claim.
+    /// The next record cannot claim an idempotency key until this condition is met.
     WaitForClaim(ClaimWait),
     /// The broker is shutting down.
     Shutdown,
 }
 
 impl Lane {
-    /// `drivers` are those of the context's inputs.
+    /// Creates a lane. `drivers` has one driver for each input of `context`, in the same order.
     pub(crate) fn new(drivers: Vec<LaneDriver>, rules: Arc<Rules>, context: LaneContext) -> Self {
         let LaneDriver { db, id, spec, .. } = &drivers[0];
         let watermarks = context
@@ -159,21 +174,23 @@ impl Lane {
         }
     }
 
-    /// The first input. Its ID is the lane's, and its status has the conditions of the whole lane.
+    /// Returns the driver of the first input. Its ID identifies the lane, and its status reports
+    /// the conditions that affect the whole lane.
     fn home(&self) -> &LaneDriver {
         &self.drivers[0]
     }
 
-    /// The inputs that have records to read: all but a stream module's timers.
+    /// Returns the index and driver of each input that has records to read, which is all but a
+    /// stream module's timers.
     fn sources(&self) -> impl Iterator<Item = (usize, &LaneDriver)> {
         self.drivers.iter().enumerate().skip(usize::from(self.context.stream.is_some()))
     }
 
-    /// Returns to the state of the last durable commit.
+    /// Discards all uncommitted changes, and returns to the state of the last durable commit.
     fn reload(&mut self) {
         self.drivers.iter_mut().for_each(LaneDriver::reload);
         self.store.reload();
-        // The reloaded records no longer know that their calls have results.
+        // The reloaded records no longer know that their HTTP calls have results.
         self.calls.inbox.announce();
     }
 
@@ -187,30 +204,35 @@ impl Lane {
         }
     }
 
-    /// Takes the most urgent action. Breaks when the lane must exit.
+    /// Handles records if any are available. Otherwise finishes a commit, exits, halts, serves a
+    /// redrive or waits, in this order of priority. Breaks when the lane must exit.
     async fn step(&mut self) -> ControlFlow<()> {
         self.collect_results();
         align_keys(&mut self.drivers);
         self.drivers[0].account.held_bytes = self.store.due.charge_held();
         self.drivers.iter_mut().for_each(LaneDriver::charge);
+
         if self.has_next_run() {
             let flow = self.handle_or_finish().await;
             return self.resume(flow).await;
         }
+
         self.read_ahead.clear();
         if self.has_pending_commits() {
             let flow = self.finish_commit().await;
             return self.resume(flow).await;
         }
+
         self.store.shrink();
         if self.home().stop.is_cancelled() {
             return Break(());
         }
+
         if let Some(lost) = self.drivers.iter().position(LaneDriver::is_lost) {
             self.halt_lost(lost).await;
         } else if self.has_lost_table() {
             tracing::error!("the lane is lost: retention deleted an uncopied record of a table");
-            // Its description follows from its cursor.
+            // The description of the deployment derives this condition from the cursor.
             self.home().status.report(None);
             self.halt().await;
         } else if self.context.breaker.is_open() {
@@ -228,12 +250,13 @@ impl Lane {
         Continue(())
     }
 
-    /// The first input that has a redrive request.
+    /// Returns the index of the first input that has a redrive request.
     fn next_redrive(&mut self) -> Option<usize> {
         self.drivers.iter_mut().position(|driver| driver.redrives.has_request())
     }
 
-    /// Whether another run can start and nothing else takes priority.
+    /// Whether work is available for another run, and no stop, redrive or halt takes priority. Also
+    /// refreshes the lane's observation of its watermarks.
     fn has_next_run(&mut self) -> bool {
         let has_request = self.home().stop.is_cancelled() || self.next_redrive().is_some();
         let must_halt = self.drivers.iter().any(LaneDriver::is_lost)
@@ -243,7 +266,8 @@ impl Lane {
         !has_request && !must_halt && self.has_available()
     }
 
-    /// Whether a new record may be handled, a parked one is due, or a stream module has other work.
+    /// Whether a run would have work: a new record, a due parked record, the timers or tables of a
+    /// stream module, or obsolete HTTP call histories to delete.
     fn has_available(&self) -> bool {
         (self.accepts_new() && self.sources().any(|(_, driver)| driver.has_unread()))
             || self.next_due() == Some(Duration::ZERO)
@@ -251,17 +275,19 @@ impl Lane {
             || self.calls.next_deletion() == Some(Duration::ZERO)
     }
 
-    /// The time until the next parked record is due.
+    /// Returns the time until the next parked record is due; `None` if none is waiting to become
+    /// due.
     fn next_due(&self) -> Option<Duration> {
         let due = self.drivers.next_due()?;
         Some(Duration::from_millis(self.db.clock.now().ms_until(due)))
     }
 
-    /// Reports the result of a step, and waits if it was interrupted. Breaks at shutdown.
+    /// Updates the status after a step, and waits if the step was interrupted. Breaks when the lane
+    /// must exit.
     async fn resume(&mut self, flow: Flow) -> ControlFlow<()> {
         let statuses = self.drivers.iter().map(|driver| &driver.status);
         match flow {
-            // A wait ends only when a commit is accepted.
+            // A reported wait ends only when a commit is accepted.
             Continue(()) | Break(Interrupt::Restart) if self.has_pending_commits() => {
                 statuses.for_each(|status| status.set_in_flight(0));
                 return Continue(());
@@ -282,6 +308,7 @@ impl Lane {
         self.read_ahead.clear();
         self.links.set_idle(None);
         self.store.shrink();
+
         match interrupt {
             Interrupt::Restart => {}
             Interrupt::Wait(why) => {
@@ -298,7 +325,7 @@ impl Lane {
                 self.recover().await?;
                 self.home().wait_to_retry().await;
             }
-            Interrupt::Corrupt(input, why, lost) => {
+            Interrupt::Corrupt { input, why, lost } => {
                 self.drivers[input].status.report_corrupt(why, lost);
                 self.home().wait_to_retry().await;
             }
@@ -321,19 +348,25 @@ impl Lane {
         self.home().stop.cancelled().await;
     }
 
-    /// Halts a lane with a lost input. An operator must move its cursor, which starts a new lane.
+    /// Halts the lane because retention has deleted unprocessed records of an input. An operator
+    /// must move the cursor, which starts a new lane.
     async fn halt_lost(&mut self, input: usize) {
         let LaneDriver { delivery, source, spec, .. } = &self.drivers[input];
         let lost = format!("{}/{}", spec.topic, spec.source.index);
         tracing::error!(lost, next = %delivery.cursor().next, to = %source.start(), "the lane is lost: retention deleted an unprocessed record");
-        // The description of the lost input follows from its cursor.
-        self.home().status.report(
-            (input > 0).then(|| format!("retention removed unprocessed records of {lost}").into()),
-        );
+
+        // The description of the lost input derives this condition from its cursor, so only another
+        // input reports it.
+        let mut why = None;
+        if input > 0 {
+            why = Some(format!("retention removed unprocessed records of {lost}").into());
+        }
+        self.home().status.report(why);
         self.halt().await;
     }
 
-    /// Requests a pause and stops handling records, since each would be dead-lettered.
+    /// Halts the lane and requests that the deployment be paused, because its module fails on every
+    /// record, each of which would be dead-lettered.
     async fn halt_for_pause(&mut self) {
         let why = "the module fails on every record; it is being paused";
         let home = self.home();
@@ -348,9 +381,11 @@ impl Lane {
         if let Some(why) = self.drivers.describe_limit() {
             self.home().status.report(Some(why.into()));
         }
+
         let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
         let timers = [self.next_due(), self.next_check(), room, self.calls.next_deletion()];
         let timer = timers.into_iter().flatten().min();
+
         let inbox = Arc::clone(&self.calls.inbox);
         let arrivals = self.wait_for_arrivals();
         let tables = self.wait_for_tables();
@@ -367,7 +402,9 @@ impl Lane {
         self.changes = changes;
     }
 
-    /// Waits for `own`, for the timer, for a redrive request or a stop, and perhaps for new records.
+    /// Waits until `own` completes, the `timer` elapses, a redrive is requested or the lane is
+    /// stopped. New records end the wait only if the lane `wants_records`. Halts the lane if a
+    /// source is deleted.
     async fn wait_for_event(
         &mut self,
         wants_records: bool,
@@ -376,24 +413,27 @@ impl Lane {
     ) {
         let first_source = usize::from(self.context.stream.is_some());
         let events = self.drivers.iter_mut().enumerate().map(|(input, driver)| {
-            let timer = timer.filter(|_| input == 0);
+            // One driver is enough to watch the timer.
+            let timer = if input == 0 { timer } else { None };
             Box::pin(driver.next_event(
                 wants_records && input >= first_source,
                 timer,
                 pending::<()>(),
             ))
         });
+
         let deleted = tokio::select! {
             (event, input, _) = select_all(events) => matches!(event, Event::SourceDeleted).then_some(input),
             () = own => None,
         };
+
         if let Some(input) = deleted {
             self.drivers[input].report_deleted();
             self.halt().await;
         }
     }
 
-    /// Handles records. If the lane must wait afterward, finishes its commits first.
+    /// Executes one run. If the lane must wait afterward, finishes its commits first.
     async fn handle_or_finish(&mut self) -> Flow {
         let flow = self.handle().await;
         if !matches!(flow, Continue(()) | Break(Interrupt::Restart)) {
@@ -402,8 +442,9 @@ impl Lane {
         flow
     }
 
+    /// Waits for the resources of one run, reads its records, executes it and commits its result.
     async fn handle(&mut self) -> Flow {
-        // A stream module's run may remove entries without a call.
+        // A stream module's run may remove entries from its state without invoking the module.
         let class = if self.context.stream.is_some() {
             CommitClass::Produce
         } else {
@@ -412,29 +453,34 @@ impl Lane {
         if !self.db.committer.disk_level().admits(class) {
             return Break(Interrupt::WaitForSpace(class));
         }
+
         let due = self.drivers.due_records(self.db.clock.now(), DUE_RECORDS_MAX);
         if let Some((input, lost)) = self.accepted_loss(&due) {
             self.drivers[input].delivery.skip_lost(lost);
-            // A skipped record may have held entries.
+            // A skipped record may have been holding back the timers of its key.
             self.store.due.release(None, |key_hash| self.drivers.blocks(key_hash));
             return self.commit(RunResult::default()).await;
         }
+
         self.wait_for_flush().await?;
         self.ask_for_arrivals().await;
         // Acquired before the read: a lane that waits for a worker holds no records in memory.
         let _slot = self.slot().await?;
         self.wait_for_instance().await?;
+
         self.collect_candidates();
         if let Some(record) = self.next_candidate(&due) {
             return self.handle_isolated(record).await;
         }
+
         self.observed_ts = self.db.clock.now();
         self.observe();
         let batches = self.read(&self.poison.exclude(due)).await?;
         self.handle_batches(batches).await
     }
 
-    /// Waits while too many changes of the state await their flush, which needs all earlier commits applied.
+    /// Waits while too many changes of the module's state have yet to be flushed to disk. Finishes
+    /// the lane's commits first, since a flush needs all of them applied.
     async fn wait_for_flush(&mut self) -> Flow {
         if let Some(Ok(())) = self.store.state.wait_for_room().now_or_never() {
             return Continue(());
@@ -447,14 +493,17 @@ impl Lane {
         }
     }
 
-    /// Acquires one of the deployment's workers. A lane waits for it only when all its commits are durable.
+    /// Acquires one of the slots that limit the deployment's concurrent runs. If none is free,
+    /// finishes the lane's commits before it waits.
     async fn slot(&mut self) -> Flow<OwnedSemaphorePermit> {
         if let Ok(slot) = Arc::clone(&self.context.slots).try_acquire_owned() {
             return Continue(slot);
         }
+
         self.read_ahead.clear();
         self.finish_commits().await?;
         self.store.shrink();
+
         let pool = &self.context.workers.pool;
         let _announced = (self.urgency == Urgency::Live).then(|| pool.announce_live_job());
         let slot = Arc::clone(&self.context.slots).acquire_owned();
@@ -465,7 +514,7 @@ impl Lane {
         }
     }
 
-    /// Waits while the version has no idle instance, and another lane is starting one.
+    /// Waits while the module version has no idle instance, and another lane is starting one.
     async fn wait_for_instance(&mut self) -> Flow {
         if self.context.instances.is_available() {
             return Continue(());
@@ -479,6 +528,8 @@ impl Lane {
         }
     }
 
+    /// Executes a run on `batches` and commits its changes. If it has changed nothing, turns the
+    /// condition that blocked it into an interrupt.
     async fn handle_batches(&mut self, batches: Batches) -> Flow {
         for (input, driver) in self.drivers.iter().enumerate() {
             driver.status.set_in_flight(batches.records(input, self.records_max as u64));
@@ -487,14 +538,17 @@ impl Lane {
         if self.has_changes() || !result.write_set.state.is_empty() {
             return self.commit(result).await;
         }
+
         match result.blocker {
-            // A call may have been canceled.
+            // The stop may have canceled an invocation.
             _ if self.home().stop.is_cancelled() => Continue(()),
-            // Not an error: before the next run, `wait_for_instance` waits for the other lane's start.
+            // Not an error: before the next run, `wait_for_instance` waits for the other lane's
+            // start.
             Some(Blocker::InstanceStarting) => Continue(()),
             Some(Blocker::DiskFull) => Break(Interrupt::WaitForSpace(CommitClass::Produce)),
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
-            // The lane frees call histories as their records finish or their dead letters are closed.
+            // The lane frees HTTP call histories as their records finish or their dead letters are
+            // closed.
             Some(why @ Blocker::StateFull { .. }) if self.has_made_calls() => {
                 Break(Interrupt::Wait(why.to_string().into()))
             }
@@ -509,36 +563,39 @@ impl Lane {
         }
     }
 
-    /// Builds the next run, lending it the lane's `Delivery`s.
+    /// Builds the next run. The run takes the [`Delivery`](logmill_state::delivery::Delivery) of
+    /// each input, and [`execute`](Self::execute) puts them back.
     fn next_run(&mut self) -> Run {
         let catalog = self.db.views.catalog();
-        let expiry = |driver: &LaneDriver| {
-            catalog.topic(&driver.spec.topic).map(|topic| ExpiryPolicy::new(topic))
+        let granted_topics = self.context.grants.topics();
+        let topics = granted_topics.map(|topic| catalog.topic(topic).cloned()).collect();
+        let expiry_policy = |driver: &LaneDriver| match catalog.topic(&driver.spec.topic) {
+            Some(topic) => ExpiryPolicy::new(topic),
+            None => ExpiryPolicy::default(),
         };
-        let progress = self.progress().cloned().unwrap_or_default();
+        let expiry = self.drivers.iter().map(expiry_policy).collect();
+
+        // The progress is part of the home input's `Delivery`, so it must be read before that is
+        // taken.
+        let mut stream = None;
+        if let (Some(context), Some(watermarks)) = (&self.context.stream, &self.watermarks) {
+            let progress = self.progress().cloned().unwrap_or_default();
+            let observed = self.observation();
+            stream = Some(StreamRun::new(context.clone(), progress, watermarks.clone(), observed));
+        }
+        let deliveries =
+            self.drivers.iter_mut().map(|driver| std::mem::take(&mut driver.delivery)).collect();
+
         Run {
             context: Arc::clone(&self.context),
-            topics: self
-                .context
-                .grants
-                .topics()
-                .map(|topic| catalog.topic(topic).cloned())
-                .collect(),
-            expiry: self.drivers.iter().map(|driver| expiry(driver).unwrap_or_default()).collect(),
+            topics,
+            expiry,
             catalog,
             handler: None,
             must_replace_instance: self.must_replace_instance,
-            deliveries: self
-                .drivers
-                .iter_mut()
-                .map(|driver| std::mem::take(&mut driver.delivery))
-                .collect(),
+            deliveries,
             store: self.store.run(),
-            stream: self.context.stream.clone().zip(self.watermarks.clone()).map(
-                |(context, watermarks)| {
-                    StreamRun::new(context, progress, watermarks, self.observation())
-                },
-            ),
+            stream,
             failed: self.failed.take(),
             suspects: self.poison.ranges.clone(),
             obsolete_histories: self.calls.take_obsolete(),
@@ -556,14 +613,15 @@ impl Lane {
         }
     }
 
-    /// Handles records on a worker. Meanwhile the lane proposes the previous run's commit and
-    /// processes commit outcomes, so no key is held longer than its commit takes. A stopped lane
-    /// does not wait for a worker.
+    /// Executes a run on a worker thread, and returns its result. Meanwhile the lane proposes the
+    /// previous run's commit and processes the outcomes of commits, so that no idempotency key is
+    /// held longer than its commit takes. A stopped lane does not wait for a thread.
     async fn execute(&mut self, batches: Batches) -> Flow<RunResult> {
         let queued = QueuedRun::new(self.next_run(), batches);
         let job = queued.clone();
         let payer = Some(self.home().spec.deployment.clone());
         let started = self.context.workers.pool.begin(payer, self.urgency, move || job.execute());
+
         let mut earlier = self.send_commit().await;
         let mut running =
             pin!(async { started?.await?.ok_or(Error::State(StateError::ShuttingDown)) });
@@ -579,6 +637,7 @@ impl Lane {
                 }
             }
         };
+
         match run {
             Ok(mut run) => {
                 self.must_replace_instance = run.must_replace_instance;
@@ -590,6 +649,7 @@ impl Lane {
                     rest?;
                     return Break(Interrupt::Recover(why));
                 }
+
                 for (driver, delivery) in self.drivers.iter_mut().zip(run.deliveries) {
                     driver.delivery = delivery;
                 }

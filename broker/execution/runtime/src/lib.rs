@@ -1,8 +1,12 @@
 //! Runs the deployments of one shard.
 //!
-//! The [`supervisor`] starts a lane for each deployment and partition. A lane calls a module ([`lanes`]), leases
-//! records to workers ([`queues`]) or sends them over HTTP ([`outbox`]). [`rules`] adds the copies of bindings to every
-//! commit. **This crate reads the catalog, and never changes it.**
+//! The [`supervisor`] starts a lane for each deployment and partition. A lane invokes a module
+//! ([`lanes`]), leases records to workers ([`queues`]) or sends them over HTTP ([`outbox`]).
+//! [`rules`] adds the copies of bindings to every commit. **This crate reads the catalog, and never
+//! changes it.**
+//!
+//! In this crate, an *invocation* is one execution of a module's handler for a record or timer. An
+//! *HTTP call* is a request that a handler makes, and whose response it needs ([`calls`]).
 
 #![forbid(unsafe_code)]
 

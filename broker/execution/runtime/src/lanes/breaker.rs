@@ -9,17 +9,19 @@ use tokio::sync::mpsc;
 
 use crate::limits::BROKEN_RECORDS_MAX;
 
-/// Number of consecutive records dead-lettered for a trap, deadline or memory failure.
+/// Counts the consecutive records of one run that were dead-lettered because the module trapped,
+/// timed out or ran out of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct FailureStreak {
     length: u32,
-    /// Whether the streak was reset, and so does not extend an earlier one.
+    /// Whether a record of the run has reset the streak, so that it does not extend the streak of
+    /// earlier runs.
     is_new: bool,
 }
 
 impl FailureStreak {
-    /// Records an attempt. A verdict resets the streak; a retry or an error returned by the module
-    /// leaves it unchanged.
+    /// Counts the decision of an attempt. A record that the module completes, drops or rejects
+    /// resets the streak. A retry, or an error that the module returns, leaves it unchanged.
     pub(crate) fn count(&mut self, decision: Decision) {
         match decision {
             Decision::Done
@@ -34,13 +36,15 @@ impl FailureStreak {
         }
     }
 
-    /// Returns the total length when appended to a streak of length `before`.
+    /// Returns the length of the deployment's streak after this run, if it was `before` at the
+    /// run's start.
     pub(crate) fn after(self, before: u32) -> u32 {
         if self.is_new { self.length } else { before.saturating_add(self.length) }
     }
 }
 
-/// Tracks a deployment's failure streak across its lanes. A restart or `resume` resets it.
+/// Counts the consecutive records on which a deployment's module fails, across its lanes, and
+/// requests a pause when there are too many. A restart or a resume resets the count.
 pub(crate) struct CircuitBreaker {
     deployment: String,
     version: u32,
@@ -54,6 +58,7 @@ pub(crate) struct CircuitBreaker {
 pub struct PauseRequest {
     pub deployment: String,
     pub version: u32,
+    /// The explanation for operators.
     pub reason: String,
 }
 
@@ -63,11 +68,16 @@ impl CircuitBreaker {
         version: u32,
         pauses: mpsc::Sender<PauseRequest>,
     ) -> Self {
-        let (streak, is_pause_requested) = Default::default();
-        Self { deployment, version, streak, is_pause_requested, pauses }
+        Self {
+            deployment,
+            version,
+            streak: AtomicU32::new(0),
+            is_pause_requested: AtomicBool::new(false),
+            pauses,
+        }
     }
 
-    /// The length of the streak.
+    /// Returns the number of consecutive records on which the module has failed.
     pub(crate) fn length(&self) -> u32 {
         self.streak.load(Ordering::Relaxed)
     }

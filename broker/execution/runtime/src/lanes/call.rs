@@ -1,4 +1,12 @@
-//! Calls a consumer module for one record and classifies the outcome.
+//! Prepares one invocation of a consumer module, and classifies its outcome.
+//!
+//! An *invocation* passes one record or timer to the module's handler, and is described by a
+//! [`Call`]. It is not to be confused with an [HTTP call](crate::calls), which the handler itself
+//! makes. An *attempt* at a record is one invocation, plus one more after each of its HTTP calls.
+//!
+//! Lanes and replays share this code, so that a replay reaches the same outcomes. Both take three
+//! steps: [`Consumer::prepare`] checks the record and claims its idempotency key, the module runs,
+//! and [`Consumer::conclude`] checks its verdict.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -38,49 +46,60 @@ use crate::modules::seed::SeedKey;
 use crate::modules::workers::Workers;
 use crate::requests::origin::Origin;
 
-/// A hook that runs on each record before its consumer. A returned verdict replaces the call.
+/// A hook that runs before each invocation of a consumer module. If it returns a verdict, the
+/// module is not invoked.
 pub type BeforeCall = Arc<dyn Fn(&Message) -> Option<Verdict> + Send + Sync>;
 
-/// Context shared by all calls of a consumer version in one lane.
+/// The settings of a consumer module's version in one lane, which all its invocations share.
 #[derive(Clone)]
 pub struct Consumer {
-    /// One for each partition that the lane reads. A stream module's timers are the first.
+    /// One spec for each partition that the lane reads. A stream module's timers partition is the
+    /// first.
     pub inputs: Vec<LaneSpec>,
-    /// Set for a stream module.
+    /// The settings that only a stream module has; `None` for any other module.
     pub stream: Option<StreamContext>,
     /// When the version was deployed. Passed to `init` as the current time.
     pub created_ts: Timestamp,
+    /// The topics and hosts to which the module may write.
     pub grants: Grants,
+    /// The settings that govern the module's HTTP calls.
     pub(crate) call_rules: Arc<CallRules>,
+    /// Creates instances of the module.
     pub(crate) handlers: Arc<dyn HandlerFactory>,
-    /// Runs before each call of the module, and may replace it.
+    /// A hook that runs before each invocation of the module, and may replace it.
     pub(crate) before_call: Option<BeforeCall>,
-    /// The source of a record's idempotency key.
+    /// Where the broker finds the idempotency key of a record.
     pub(crate) idempotency: Idempotency,
+    /// Whether idempotency keys are unique across the deployment, or only per record key.
     pub(crate) scope: IdempotencyScope,
+    /// The maximum size of the lane's module state, in bytes.
     pub max_state_bytes: u64,
+    /// The secret from which the module's random seeds are derived.
     pub seed_key: SeedKey,
 }
 
-/// Context shared by all runs of a lane.
+/// The resources that all runs of a module's lane share.
 pub(crate) struct LaneContext {
     pub(crate) consumer: Consumer,
-    /// How many records a run handles before it commits.
+    /// The maximum number of records that a run handles before it commits.
     pub(crate) run_records: usize,
     pub(crate) clock: Clock,
     pub(crate) workers: Arc<Workers>,
-    /// Tracks the records that runs are handling.
+    /// The file that lists the records being handled, to identify a record that crashes the
+    /// process.
     pub(crate) in_flight: Arc<InFlightFile>,
     pub(crate) breaker: Arc<CircuitBreaker>,
-    /// Limits the workers that the deployment may use at once.
+    /// The permits that limit how many runs of the deployment execute at once.
     pub(crate) slots: Arc<Semaphore>,
-    /// Shared by the lanes of the version.
+    /// The idle instances of the module, shared by the lanes of the version.
     pub(crate) instances: Arc<IdleInstances<Box<dyn Handler>>>,
     pub(crate) deployment_store: Arc<DeploymentStore>,
     pub(crate) calls_loader: Arc<CallsLoader>,
-    /// Shared by the lanes of a stream module whose partitions can become idle.
+    /// Whether each lane of the deployment is idle or busy. `None` unless this is a stream module
+    /// whose partitions can become idle.
     pub(crate) activities: Option<Arc<LaneActivities>>,
-    /// Shared by the lanes of a stream module in a cluster of several shards.
+    /// Tracks the records that other shards have yet to forward. `None` unless this is a stream
+    /// module in a cluster of several shards.
     pub(crate) transit: Option<Arc<Transit>>,
 }
 
@@ -92,29 +111,34 @@ impl Deref for LaneContext {
     }
 }
 
-/// A record or timer to handle.
+/// One invocation of a module: the record or timer to handle, and its circumstances.
 #[derive(Clone)]
 pub struct Call {
+    /// The input of the lane that has the record, and the record's offset there.
     pub at: InputOffset,
-    /// Number of modules the record has passed through, excluding the hop of dead-lettering.
+    /// The number of modules that the record has passed through. For a redriven record, this
+    /// excludes the hop that dead-lettering added.
     pub hops: u8,
-    /// For a timer, its record in the timers topic.
+    /// The record to handle. For a timer, this is its record in the timers topic.
     pub record: EncodedRecord,
-    /// `None` if the record was redriven from a dead letter that lacks it.
+    /// When the record was appended to its source; `None` if it was redriven from a dead letter
+    /// that lacks this time.
     pub append_ts: Option<Timestamp>,
     /// The dead letter that the record was read from, if it was redriven.
     pub dead_letter: Option<Box<Record>>,
+    /// The current time, as of the start of the run.
     pub now: Timestamp,
-    /// The failed attempts before this one.
+    /// The record's earlier failed attempts; `None` if it has none.
     pub failed: Option<Box<FailedAttempts>>,
-    /// Set for a stream module, by [`Consumer::set_clocks`].
+    /// The clocks and the timer of a stream module's invocation, as set by
+    /// [`Consumer::set_clocks`]. `None` for other modules.
     pub stream: Option<StreamCall>,
-    /// Set if earlier runs at the record have made HTTP calls.
+    /// The HTTP calls that earlier invocations for this record have made; `None` if they made none.
     pub history: Option<Arc<OpenHistory>>,
 }
 
 impl Call {
-    /// The first attempt at a record of the batch with this envelope.
+    /// Creates the invocation for the first attempt at a record of the batch with this envelope.
     #[inline]
     pub fn new(
         at: InputOffset,
@@ -135,7 +159,8 @@ impl Call {
         }
     }
 
-    /// Converts a call on a redriven dead letter so that the module gets the original record.
+    /// Converts an invocation whose record is a redriven dead letter, so that the module gets the
+    /// original record.
     pub fn into_redriven(mut self) -> Self {
         let dead_letter = self.record.to_record();
         self.record = EncodedRecord::new(&DeadLetter::original(&dead_letter));
@@ -156,43 +181,53 @@ impl Call {
         }
     }
 
-    /// The number of the attempt, from 1.
+    /// Returns the number of the attempt, from 1.
     pub fn attempt(&self) -> u32 {
         self.failed.as_ref().map_or(1, |failed| failed.attempts.saturating_add(1))
     }
 
+    /// Returns the timer that this invocation handles; `None` if it handles a record.
     pub fn timer(&self) -> Option<&Timer> {
         self.stream.as_ref()?.timer.as_deref()
     }
 
-    /// The record's event time, if it can advance a watermark. Only such a record keeps its partition from
-    /// becoming idle.
+    /// Returns the record's event time if it can advance a watermark: it was read from the record,
+    /// and is not far in the future. Only such a record keeps its partition from becoming idle.
     pub fn watermark_time(&self) -> Option<Timestamp> {
-        let event_ts = self.stream.as_ref().filter(|stream| stream.has_own_time)?.event_ts;
-        (!is_in_future(event_ts, self.append_ts.unwrap_or_default())).then_some(event_ts)
+        let stream = self.stream.as_ref()?;
+        let can_advance = stream.has_own_time
+            && !is_in_future(stream.event_ts, self.append_ts.unwrap_or_default());
+        can_advance.then_some(stream.event_ts)
     }
 
-    /// A number that tells the record from another one at its offset, as after a restore.
+    /// Returns a value that distinguishes the record from another one at the same offset, as after
+    /// a restore: its append time, or the fingerprint of a timer.
     fn identity(&self) -> Option<Timestamp> {
-        self.timer().map(|timer| Timestamp(fingerprint(timer))).or(self.append_ts)
+        match self.timer() {
+            Some(timer) => Some(Timestamp(fingerprint(timer))),
+            None => self.append_ts,
+        }
     }
 }
 
-/// The outcome of a call, or the reason it was skipped.
+/// The outcome of a module invocation, or the reason why the module was not invoked.
 pub enum CallOutcome<T> {
-    /// Succeeded with these outputs.
+    /// The module succeeded with these outputs.
     Done(T),
-    /// Dropped by the module, with an optional reason.
+    /// The module dropped the record for this reason, which may be empty.
     Dropped(String),
-    /// Skipped: an earlier record has the same idempotency key.
+    /// The record is skipped, because an earlier record has the same idempotency key.
     Duplicate,
-    /// Skipped and dropped: it is the dead letter of a record that has exceeded the hop limit.
+    /// The record is dropped, because it exceeds the hop limit and is already a dead letter for
+    /// that reason.
     TooManyHops,
-    /// Skipped and dropped: the record's TTL has expired.
+    /// The record is dropped, because its time to live has expired.
     Expired,
-    /// Failed, with the retry delay that the module requested, in milliseconds.
+    /// The attempt failed. The number is the retry delay in milliseconds, if the module requested
+    /// one.
     Failed(Failure, Option<u64>),
-    /// The module has made the HTTP call with this ticket, and must run again with its result.
+    /// The module has made the HTTP call with this ticket number, and must be invoked again once
+    /// that has a result.
     Waiting(u32),
 }
 
@@ -201,7 +236,7 @@ impl CallOutcome<Writes<'_>> {
         if let Self::Failed(failure, _) = self { Some(failure) } else { None }
     }
 
-    /// Converts to an [`AttemptResult`], timestamping a failure with `now`.
+    /// Converts the outcome to an [`AttemptResult`]. Calls `now` only to timestamp a failure.
     pub(crate) fn result(&self, now: impl FnOnce() -> Timestamp) -> AttemptResult {
         match self {
             Self::Done(outputs) => AttemptResult::Done { outputs: outputs.count() as u64 },
@@ -246,24 +281,24 @@ impl Consumer {
         }
     }
 
-    /// The first input, for the settings that all inputs share.
+    /// Returns the spec of the first input, for the settings that all inputs share.
     pub fn spec(&self) -> &LaneSpec {
         &self.inputs[0]
     }
 
+    /// Converts an input index and an offset to a partition and an offset.
     pub fn position(&self, at: InputOffset) -> RecordPosition {
         self.inputs[at.input].position(at.offset)
     }
 
-    /// A call as its module sees it.
+    /// Describes an invocation as the module sees it.
     #[inline]
     pub fn attempt<'a>(&'a self, call: &'a Call) -> Attempt<'a> {
         let spec = &self.inputs[call.at.input];
-        let (event_ts, clocks) = call
-            .stream
-            .as_ref()
-            .map(|stream| (stream.event_ts, stream.visible_clocks()))
-            .unwrap_or_default();
+        let (event_ts, clocks) = match &call.stream {
+            Some(stream) => (stream.event_ts, stream.visible_clocks()),
+            None => (Timestamp::ZERO, Clocks::default()),
+        };
         Attempt {
             topic: &spec.topic,
             partition: spec.source.index,
@@ -280,27 +315,28 @@ impl Consumer {
         }
     }
 
-    /// Completes a call of a stream module on a stored record or timer. Other calls stay as they are.
+    /// Adds the `clocks` and the event time to a stream module's invocation, whose record or timer
+    /// was read from the log. Does nothing for other modules.
     #[inline]
     pub fn set_clocks(&self, call: &mut Call, clocks: Clocks) {
         let Some(context) = &self.stream else { return };
         if call.at.input == TIMERS {
-            call.hops = call
-                .stream
-                .insert(context.stored_timer_call(&call.record.to_record(), clocks))
-                .hops;
+            let stream = context.stored_timer_call(&call.record.to_record(), clocks);
+            call.hops = stream.hops;
+            call.stream = Some(stream);
         } else {
             call.stream = Some(context.record_call(&call.record, call.hops, clocks));
         }
     }
 
-    /// As [`set_clocks`](Self::set_clocks).
+    /// Returns the invocation after applying [`set_clocks`](Self::set_clocks) to it.
     pub fn with_clocks(&self, mut call: Call, clocks: Clocks) -> Call {
         self.set_clocks(&mut call, clocks);
         call
     }
 
-    /// Builds the call for the first attempt at a timer, whose record gets this offset.
+    /// Creates the invocation for the first attempt at a timer. The timer's record will get
+    /// `offset` in the timers partition.
     pub fn fire(&self, timer: Timer, offset: Offset, clocks: Clocks, now: Timestamp) -> Call {
         let at = InputOffset { input: TIMERS, offset };
         let record = timer.encode();
@@ -322,7 +358,9 @@ impl Consumer {
         }
     }
 
-    /// The origin of a call's HTTP requests.
+    /// Identifies an invocation's record as the origin of its HTTP requests, from which their
+    /// idempotency keys are derived. `reset_ts` is the time of the last reset of the record's
+    /// cursor.
     pub fn origin(&self, call: &Call, reset_ts: Option<Timestamp>) -> Origin {
         Origin {
             source: self.inputs[call.at.input].source,
@@ -333,7 +371,7 @@ impl Consumer {
         }
     }
 
-    /// Describes the end of a run for its record's call history.
+    /// Describes how an invocation ended, for its record's HTTP call history.
     pub fn run_end(
         &self,
         call: &Call,
@@ -347,7 +385,8 @@ impl Consumer {
             Decision::DeadLettered(_) => CallStage::DeadLetter(self.spec().dlq.clone()),
             _ => CallStage::Finished,
         };
-        // The first call of each attempt copies the record, since a redrive may have edited it.
+        // The first HTTP call of each attempt copies the record, since a redrive may have edited
+        // it.
         let is_resumed = call.history.as_ref().is_some_and(|history| history.arrived().is_some());
         let input = (stage == CallStage::Waiting && !is_resumed).then(|| StoredInput {
             record: match &call.dead_letter {
@@ -357,12 +396,20 @@ impl Consumer {
             append_ts: call.append_ts,
             hops: call.hops,
         });
+
         let origin = Origin { edited_ts: None, ..self.origin(call, reset_ts) }.encode(0);
         RunEnd { stage, input, origin, reserved_claims }
     }
 
-    /// Begins an attempt. Returns its outcome if the module is not to be called: the attempt has already
-    /// failed, or the record is invalid, is a duplicate or exceeds the hop limit.
+    /// Begins an invocation: starts the record in `store`, checks it, and claims its idempotency
+    /// key.
+    ///
+    /// Returns `None` if the module is to be invoked. Otherwise returns the outcome: the record
+    /// exceeds the hop limit, is invalid, is a duplicate, or has already failed with `failure`.
+    ///
+    /// # Errors
+    /// Returns the condition that blocks the lane, such as an idempotency key that another lane
+    /// holds.
     #[inline]
     pub fn prepare(
         &self,
@@ -374,7 +421,8 @@ impl Consumer {
         let stream = self.stream.as_ref().zip(call.stream.as_ref());
         store.begin(position, call.now, call.record.key(), stream)?;
         store.calls.begin(&self.call_rules, position, call.now, call.history.as_deref());
-        // A dead letter keeps its claims while a call is pinned, even if a reset has deleted its history.
+        // A dead letter keeps its claims while one of its HTTP calls is pinned, even if a reset has
+        // deleted its history.
         if let Some(letter) = &call.dead_letter
             && (call.history.is_some() || DeadLetter::lists_pinned_call(letter))
         {
@@ -387,23 +435,28 @@ impl Consumer {
         if let Some(failure) = failure {
             return Ok(Some(CallOutcome::Failed(failure, None)));
         }
-        let key = match self.find_invalid(call)? {
-            Some(failure) => Err(failure),
-            None => self.prepare_claims(store, call),
+        if let Some(failure) = self.find_invalid(call)? {
+            return Ok(Some(self.fail(call, failure)));
+        }
+
+        let key = match self.prepare_claims(store, call) {
+            Ok(Some(key)) => key,
+            Ok(None) => return Ok(None),
+            Err(failure) => return Ok(Some(self.fail(call, failure))),
         };
-        match key.map(|key| key.map_or(ClaimCheck::First, |key| store.claims.claim_declared(key))) {
-            Ok(ClaimCheck::First) => Ok(None),
-            Ok(ClaimCheck::Duplicate) => Ok(Some(match store.calls.find_omitted() {
+        match store.claims.claim_declared(key) {
+            ClaimCheck::First => Ok(None),
+            ClaimCheck::Duplicate => Ok(Some(match store.calls.find_omitted() {
                 Some(failure) => self.fail(call, failure),
                 None => CallOutcome::Duplicate,
             })),
-            Ok(ClaimCheck::Waits(wait)) => Err(Blocker::Claim(wait)),
-            Err(failure) => Ok(Some(self.fail(call, failure))),
+            ClaimCheck::Waits(wait) => Err(Blocker::Claim(wait)),
         }
     }
 
-    /// The outcome of a record that has passed through too many modules. It becomes a dead letter, but only once: a module
-    /// that reads its own dead letters would otherwise loop forever.
+    /// Returns the outcome of a record that has passed through too many modules. The record becomes
+    /// a dead letter, but only once: a module that reads its own dead letters would otherwise loop
+    /// forever.
     #[cold]
     fn stop_loop<T>(&self, call: &Call) -> CallOutcome<T> {
         let detail =
@@ -415,7 +468,8 @@ impl Consumer {
         self.fail(call, Failure { reason: FailureReason::Hops, detail, instance_lost: false })
     }
 
-    /// Sets the scope of a call's claims, and returns the key that the broker claims for its record.
+    /// Sets the scope of an invocation's claims. Returns the idempotency key that the broker claims
+    /// for its record, or `None` if there is none.
     #[inline]
     fn prepare_claims(
         &self,
@@ -427,11 +481,13 @@ impl Consumer {
         if let Some(scope) = &scope {
             store.set_scope(scope.clone());
         }
+
         if self.idempotency.is_none() || call.timer().is_some() {
             return Ok(None);
         }
         let key = self.idempotency.key_of(&call.record).map_err(|no_key| key_failure(&no_key))?;
         let Some(key) = key else { return Ok(None) };
+
         match scope.transpose()? {
             Some(record_key) if self.scopes_declared_keys() => {
                 Ok(Some(fingerprints::scoped(record_key, &key).into()))
@@ -443,21 +499,25 @@ impl Consumer {
         }
     }
 
-    /// The key that the broker has claimed for a record that took effect.
+    /// Returns the idempotency key that the broker has claimed for a record that took effect;
+    /// `None` if the record has none.
     pub fn claimed_key(&self, record: &EncodedRecord) -> Option<Bytes> {
         let key = self.idempotency.key_of(record).ok()??;
-        match self.scopes_declared_keys() {
-            true => Some(fingerprints::scoped(fingerprints::from_key(record.key()?), &key).into()),
-            false => Some(key),
+        if !self.scopes_declared_keys() {
+            return Some(key);
         }
+        let record_key = fingerprints::from_key(record.key()?);
+        Some(fingerprints::scoped(record_key, &key).into())
     }
 
-    /// Whether the broker claims an idempotency key together with the record key. Not if they are the same.
+    /// Whether the broker combines a record's idempotency key with its record key before claiming
+    /// it. It does so if idempotency is scoped to the record key, unless the two keys are the same.
     pub(crate) fn scopes_declared_keys(&self) -> bool {
         self.scope == IdempotencyScope::Key && self.idempotency != Idempotency::Key
     }
 
-    /// The key of a call's record, if it is where the other records with this key are.
+    /// Returns the record key for a claim that is scoped to it. Fails if the record has no key, or
+    /// is not in the partition of its key, where its duplicates would be.
     fn placed_key<'c>(
         &'c self,
         store: &Buffered<impl CallClaims>,
@@ -472,7 +532,9 @@ impl Consumer {
         let key = record.key().ok_or_else(|| {
             failure(FailureReason::MissingKey, "the record has no key; produce it with one")
         })?;
-        // A stream module has its own check. A dead letter stays in its shard, and a redrive overrules this one.
+
+        // A stream module has its own check. A dead letter stays in its shard, and a redrive
+        // overrules this check.
         let is_exempt = || {
             call.timer().is_some()
                 || self
@@ -482,6 +544,7 @@ impl Consumer {
                 || call.dead_letter.is_some()
                 || record.find_control(DeadLetter::MARKER).is_some()
         };
+
         if store.is_misplaced(topic, partition, key) && !is_exempt() {
             return Err(failure(
                 FailureReason::InvalidRecord,
@@ -491,14 +554,17 @@ impl Consumer {
         Ok(key)
     }
 
-    /// Returns why a stream module cannot get a record: it has no event time, or is in the wrong lane.
+    /// Returns the failure of a record that cannot be passed to a stream module, because it has no
+    /// valid event time or is in the wrong lane. Returns an error instead if the deployment halts
+    /// on a record in the wrong lane.
     #[inline]
     fn find_invalid(&self, call: &Call) -> Result<Option<Failure>, Blocker> {
         let Some((context, stream)) = self.stream.as_ref().zip(call.stream.as_ref()) else {
             return Ok(None);
         };
         let spec = &self.inputs[call.at.input];
-        let (topic, partition) = (&spec.topic, spec.source.index);
+        let topic = &spec.topic;
+        let partition = spec.source.index;
         if let Some((partitioners, key)) = context.partitioners.as_ref().zip(call.record.key())
             && call.at.input != TIMERS
             && let Err(why) = partitioners.check(key, partition)
@@ -513,11 +579,15 @@ impl Consumer {
         Ok(stream.invalid.as_deref().cloned())
     }
 
+    /// Writes a line about an invocation's record to the deployment's log.
     pub fn log(&self, call: &Call, level: LogLevel, text: &str) {
         self.spec().log.write(call.now, level, Some(&self.attempt(call).to_message()), text);
     }
 
-    /// Returns the instance, creating it if there is none.
+    /// Returns the module instance in `handler`. If there is none, creates one and runs its `init`.
+    ///
+    /// # Errors
+    /// Returns [`Blocker::Init`] if the module cannot be instantiated or its `init` fails.
     pub fn instance<'h>(
         &self,
         handler: &'h mut Option<Box<dyn Handler>>,
@@ -527,7 +597,8 @@ impl Consumer {
             Some(instance) => Ok(instance),
             None => {
                 let mut log = |level: LogLevel, text: &str| self.log(call, level, text);
-                // Identical for every instance of the version, regardless of the record.
+                // These values are identical for every instance of the version, regardless of the
+                // record.
                 let now = self.created_ts;
                 let context =
                     CallContext { now, seed: self.init_seed(), log: &mut log, state: None };
@@ -536,8 +607,13 @@ impl Consumer {
         }
     }
 
-    /// Separates a module's result from a call that must be repeated, and drops the instance if the call was interrupted or
-    /// has trapped. The caller has already removed an instance that [needs a replacement](Handler::needs_replacement).
+    /// Extracts the verdict or failure from a finished invocation. Drops the instance in `handler`
+    /// if the invocation was interrupted or has trapped. The caller has already removed an instance
+    /// that [needs a replacement](Handler::needs_replacement).
+    ///
+    /// # Errors
+    /// Returns the condition that interrupted the invocation, which must be repeated without
+    /// counting an attempt.
     pub fn returned(
         handler: &mut Option<Box<dyn Handler>>,
         store: &mut Buffered<impl CallClaims>,
@@ -555,8 +631,11 @@ impl Consumer {
         result
     }
 
-    /// Ends a run with the module's result: logs it, and checks its outputs and the state's size. The result is ignored if
-    /// an HTTP call is pending.
+    /// Ends an invocation with the module's `result`: logs a failure, and checks the outputs and
+    /// the size of the state. Ignores the result if the handler is waiting for an HTTP call.
+    ///
+    /// # Errors
+    /// Returns the condition that blocks the lane if the state is full or cannot be read.
     #[inline]
     pub fn conclude<'a>(
         &'a self,
@@ -589,7 +668,8 @@ impl Consumer {
                     self.input_time(call),
                     call.now,
                 ) {
-                    // A record with calls was checked before its first one. It must finish, so that its history is freed.
+                    // A record with HTTP calls was checked before its first one. It must finish, so
+                    // that its history is freed.
                     Ok(_)
                         if store.state.exceeds(self.max_state_bytes)
                             && store.calls.open().is_none() =>
@@ -601,7 +681,8 @@ impl Consumer {
                     }
                     Ok(mut writes) => {
                         if call.stream.is_some() {
-                            let sending = call.timer().filter(|_| !writes.requests.is_empty());
+                            let has_requests = !writes.requests.is_empty();
+                            let sending = if has_requests { call.timer() } else { None };
                             writes.were_sent =
                                 store.state.follow_rearmed(call.record.key(), sending)?;
                         }
@@ -629,14 +710,14 @@ impl Consumer {
         })
     }
 
-    /// Ends an attempt that has no verdict.
+    /// Logs an attempt that has failed without a verdict of the module, and returns its outcome.
     #[cold]
     fn fail<T>(&self, call: &Call, failure: Failure) -> CallOutcome<T> {
         self.log(call, LogLevel::Error, &format!("attempt failed: {failure}"));
         self.failed(call, failure, None)
     }
 
-    /// Adds an attempt to the deployment's recent failures.
+    /// Adds a failed attempt to the deployment's recent failures, and returns its outcome.
     #[cold]
     fn failed<T>(&self, call: &Call, failure: Failure, after_ms: Option<u64>) -> CallOutcome<T> {
         self.spec().log.failures.add(call.now, self.position(call.at), call.attempt(), &failure);
@@ -652,6 +733,8 @@ impl Consumer {
         self.seed_key.for_init(self.created_ts)
     }
 
+    /// Returns the seed of the module's random numbers in an invocation. Retries and replays of a
+    /// record get the same seed.
     pub fn call_seed(&self, call: &Call) -> Seed {
         let lane = self.inputs[call.at.input].policy.seed;
         // A replay of another version gives timers other offsets.
@@ -659,8 +742,8 @@ impl Consumer {
         self.seed_key.for_call(lane, offset, call.identity().unwrap_or_default())
     }
 
-    /// The time that a call's outputs inherit: its event time if the deployment has one, and otherwise the
-    /// create time of its record or timer.
+    /// Returns the time that an invocation's outputs inherit: the event time if the deployment has
+    /// one, and otherwise the create time of the record or timer.
     fn input_time(&self, call: &Call) -> Timestamp {
         match self.stream.as_ref().zip(call.stream.as_ref()) {
             Some((context, stream)) if !context.spec.event_time.is_none() => stream.event_ts,
@@ -668,7 +751,8 @@ impl Consumer {
         }
     }
 
-    /// Builds a record's dead letter. A redriven record keeps its earlier history.
+    /// Builds the dead letter of an invocation's record. A redriven record keeps the history of its
+    /// earlier dead letter.
     pub fn dead_letter(
         &self,
         call: &Call,
@@ -684,15 +768,13 @@ impl Consumer {
             record: call.dead_letter.as_deref().unwrap_or(&record),
             is_redriven: call.dead_letter.is_some(),
         };
-        self.inputs[call.at.input].dead_letter_origin(reset_ts).dead_letter(
-            failed_record,
-            failure,
-            failed,
-        )
+        let origin = self.inputs[call.at.input].dead_letter_origin(reset_ts);
+        origin.dead_letter(failed_record, failure, failed)
     }
 }
 
-/// Returns a failure if the outputs of a run and the responses to its calls do not fit into one commit.
+/// Returns a failure if an invocation's outputs and the responses to its HTTP calls are too large
+/// for one commit.
 #[inline]
 fn check_size_with_responses<C>(store: &Buffered<C>, writes: &Writes<'_>) -> Option<Failure> {
     let bytes = store.calls.open()?.history().response_bytes() + writes.bytes();
@@ -705,7 +787,7 @@ fn check_size_with_responses<C>(store: &Buffered<C>, writes: &Writes<'_>) -> Opt
     Some(Failure { reason: FailureReason::InvalidOutput, detail, instance_lost: false })
 }
 
-/// Borrows the outputs of a module's result.
+/// Converts a module's result into one that borrows its outputs.
 pub fn borrow(result: &Result<Verdict, Failure>) -> Result<VerdictRef<'_>, Failure> {
     result.as_ref().map(|verdict| verdict.map(Output::borrowed)).map_err(Failure::clone)
 }

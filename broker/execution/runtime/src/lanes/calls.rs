@@ -1,4 +1,8 @@
-//! Connects a lane to the [pending calls](PendingCalls) of its deployment.
+//! Connects a module's lane to the [pending HTTP calls](PendingCalls) of its deployment.
+//!
+//! A record's *history* lists the [HTTP calls](crate::calls) that its handler has made, and is kept
+//! in the lane's state. It is *obsolete* once the record is finished. While a record waits for an
+//! unsafe HTTP call, the idempotency keys that it has claimed are *reserved* for it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,12 +28,14 @@ use crate::limits::{
     OBSOLETE_HISTORIES_PER_RUN,
 };
 
-/// Loads the pending calls and the reserved claims of all lanes of a deployment, once each time that they start. No lane may
-/// run before that, since any lane's record may have reserved the key of another's.
+/// Loads the pending HTTP calls and the reserved idempotency keys of all lanes of a deployment,
+/// once each time that they start. No lane may run before that, since a record of any lane may have
+/// reserved the key of another lane's record.
 #[derive(Default)]
 pub(crate) struct CallsLoader {
-    /// The inputs of each lane. The first one identifies its state.
+    /// The partitions that each lane reads. A lane's first partition identifies its state.
     lanes: Vec<Vec<PartitionId>>,
+    /// Held while one lane loads the calls for all.
     loading: Mutex<()>,
     is_loaded: watch::Sender<bool>,
 }
@@ -39,13 +45,13 @@ impl CallsLoader {
         Self { lanes, ..Self::default() }
     }
 
-    /// Waits until a lane has loaded the calls.
+    /// Waits until one of the lanes has loaded the HTTP calls.
     pub(crate) async fn wait(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.is_loaded.subscribe().wait_for(|is_loaded| *is_loaded).await;
     }
 
-    /// Loads the calls from the recovered state, unless another lane has.
+    /// Loads the HTTP calls from the recovered state, unless another lane already has.
     pub(super) async fn load(
         &self,
         db: &Database,
@@ -85,7 +91,7 @@ impl CallsLoader {
     }
 }
 
-/// The parked records of a partition that have made calls.
+/// Returns the parked records of a partition that have made HTTP calls.
 fn records_with_calls(
     db: &Database,
     store: &DeploymentStore,
@@ -97,14 +103,16 @@ fn records_with_calls(
     records.map(|(offset, _)| RecordPosition { partition, offset }).collect()
 }
 
-/// What a lane keeps about calls between its runs.
+/// The state about HTTP calls that a lane keeps between its runs.
 pub(super) struct LaneCalls {
+    /// Receives the results of the lane's HTTP calls.
     pub(super) inbox: Arc<LaneInbox>,
-    /// The histories to delete.
+    /// The obsolete histories that have yet to be deleted.
     obsolete: VecDeque<ObsoleteHistory>,
-    /// When a run deletes them even if it has nothing else to do.
+    /// When the obsolete histories get a run of their own, if no other run has deleted them by
+    /// then. `None` if there are none.
     delete_at: Option<Instant>,
-    /// Whether so many records wait for calls that the lane reads no new ones.
+    /// Whether so many records wait for HTTP calls that the lane reads no new ones.
     pub(super) is_saturated: bool,
 }
 
@@ -131,31 +139,35 @@ impl LaneCalls {
         taken
     }
 
-    /// The time until obsolete histories need a run of their own.
+    /// Returns the time until the obsolete histories need a run of their own; `None` if there are
+    /// none.
     pub(super) fn next_deletion(&self) -> Option<Duration> {
         self.delete_at.map(|at| at.saturating_duration_since(Instant::now()))
     }
 }
 
-/// Whether a lane in which `calling` records wait for calls must finish some before it handles new ones.
+/// Whether a lane in which `calling` records wait for HTTP calls must finish some of them before it
+/// handles new ones.
 ///
-/// Call histories count as state. So that waiting records do not fill it, a lane makes one call at a time once three quarters
-/// of its state's limit are used.
+/// Histories count as state. So that waiting records do not fill the state, a lane makes one HTTP
+/// call at a time once three quarters of its limit are used.
 pub(super) fn is_at_call_limit(calling: usize, state_bytes: u64, state_bytes_max: u64) -> bool {
     let is_state_scarce = state_bytes > state_bytes_max / 4 * 3;
     calling >= CALLING_RECORDS_MAX || (calling > 0 && is_state_scarce)
 }
 
 impl Lane {
-    /// Whether the lane has ever made a call, so that its state may have call histories.
+    /// Whether the lane has ever made an HTTP call, so that its state may contain histories.
     pub(super) fn has_made_calls(&self) -> bool {
         self.drivers.iter().any(|driver| driver.delivery.cursor().counts.calls > 0)
     }
 
-    /// Makes the records due whose calls have got their results.
+    /// Makes the parked records due whose HTTP calls have got their results, and updates whether
+    /// the lane may read new records.
     pub(super) fn collect_results(&mut self) {
         let calling = self.drivers.calling_records();
-        // Between the two limits nothing changes, so that each read of the source serves many records.
+        // Between the two limits nothing changes, so that each read of the source serves many
+        // records.
         if is_at_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes) {
             self.calls.is_saturated = true;
         } else if calling <= CALLING_RECORDS_RESUME {
@@ -175,7 +187,9 @@ impl Lane {
         self.calls.add_obsolete(obsolete);
     }
 
-    /// Applies the updates of a commit that has become durable, before the keys that it holds are released.
+    /// Applies the HTTP call updates of a commit that has become durable. This must happen before
+    /// the commit's idempotency keys are released, or another lane could claim a key that is about
+    /// to be reserved.
     pub(super) fn apply_call_updates(&mut self, updates: Vec<CallUpdate>) {
         for CallUpdate { record, next, reserved, released, obsolete } in updates {
             self.store.claims.update_reserved(record, &reserved, &released);

@@ -1,4 +1,4 @@
-//! Waits for a record that is blocked on a claim.
+//! Makes a lane wait until its next record can claim an idempotency key.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use logmill_state::seed::mix;
 use super::Lane;
 use super::store::ClaimWait;
 
-/// Caps the random backoff at 2^n milliseconds.
+/// The random backoff after a conflict over an idempotency key stays below 2 to the power of this
+/// number, in milliseconds.
 const BACKOFF_BITS_MAX: u32 = 6;
 
 impl Lane {
@@ -22,7 +23,8 @@ impl Lane {
         self.home().wait_to_retry().await;
     }
 
-    /// Waits until no other lane holds a key. This lane holds none meanwhile, so there is no deadlock.
+    /// Waits until no other lane holds a key. This lane holds none meanwhile, so there is no
+    /// deadlock.
     ///
     /// Two lanes that claim two keys in opposite orders would livelock if both resumed at once, so
     /// each adds an exponential backoff with jitter.
@@ -32,6 +34,7 @@ impl Lane {
         let random = mix(self.context.spec().policy.seed, next.0, self.claim_waits);
         let backoff_ms = random % (1 << self.claim_waits.min(BACKOFF_BITS_MAX));
         self.claim_waits += 1;
+
         let is_free = async {
             self.store.claims.wait_until_free(key, self.home().id.source).await;
             tokio::time::sleep(Duration::from_millis(backoff_ms)).await;

@@ -1,12 +1,17 @@
-//! Claims idempotency keys for the lanes of a deployment. A key is *held* for a record in flight until that
-//! record's commit is durable. The sequencer keeps the [claims that are committed](logmill_state::keys).
+//! Claims idempotency keys for the lanes of a deployment. A key is *held* for a record in flight
+//! until that record's commit is durable. The sequencer keeps the [claims that are
+//! committed](logmill_state::keys).
 //!
 //! **No lane waits while it holds keys.** A lane that requests a key held by another lane gets
 //! [`ClaimLookup::Held`], releases its own keys, and retries once the claimant is settled, so lanes
 //! cannot deadlock.
 //!
-//! A record that waits for an unsafe HTTP [call](crate::calls) may take hours, so it does not hold its keys. They are *reserved*
-//! for it instead, and other records find them taken. Its call history makes that durable.
+//! A record that waits for an unsafe [HTTP call](crate::calls) may take hours, so it does not hold
+//! its keys. They are *reserved* for it instead, and other records find them taken. The record's
+//! stored history of HTTP calls makes that durable.
+//!
+//! An *invocation* passes one record to the module, and a *run* is a sequence of invocations that
+//! share a commit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,24 +24,28 @@ use logmill_state::keys::KeyWindow;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Keys that are admitted for one look at the budget.
+/// The maximum number of new keys that may be claimed after one check of the memory budget.
 const ADMITTED_MAX: u64 = 1024;
-/// Overhead of a held key, in bytes.
+/// The bytes that each held key counts toward the size of a commit, in addition to its length.
 pub const HELD_OVERHEAD_BYTES: usize = 64;
 
-/// The claims of a deployment.
+/// The idempotency keys that the records of a deployment have claimed: committed, held and reserved
+/// ones.
 #[derive(Debug)]
 pub struct Claims {
-    /// None if the deployment was deleted. Its lanes then cannot commit.
+    /// The committed claims; `None` if the deployment was deleted. Its lanes then cannot commit.
     window: Option<Arc<KeyWindow>>,
-    /// Locked only for a lookup, or to release keys. It is locked before the window.
+    /// The held and reserved keys. Locked only for a lookup or to release keys, and always before
+    /// `window`.
     in_flight: Mutex<InFlight>,
-    /// Notified when claims of records in flight are settled.
+    /// Notified when held keys are released.
     settled: watch::Sender<()>,
 }
 
+/// The claims of a deployment that are not committed.
 #[derive(Debug, Default)]
 struct InFlight {
+    /// The held keys, each with the record that holds it.
     held: HashTable<(Fingerprint, Claimant)>,
     /// The record that each reserved key belongs to.
     reserved: HashMap<Fingerprint, RecordPosition>,
@@ -46,14 +55,15 @@ struct InFlight {
 
 impl InFlight {
     fn claimant(&self, key: Fingerprint) -> Option<Claimant> {
-        self.held.find(key.hash(), |entry| entry.0 == key).map(|entry| entry.1)
+        let (_, claimant) = self.held.find(key.hash(), |(held, _)| *held == key)?;
+        Some(*claimant)
     }
 }
 
 /// A record in flight that has claimed a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claimant {
-    /// The first input of its lane.
+    /// The first partition of the record's lane, which identifies that lane.
     pub(crate) lane: PartitionId,
     pub(crate) record: RecordPosition,
 }
@@ -63,13 +73,14 @@ pub struct Claimant {
 pub enum ClaimLookup {
     /// The key was free, and is now held by the requesting record.
     First,
-    /// The requesting record already holds it.
+    /// The requesting record already holds the key.
     Own,
-    /// Another record has it: a settled one, or an earlier one of the lane that is in flight.
+    /// The record at this position has the key: a settled one, one that has reserved it, or an
+    /// earlier one of the same lane that is in flight.
     Seen(RecordPosition),
-    /// A record in flight of another lane holds it.
+    /// A record in flight in another lane holds the key.
     Held,
-    /// The key is free, but the deployment has reached its share of the budget.
+    /// The key is free, but the deployment has reached its share of the memory budget for keys.
     Full,
 }
 
@@ -78,12 +89,12 @@ impl Claims {
         Self { window, in_flight: Mutex::default(), settled: watch::Sender::new(()) }
     }
 
-    /// See [`KeyWindow::loss`].
+    /// Returns why committed claims may be missing, if recovery could not read all of them.
     pub(super) fn loss(&self) -> Option<String> {
         self.window.as_ref()?.loss()
     }
 
-    /// See [`KeyWindow::prefetch`].
+    /// Prefetches the memory in which these keys will be looked up among the committed claims.
     pub(super) fn look_ahead(&self, keys: impl Iterator<Item = impl AsRef<[u8]>>) {
         if let Some(window) = &self.window {
             window.prefetch(keys.map(|key| Fingerprint::from_key(key.as_ref())));
@@ -105,6 +116,7 @@ impl Claims {
         if let Some(claim) = window.get(key, now) {
             return ClaimLookup::Seen(claim.record);
         }
+
         match in_flight.reserved.get(&key) {
             Some(owner) if *owner != by.record => return ClaimLookup::Seen(*owner),
             // The key is reserved for this record, and already counts towards the memory budget.
@@ -125,12 +137,14 @@ impl Claims {
         ClaimLookup::First
     }
 
-    /// Replaces all reserved keys, each with its record.
+    /// Replaces all reservations with these keys, each paired with the record for which it is
+    /// reserved.
     pub(super) fn replace_reserved(&self, reserved: Vec<(Fingerprint, RecordPosition)>) {
         self.in_flight.lock().reserved = reserved.into_iter().collect();
     }
 
-    /// Reserves some keys for a record, and ends its reservation of others.
+    /// Reserves the keys in `reserved` for a record, and ends the reservation of those in
+    /// `released`.
     pub(super) fn update_reserved(
         &self,
         record: RecordPosition,
@@ -144,7 +158,7 @@ impl Claims {
         }
     }
 
-    /// Waits until no other lane holds a key that was [held](ClaimLookup::Held).
+    /// Waits until a key is not held by any lane other than `lane`.
     pub(super) async fn wait_until_free(&self, key: Fingerprint, lane: PartitionId) {
         let is_free = |_: &()| {
             self.in_flight.lock().claimant(key).is_none_or(|claimant| claimant.lane == lane)
@@ -154,6 +168,7 @@ impl Claims {
         let _ = settled.wait_for(is_free).await;
     }
 
+    /// Stops holding these keys, and wakes the lanes that wait for one.
     fn release(&self, keys: &[StoredKey]) {
         // In parts, so that the lane's next run can claim in between.
         for part in keys.chunks(32) {
@@ -168,22 +183,24 @@ impl Claims {
     }
 }
 
-/// Keys held for records of one lane: those of a run, and after them those of the current call.
-/// They are released when this is dropped. If their commit was sequenced, they stay taken.
+/// The keys that are held for the records of one run, followed by those of the current invocation.
+/// They are released when this value is dropped. If their commit was sequenced, they stay taken.
 #[derive(Debug)]
 pub struct HeldKeys {
     claims: Arc<Claims>,
     lane: PartitionId,
     keys: Vec<StoredKey>,
-    /// Keys that the run holds only until they are reserved. Its commit does not store them as claims.
+    /// Keys that the run holds only until they are reserved. Its commit does not store them as
+    /// claims.
     to_reserve: Vec<StoredKey>,
-    /// Number of keys that belong to the run.
+    /// The number of `keys` that belong to the run. The rest belong to the current invocation.
     kept: usize,
-    /// Size of the current call's keys, in bytes.
+    /// The size of the current invocation's keys, in bytes.
     call_bytes: usize,
 }
 
 impl HeldKeys {
+    /// Creates an empty set of keys for the lane whose first partition is `lane`.
     pub fn none(claims: Arc<Claims>, lane: PartitionId) -> Self {
         Self { claims, lane, keys: Vec::new(), to_reserve: Vec::new(), kept: 0, call_bytes: 0 }
     }
@@ -192,12 +209,13 @@ impl HeldKeys {
         self.keys.is_empty() && self.to_reserve.is_empty()
     }
 
-    /// Size of the current call's keys, in bytes.
+    /// Returns the size of the current invocation's keys, in bytes.
     pub fn call_bytes(&self) -> usize {
         self.call_bytes
     }
 
-    /// Claims a key for a record.
+    /// Claims a key for a record, and holds it if it was free. Returns the key's fingerprint and
+    /// the result.
     pub fn try_claim(
         &mut self,
         key: &[u8],
@@ -228,7 +246,8 @@ impl HeldKeys {
         lookup
     }
 
-    /// Keeps holding the call's keys without committing them, and returns them.
+    /// Takes the current invocation's keys out of the commit, but keeps holding them until they are
+    /// reserved. Returns their fingerprints.
     pub(super) fn reserve_call(&mut self) -> Vec<Fingerprint> {
         let keys = self.keys.split_off(self.kept);
         self.to_reserve.extend(&keys);
@@ -236,13 +255,13 @@ impl HeldKeys {
         keys.iter().map(|key| key.fingerprint).collect()
     }
 
-    /// Moves the call's keys to the run; returns their size, in bytes.
+    /// Adds the current invocation's keys to the run's commit. Returns their size in bytes.
     pub fn keep(&mut self) -> usize {
         self.kept = self.keys.len();
         std::mem::take(&mut self.call_bytes)
     }
 
-    /// Releases the call's keys.
+    /// Releases the current invocation's keys.
     pub fn release_call(&mut self) {
         if self.keys.len() > self.kept {
             self.claims.release(&self.keys[self.kept..]);
@@ -251,7 +270,7 @@ impl HeldKeys {
         self.call_bytes = 0;
     }
 
-    /// The records of `_claims` that make the keys durable.
+    /// Encodes the records of `_claims` that make the keys durable.
     pub fn records(&self) -> Vec<Record> {
         KeyPage::encode(self.keys.iter().copied())
     }

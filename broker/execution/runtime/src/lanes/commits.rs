@@ -1,14 +1,18 @@
-//! Builds and proposes a lane's commits, and processes their outcomes.
+//! Builds and proposes the commits of a module's lane, and processes their outcomes.
 //!
 //! To overlap disk and module time, later runs start while up to `COMMITS_AHEAD_MAX` commits are in
 //! flight. A run's result stays *unsent* until the next run has started, because building its
-//! commit also takes time.
+//! commit also takes time. A commit is *pending* while it is unsent or in flight.
 //!
 //! Each commit is conditional on the cursor that the previous one leaves, so if one is rejected,
-//! none of the later ones take effect. This relies on three invariants: the sequencer validates a
-//! lane's commits in proposal order; a lane waiting to propose is not interrupted; and anything
-//! else that moves a cursor starts a new generation. While a commit is pending, a lane only handles
-//! records: it does not stop, halt or wait for anything else.
+//! none of the later ones take effect. This relies on three invariants:
+//!
+//! - The sequencer validates a lane's commits in proposal order.
+//! - A lane that is waiting to propose is not interrupted.
+//! - Anything else that moves a cursor starts a new generation of it.
+//!
+//! While a commit is pending, a lane only handles records: it does not stop, halt or wait for
+//! anything else.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -29,12 +33,30 @@ use crate::limits::SHARED_RUN_TIME_MAX;
 use crate::modules::pool::Urgency;
 use crate::rules::wait::is_permanent;
 
+/// A finished run whose commit has not been proposed yet.
+pub(super) struct UnsentCommit {
+    result: RunResult,
+    /// The cursor changes of the lane's first input, and of each other input that has any.
+    cursors: Vec<(LaneId, DeliveryChanges)>,
+}
+
+/// The data that a module's lane needs to handle the outcome of a commit that it has proposed.
 pub(crate) struct InFlightCommit {
     class: CommitClass,
-    /// The index of its first append to `_state`, and the number of records there.
-    state_at: Option<(usize, u64)>,
+    /// The commit's records in `_state`; `None` if it has none.
+    logged_state: Option<LoggedState>,
     result: RunResult,
+    /// The revision of the lane's first cursor after the commit.
     revision: u64,
+}
+
+/// Locates the records that a commit appends to `_state`, whose offsets are known only once it is
+/// sequenced.
+struct LoggedState {
+    /// The index of the commit's first append to `_state`.
+    first_append: usize,
+    /// The number of records in all its appends to `_state`.
+    records: u64,
 }
 
 impl Lane {
@@ -43,23 +65,28 @@ impl Lane {
         self.unsent.is_some() || !self.commits.is_empty()
     }
 
-    /// Commits the result of a run and the changes of the `Delivery`. Waits for the outcome, unless the next
-    /// run may start before it.
+    /// Commits the result of a run together with the changes of the cursors. Waits for the outcome,
+    /// unless the next run may start before it.
     pub(super) async fn commit(&mut self, mut result: RunResult) -> Flow {
         self.send_commit().await?;
         let may_run_ahead = self.may_run_ahead(&result);
         let blocker = result.blocker.take();
         self.store.ahead.push(&result.write_set.state, result.write_set.state_bytes);
+
         // The first cursor is in every commit: its revision orders them.
-        let changed = self.drivers.iter_mut().enumerate();
-        let changed =
-            changed.filter(|(input, driver)| *input == 0 || driver.delivery.has_changes());
-        let cursors = changed.map(|(_, driver)| (driver.id, driver.delivery.commit())).collect();
+        let mut cursors = Vec::new();
+        for (input, driver) in self.drivers.iter_mut().enumerate() {
+            if input == 0 || driver.delivery.has_changes() {
+                cursors.push((driver.id, driver.delivery.commit()));
+            }
+        }
+
         let has_more = self.has_available();
         let was_long = result.times.run >= SHARED_RUN_TIME_MAX;
         self.urgency = if has_more && was_long { Urgency::Backlog } else { Urgency::Live };
-        self.unsent = Some((result, cursors));
+        self.unsent = Some(UnsentCommit { result, cursors });
         self.commits.set_backlog(has_more);
+
         if !may_run_ahead {
             self.finish_commits().await?;
         } else if !(self.has_next_run() && self.commits.has_room()) {
@@ -71,7 +98,7 @@ impl Lane {
         }
     }
 
-    /// Whether any `Delivery` has changes to commit.
+    /// Whether the cursor of any input has changes to commit.
     pub(super) fn has_changes(&self) -> bool {
         self.drivers.iter().any(|driver| driver.delivery.has_changes())
     }
@@ -82,7 +109,7 @@ impl Lane {
     fn may_run_ahead(&self, result: &RunResult) -> bool {
         (result.records > 0 || !result.write_set.state.is_empty())
             && result.blocker.is_none()
-            // The retry of a timer reads its record.
+            // The retry of a timer reads the timer's record, which this commit writes.
             && !result.has_failed_timers
             && !result.frees_claims
             && result.failures.after(self.context.breaker.length()) == 0
@@ -90,30 +117,34 @@ impl Lane {
             && self.poison.is_empty()
     }
 
-    /// Builds and proposes the unsent commit. Breaks if it or an earlier one was rejected.
+    /// Builds and proposes the unsent commit, if there is one. Waits first while too many commits
+    /// are in flight, and breaks if one of them is rejected.
     pub(super) async fn send_commit(&mut self) -> Flow {
-        let Some((mut result, cursors)) = self.unsent.take() else { return Continue(()) };
+        let Some(UnsentCommit { mut result, cursors }) = self.unsent.take() else {
+            return Continue(());
+        };
         while !self.commits.has_room() {
             self.commits.report_backlog();
             self.next_outcome().await?;
         }
-        let revision = cursors[0].1.after.revision;
+
+        let (_, home_changes) = &cursors[0];
+        let revision = home_changes.after.revision;
         let contents = self.build(&mut result, cursors);
         let Commit { appends, class, .. } = &contents.commit;
-        let first = |topic| appends.iter().position(|append| append.partition.topic == topic);
-        let logged = result.write_set.state.logged().count();
-        let payload = InFlightCommit {
-            class: *class,
-            state_at: first(TopicId::STATE).map(|index| (index, logged as u64)),
-            result,
-            revision,
-        };
+        let first_append =
+            appends.iter().position(|append| append.partition.topic == TopicId::STATE);
+        let records = result.write_set.state.logged().count() as u64;
+        let logged_state = first_append.map(|first_append| LoggedState { first_append, records });
+        let payload = InFlightCommit { class: *class, logged_state, result, revision };
+
         match self.commits.propose(contents, payload).await {
             Ok(()) => Continue(()),
             Err(_) => Break(Interrupt::Shutdown),
         }
     }
 
+    /// Builds the commit of a run. Moves the outputs, timers and decisions out of `result`.
     fn build(&self, result: &mut RunResult, cursors: Vec<(LaneId, DeliveryChanges)>) -> LaneCommit {
         let outputs = std::mem::take(&mut result.outputs);
         let has_writes = outputs.batches() > 0 || !result.write_set.state.is_empty();
@@ -121,6 +152,7 @@ impl Lane {
         let mut commit = Commit { class, ..Commit::default() };
         commit.appends.extend(outputs.into_appends(&self.db.schedule_ids));
         commit.appends.extend(self.append_write_set(&result.write_set));
+
         let (home, changes) = &cursors[0];
         let timers = appends(Some(home.source), std::mem::take(&mut result.timers).finish());
         if !timers.is_empty() {
@@ -128,6 +160,7 @@ impl Lane {
             let end = changes.before.next;
             commit.preconditions.push(Precondition::EndOffset { partition: home.source, end });
         }
+
         LaneCommit {
             commit,
             timers,
@@ -138,6 +171,7 @@ impl Lane {
         }
     }
 
+    /// Encodes a run's state changes and claims as appends to `_state` and `_claims`.
     fn append_write_set(&self, write_set: &WriteSet) -> Vec<Append> {
         let LaneId { deployment, source } = self.home().id;
         let logged = write_set.state.logged().map(|change| (change.key, change.value));
@@ -149,13 +183,14 @@ impl Lane {
         all
     }
 
-    /// Sends the unsent result and waits for the next outcome.
+    /// Proposes the unsent commit, if there is one, and waits for the outcome of the oldest commit
+    /// in flight.
     pub(super) async fn finish_commit(&mut self) -> Flow {
         self.send_commit().await?;
         self.next_outcome().await
     }
 
-    /// Sends the unsent result and waits for all outcomes.
+    /// Proposes the unsent commit, if there is one, and waits for the outcomes of all commits.
     pub(super) async fn finish_commits(&mut self) -> Flow {
         self.send_commit().await?;
         self.commits.report_backlog();
@@ -185,26 +220,31 @@ impl Lane {
         Continue(())
     }
 
+    /// Applies a commit that has become durable: records its metrics, updates the durable state,
+    /// and releases the idempotency keys that its run held.
     fn complete(&mut self, commit: InFlightCommit, committed: &Committed) {
-        let InFlightCommit { state_at, result, revision, .. } = commit;
+        let InFlightCommit { logged_state, result, revision, .. } = commit;
         let labels = [("deployment", self.context.spec().deployment.to_string())];
-        counter!("logmill_lane_calls_total", &labels).increment(result.times.calls);
-        if let Some(call) = result.times.first_call {
-            histogram!("logmill_lane_call_seconds", &labels).record(call);
+        counter!("logmill_lane_calls_total", &labels).increment(result.times.invocations);
+        if let Some(duration) = result.times.first_invocation {
+            histogram!("logmill_lane_call_seconds", &labels).record(duration);
             histogram!("logmill_lane_run_seconds", &labels).record(result.times.run);
         }
+
         let WriteSet { state, state_bytes, claims } = result.write_set;
         self.store.ahead.pop(&state);
         if !state.is_empty() {
-            let logged = state_at.and_then(|(at, records)| {
-                let base = *committed.base_offsets.get(at)?;
+            let logged = logged_state.and_then(|LoggedState { first_append, records }| {
+                let base = *committed.base_offsets.get(first_append)?;
                 Some(base..base.checked_add(records)?)
             });
             self.store.state.apply(&state, state_bytes, logged.unwrap_or_default());
         }
         self.store.state.set_revision(revision);
+
         self.apply_call_updates(result.calls);
         drop(claims);
+
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);
         self.context.breaker.add(result.failures);
         self.claim_waits = 0;
@@ -212,6 +252,8 @@ impl Lane {
         self.drivers.iter().for_each(|driver| driver.status.report_progress());
     }
 
+    /// Decides how the lane continues after a rejected commit. If the outputs themselves caused the
+    /// rejection, shrinks the runs until one record is left, and then fails that record.
     fn handle_rejection(&mut self, rejection: Rejection, commit: &InFlightCommit) -> Interrupt {
         match rejection {
             Rejection::DiskFull => Interrupt::WaitForSpace(commit.class),
@@ -235,6 +277,7 @@ impl Lane {
     }
 }
 
+/// Turns batches into appends to `partition`. Returns none if there is no such partition.
 fn appends(partition: Option<PartitionId>, batches: Vec<RecordBatch>) -> Vec<Append> {
     batches.into_iter().filter_map(|batch| Some(Append::new(partition?, batch))).collect()
 }

@@ -1,5 +1,8 @@
-//! The state and the claims of a deployment's lanes. The state is recovered from the deployment's partition
-//! of `_state` before its first lane starts, and stays loaded while lanes are restarted.
+//! The module state, claims and pending HTTP calls of a deployment's lanes.
+//!
+//! The state is recovered from the deployment's partition of `_state` before its first lane starts,
+//! and stays loaded while lanes are restarted. A *swap* replaces that state with the result of a
+//! repair.
 
 pub mod swap;
 
@@ -28,13 +31,14 @@ pub struct DeploymentStore {
     pub request_tries: Arc<RequestTries>,
     /// The HTTP calls that the deployment's records wait for.
     pub calls: Arc<PendingCalls>,
-    /// Uses the sender that was last started for those calls.
+    /// Sends an HTTP call through the sender that was last started for the deployment; `None` if
+    /// none has been started.
     #[debug(skip)]
     pub(crate) call_sender: parking_lot::Mutex<Option<SendAlone>>,
     claims: OnceLock<Arc<Claims>>,
 }
 
-/// Sends a call that no lane waits for, and returns its result.
+/// Sends an HTTP call that no lane waits for, and returns its result.
 pub(crate) type SendAlone =
     Arc<dyn Fn(OutgoingCall) -> BoxFuture<'static, CallResult> + Send + Sync>;
 
@@ -57,8 +61,10 @@ impl DeploymentStore {
         self.deployment
     }
 
-    /// Sends the safe call that a history awaits, for a repair. It has the limits, secrets and retries of the deployment's other
-    /// calls, but is not stored. Returns `None` if the deployment has not run since the broker started.
+    /// Sends the safe HTTP call that a record's `history` awaits, for a repair. The call has the
+    /// limits, secrets and retries of the deployment's other calls, but is not stored. Returns
+    /// `None` if the deployment has not run since the broker started, or if the history awaits no
+    /// call.
     pub fn send_safe_call(
         &self,
         record: RecordPosition,
@@ -76,8 +82,8 @@ impl DeploymentStore {
         })
     }
 
-    /// Loads the durable state, or rebuilds it after its cache has failed, and settles an interrupted swap.
-    /// Does nothing if it is ready.
+    /// Loads the durable state, or rebuilds it after its cache has failed, and completes an
+    /// interrupted swap. Does nothing if the state is ready.
     ///
     /// # Errors
     /// See [`DeploymentState::recover`].
@@ -86,7 +92,8 @@ impl DeploymentStore {
         self.settle(db).await
     }
 
-    /// See [`DeploymentState::discard`].
+    /// Discards the cached state, so that the next [`recover`](Self::recover) rebuilds it from the
+    /// log.
     pub async fn discard(&self) {
         self.state.discard().await;
     }
@@ -96,12 +103,14 @@ impl DeploymentStore {
         self.state.is_ready() && self.swaps.is_settled()
     }
 
-    /// The state of the lane with this source. The handle stays valid across recoveries.
+    /// Returns the state of the lane whose first partition is `source`. The handle stays valid
+    /// across recoveries.
     pub fn lane(&self, source: PartitionId) -> Arc<LaneState> {
         self.state.lane(source)
     }
 
-    /// Logs and applies changes of a lane that is not running.
+    /// Logs and applies changes to the state of a lane that is not running. A value of `None`
+    /// deletes its key.
     ///
     /// # Errors
     /// See [`DeploymentState::write`].
@@ -114,14 +123,15 @@ impl DeploymentStore {
         Ok(self.state.write(db, lane, changes).await?)
     }
 
-    /// The claims that its lanes share.
+    /// Returns the claimed idempotency keys that the deployment's lanes share.
     pub fn claims(&self, db: &Database) -> Arc<Claims> {
         Arc::clone(
             self.claims.get_or_init(|| Arc::new(Claims::new(db.keys.claims(self.deployment)))),
         )
     }
 
-    /// The states of all lanes that have one, ordered by source.
+    /// Returns the states of all lanes that have one, each with the lane's first partition, in
+    /// order.
     pub fn all(&self) -> Vec<(PartitionId, Arc<LaneState>)> {
         self.state.all()
     }

@@ -1,9 +1,10 @@
 //! The part of a lane that modules, queues and webhooks share.
 //!
-//! A driver owns the [`Delivery`] of one partition and keeps it consistent with the durable cursor. It
-//! also serves redrives, reports the status, and waits. It never handles a record: a module's lane
-//! calls the module, and a queue's lane leases the record to a worker. A stream module's lane has a
-//! driver for each of its partitions, and any other lane has one.
+//! A *driver* owns the [`Delivery`] of one partition, which is its cursor with its parked and
+//! leased records, and keeps it consistent with the durable cursor. It also serves redrives,
+//! reports the status, and waits for events. It never handles a record: a module's lane invokes the
+//! module, and a queue's lane leases the record to a worker. A stream module's lane has a driver
+//! for each of its partitions, and any other lane has one.
 
 use std::future::pending;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -27,25 +28,31 @@ use super::status::SharedStatus;
 use crate::limits::{LANE_RETRY_WAIT, SLEEP_MAX};
 use crate::{Error, StateError};
 
+/// A lane's access to one partition: its cursor, its records, and its channels to the supervisor.
 pub(crate) struct LaneDriver {
     pub(crate) db: Arc<Database>,
     pub(crate) id: LaneId,
     pub(crate) spec: LaneSpec,
-    /// Includes all changes, durable or not.
+    /// The cursor and the parked and leased records, including the changes that are not durable
+    /// yet.
     pub(crate) delivery: Delivery,
     pub(crate) source: SourceReader,
     pub(crate) redrives: RedriveInbox,
     pub(crate) status: SharedStatus,
+    /// Canceled when the supervisor stops the lane.
     pub(crate) stop: CancellationToken,
     pub(super) account: DeliveryAccount,
+    /// Signals the readable end of the partition. The channel closes when the topic is deleted.
     ends: watch::Receiver<Offset>,
+    /// Signals that the wall clock has jumped ahead, so that the lane's timer must be set again.
     clock_gains: watch::Receiver<()>,
 }
 
 /// The part of the memory budget that the parked and leased records of one partition use.
 pub struct DeliveryAccount {
     account: Account,
-    /// The memory of the due entries that wait for its lane's parked records, in bytes.
+    /// The memory of a stream module's due timers and entries that wait behind the lane's parked
+    /// records, in bytes.
     pub(super) held_bytes: u64,
 }
 
@@ -55,7 +62,8 @@ impl DeliveryAccount {
         Self { account: db.account(BudgetKind::Delivery, holder), held_bytes: 0 }
     }
 
-    /// Charges the memory of a delivery, and limits its growth to the room that is left.
+    /// Sets the account to the current memory of `delivery`, and limits its growth to the room that
+    /// is left in the budget.
     pub fn charge(&mut self, delivery: &mut Delivery) {
         self.account.set(delivery.memory_bytes() + self.held_bytes);
         delivery.set_room(self.account.room());
@@ -69,11 +77,13 @@ pub(crate) struct LaneChannels {
     pub(crate) stop: CancellationToken,
 }
 
-/// An event that wakes a lane, in order of priority.
+/// An event that wakes a lane. The variants are in order of priority.
 pub(crate) enum Event<E> {
     /// An event that is specific to the kind of lane.
     Own(E),
+    /// A redrive request is ready.
     Redrive,
+    /// The supervisor has stopped the lane.
     Stop,
     SourceDeleted,
     /// Records may be available, or the timer has fired or must be set again.
@@ -82,7 +92,7 @@ pub(crate) enum Event<E> {
 
 /// The effect of a redrive request on the lane's [`Delivery`].
 pub(crate) enum Redriven {
-    /// Its changes, if any, are durable.
+    /// The redrive's changes, if it had any, are durable.
     Committed,
     /// The commit failed, and the durable state was reloaded.
     Reloaded,
@@ -123,12 +133,14 @@ impl LaneDriver {
         }
     }
 
-    /// Updates its use of the memory budget, and the room for more records. Call it before each step.
+    /// Updates the lane's use of the memory budget, and the room for more parked or leased records.
+    /// Call it before each step.
     pub(crate) fn charge(&mut self) {
         self.account.charge(&mut self.delivery);
     }
 
-    /// The time until the next check for room, while the budget has none. Other lanes may free some.
+    /// Returns when to check the memory budget again if it has no room for another parked record,
+    /// since other lanes may free some. Returns `None` if there is room.
     pub(crate) fn next_room_check(&self) -> Option<Duration> {
         self.delivery.is_at_capacity().then_some(LANE_RETRY_WAIT)
     }
@@ -138,7 +150,7 @@ impl LaneDriver {
         self.delivery.low_watermark() < self.source.start()
     }
 
-    /// Whether a new record may be handled.
+    /// Whether the partition has an unread record, and the lane has room to park or lease it.
     pub(crate) fn has_new(&self) -> bool {
         self.delivery.has_room() && self.has_unread()
     }
@@ -148,7 +160,8 @@ impl LaneDriver {
         self.delivery.cursor().next < self.source.end()
     }
 
-    /// The time until the next parked record is due.
+    /// Returns the time until the next parked record is due; `None` if none is waiting to become
+    /// due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         let due = self.delivery.next_due()?;
         Some(Duration::from_millis(self.db.clock.now().ms_until(due)))
@@ -159,7 +172,8 @@ impl LaneDriver {
         self.delivery.parked_record(offset)?.dead_letter()
     }
 
-    /// Reloads the state of the last durable commit.
+    /// Discards the uncommitted changes of the cursor, and reloads the state of the last durable
+    /// commit.
     pub(crate) fn reload(&mut self) {
         if let Some(cursor) = self.db.views.cursor(self.id) {
             self.delivery = Delivery::load(self.spec.policy.clone(), &cursor, self.db.clock.now());
@@ -186,8 +200,9 @@ impl LaneDriver {
         flow
     }
 
-    /// Waits for the next event. New records count only if the lane `wants_records` and has room
-    /// for them.
+    /// Waits for the next event: `own` completes, a redrive is requested, the lane is stopped, the
+    /// topic is deleted or the `timer` elapses. New records are an event only if the lane
+    /// `wants_records` and has room for them.
     pub(crate) async fn next_event<E>(
         &mut self,
         wants_records: bool,

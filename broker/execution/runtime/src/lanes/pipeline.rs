@@ -1,7 +1,10 @@
 //! Pipelines the commits of a lane and reports their outcomes, for modules, queues and webhooks.
 //!
-//! Each commit requires the cursor that the previous one leaves. If one is rejected, so are all later ones,
-//! and the lane reloads its durable state.
+//! Each commit requires the cursor that the previous one leaves. If one is rejected, so are all
+//! later ones, and the lane reloads its durable state.
+//!
+//! The *rules* of a topic are its bindings, which add copies of its records to a commit. A *joint
+//! commit* combines the commits of several writers into one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,29 +27,39 @@ use crate::rules::route_only::{Reach, count_unrouted};
 use crate::rules::{FanOut, OnFailure, Rules, count_duplicates, to_rejection};
 use crate::{Error, StateError};
 
-/// A lane's pending commits. `T` is the data that the lane needs to complete one.
+/// The commits that a lane has proposed, and whose outcomes it has not handled yet. `T` is the data
+/// that the lane needs to handle one.
 pub(crate) struct CommitPipeline<T> {
     db: Arc<Database>,
     pub(crate) rules: Arc<Rules>,
     lane: LaneId,
     deployment: DeploymentName,
-    /// The deployment in metrics. Temporary queues share one label, since their names do not recur.
+    /// The deployment's label in metrics. Temporary queues share one label, since their names do
+    /// not recur.
     label: String,
+    /// The commits in flight, oldest first.
     in_flight: VecDeque<InFlight<T>>,
-    /// Since when each commit has left work undone.
+    /// Since when the lane has had more work than its commits covered; `None` if it has caught up.
     backlog_since: Option<Instant>,
 }
 
+/// A commit that was proposed, with the figures for its metrics.
 struct InFlight<T> {
     handle: CommitHandle,
+    /// The commit's outcome, once `handle` has returned it.
     outcome: Option<Outcome>,
     proposed: Instant,
-    /// The counts of its cursors, before and after it.
-    counts: [Counts; 2],
+    /// The sum of the counters in the commit's cursors before the commit.
+    counts_before: Counts,
+    /// The sum of the counters in the commit's cursors after the commit.
+    counts_after: Counts,
+    /// The number of records that the commit drops because they exceed the hop limit.
     too_many_hops: u64,
-    /// None unless the lane is a stream module's.
+    /// The number of late records in the commit; `None` unless the lane runs a stream module.
     late_records: Option<u64>,
+    /// Which of the commit's records have a destination, for the metric of unrouted records.
     reach: Reach,
+    /// The number of failed records that the commit drops because their route has no destination.
     unrouted: usize,
     payload: T,
 }
@@ -54,34 +67,39 @@ struct InFlight<T> {
 /// The contents of a lane's commit.
 #[derive(Default)]
 pub(crate) struct LaneCommit {
-    /// The appends to which the rules of topics apply.
+    /// The commit's class, its preconditions, and the appends to which the rules of topics apply.
     pub(crate) commit: Commit,
     /// The records of fired timers, to which no rules apply.
     pub(crate) timers: Vec<Append>,
-    /// The changes of each input that has any.
+    /// The cursor changes of each partition of the lane that has any.
     pub(crate) cursors: Vec<(LaneId, DeliveryChanges)>,
+    /// The results of the commit's attempts, for replays and traces.
     pub(crate) decisions: Option<DecisionsRecord>,
-    /// The number of failed records that it drops because their route has no destination.
+    /// The number of failed records that the commit drops because their route has no destination.
     pub(crate) unrouted: usize,
     /// If set, the commit is sent here as a part of a joint commit, instead of being proposed.
     pub(crate) joint: Option<oneshot::Sender<CommitPart>>,
 }
 
-/// The outcome of the oldest commit.
+/// The outcome of a lane's oldest commit in flight. `T` is the data that the lane attached to a
+/// commit.
 pub(crate) enum Completion<T> {
+    /// The commit is durable.
     Committed(T, Committed),
-    /// Neither it nor any later commit took effect, and the pipeline is empty.
+    /// Neither this commit nor any later one took effect, and the pipeline is empty.
     Rejected {
         rejection: Rejection,
+        /// The data of the rejected commit.
         first: T,
+        /// The data of the later commits, oldest first.
         later: Vec<T>,
     },
-    /// The broker is shutting down.
+    /// The outcome is unknown, because the broker is shutting down.
     Stopped,
 }
 
-/// Hands a commit over to a joint commit. Waits until it is sequenced or rejected, since the lane's next commit
-/// depends on it.
+/// Sends a lane's commit to a joint commit. Waits until it is sequenced or rejected, since the
+/// lane's next commit depends on it.
 async fn contribute(commit: Commit, joint: oneshot::Sender<CommitPart>) -> CommitHandle {
     let (mut part, handle) = CommitPart::new(commit);
     let sequenced = part.sequenced();
@@ -115,6 +133,7 @@ impl<T> CommitPipeline<T> {
         self.in_flight.is_empty()
     }
 
+    /// Whether the lane may propose another commit without waiting for an earlier one.
     pub(crate) fn has_room(&self) -> bool {
         self.in_flight.len() < COMMITS_AHEAD_MAX
     }
@@ -124,9 +143,12 @@ impl<T> CommitPipeline<T> {
         self.backlog_since = has_backlog.then(|| self.backlog_since.unwrap_or_else(Instant::now));
     }
 
-    /// Tells the log that the backlog, if there is one, waits for the commits in flight.
+    /// Tells the log for how long the lane has had a backlog that waits for its commits in flight,
+    /// so that the log does not delay them. Does nothing without a backlog or without such commits.
     pub(crate) fn report_backlog(&self) {
-        if let Some(since) = self.backlog_since.filter(|_| !self.is_empty()) {
+        if let Some(since) = self.backlog_since
+            && !self.is_empty()
+        {
             self.db.sequencer.report_backlog(since.elapsed());
         }
     }
@@ -136,17 +158,19 @@ impl<T> CommitPipeline<T> {
         self.in_flight.back().is_some_and(|commit| commit.handle.is_rejected())
     }
 
-    /// The payload of the newest commit in flight.
+    /// Returns the data attached to the newest commit in flight, if there is one.
     pub(crate) fn newest_mut(&mut self) -> Option<&mut T> {
         self.in_flight.back_mut().map(|commit| &mut commit.payload)
     }
 
-    /// The most that one output or dead letter of the lane can become through bindings.
+    /// Returns the most that one output or dead letter of the lane can grow to when bindings copy
+    /// it.
     pub(crate) fn fan_out(&self) -> FanOut {
         self.rules.table().fan_out(&self.deployment)
     }
 
-    /// Applies the rules of the topics that a commit writes to. Returns a rejection if they prevent it.
+    /// Applies the rules of the topics that a commit writes to. The inner error is the commit's
+    /// rejection if the rules prevent it. The outer error means that the broker is shutting down.
     async fn apply_rules(
         &mut self,
         commit: &mut Commit,
@@ -162,22 +186,22 @@ impl<T> CommitPipeline<T> {
         }
     }
 
-    /// Applies the rules of its topics to a commit, adds the cursor and the decisions, and proposes it.
+    /// Applies the rules of its topics to a commit, adds the cursors and the decisions, and
+    /// proposes it. `payload` is returned with its outcome. Fails only at shutdown.
     pub(crate) async fn propose(&mut self, contents: LaneCommit, payload: T) -> Result<(), Error> {
         let LaneCommit { mut commit, timers, cursors, decisions, unrouted, joint } = contents;
         let applied = self.apply_rules(&mut commit).await?;
         if let Some((lane, changes)) = cursors.first()
             && let Some(progress) = &changes.before.stream
         {
-            upstream::stamp(
-                &self.db,
-                &mut commit.appends,
-                Some((*lane, progress.output_watermark)),
-            );
+            let own_watermark = Some((*lane, progress.output_watermark));
+            upstream::stamp(&self.db, &mut commit.appends, own_watermark);
         }
         commit.appends.extend(timers);
         commit.appends.extend(append_cursors(&cursors));
-        let mut counts = [Counts::default(), Counts::default()];
+
+        let mut counts_before = Counts::default();
+        let mut counts_after = Counts::default();
         let mut late_records = None;
         for (lane, changes) in &cursors {
             if let Some(after) = &changes.after.stream {
@@ -185,9 +209,10 @@ impl<T> CommitPipeline<T> {
                 late_records = Some(after.late_records.saturating_sub(before));
             }
             commit.preconditions.push(changes.precondition(*lane));
-            counts[0].add(&changes.before.counts);
-            counts[1].add(&changes.after.counts);
+            counts_before.add(&changes.before.counts);
+            counts_after.add(&changes.after.counts);
         }
+
         let ranges = decisions.iter().flat_map(|decisions| &decisions.ranges);
         let too_many_hops = ranges
             .filter(|range| range.decision == Decision::TooManyHops)
@@ -201,9 +226,10 @@ impl<T> CommitPipeline<T> {
                 .expect("the decisions of a commit are small");
             commit.appends.push(Append::new(partition, batch));
         }
+
         let proposed = Instant::now();
         let (handle, reach) = match applied {
-            // Its cursor is never written, so the sequencer rejects the later commits.
+            // This commit's cursor is never written, so the sequencer rejects the later commits.
             Err(rejection) => (CommitHandle::rejected(rejection), Reach::default()),
             Ok(reach) => match joint {
                 None => (self.db.sequencer.propose_for_module(commit).await?, reach),
@@ -214,7 +240,8 @@ impl<T> CommitPipeline<T> {
             handle,
             outcome: None,
             proposed,
-            counts,
+            counts_before,
+            counts_after,
             too_many_hops,
             late_records,
             reach,
@@ -233,8 +260,8 @@ impl<T> CommitPipeline<T> {
         }
     }
 
-    /// Waits for the oldest commit and removes it; None if there is none. If it was rejected, the caller
-    /// must reload its drivers. Cancel safe.
+    /// Waits for the outcome of the oldest commit and removes it. Returns `None` if no commit is in
+    /// flight. After a rejection, the caller must reload its cursors. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Completion<T>> {
         self.in_flight.front()?;
         self.ready().await;
@@ -255,12 +282,15 @@ impl<T> CommitPipeline<T> {
         })
     }
 
+    /// Records the metrics of a commit that has become durable.
     fn measure(&self, commit: &InFlight<T>) {
         // The lane of a module's HTTP requests would count each record twice.
         if self.lane.source.topic.is_internal() {
             return;
         }
-        let [before, after] = &commit.counts;
+
+        let before = &commit.counts_before;
+        let after = &commit.counts_after;
         let too_many_hops = commit.too_many_hops;
         let deployment = || self.label.clone();
         for (outcome, count) in [
@@ -286,6 +316,7 @@ impl<T> CommitPipeline<T> {
             counter!("logmill_lane_records_total", "deployment" => deployment(), "outcome" => "dropped", "reason" => reason)
                 .increment(too_many_hops);
         }
+
         for (cause, count) in [
             ("error", after.errors - before.errors),
             ("trap", after.trapped - before.trapped),
@@ -296,6 +327,7 @@ impl<T> CommitPipeline<T> {
                     .increment(count);
             }
         }
+
         if after.calls > before.calls {
             counter!("logmill_http_calls_total", "deployment" => deployment())
                 .increment(after.calls - before.calls);
@@ -304,6 +336,7 @@ impl<T> CommitPipeline<T> {
             counter!("logmill_http_failed_calls_total", "deployment" => deployment())
                 .increment(after.failed_calls - before.failed_calls);
         }
+
         counter!("logmill_lane_outputs_total", "deployment" => deployment())
             .increment(after.outputs - before.outputs);
         histogram!("logmill_lane_commit_seconds", "deployment" => deployment())
@@ -311,7 +344,7 @@ impl<T> CommitPipeline<T> {
     }
 }
 
-/// Writes the changes of deliveries to `_cursors`.
+/// Encodes the changes of cursors as appends to `_cursors`.
 pub(super) fn append_cursors(
     cursors: &[(LaneId, DeliveryChanges)],
 ) -> impl Iterator<Item = Append> + use<> {
@@ -321,12 +354,14 @@ pub(super) fn append_cursors(
     batches.into_iter().map(|batch| Append::new(PartitionId::CURSORS, batch))
 }
 
-/// The label of a deployment in metrics.
+/// Returns the label of a deployment in metrics: its name, or a label that all temporary queues
+/// share.
 pub(crate) fn metric_label(db: &Database, name: &DeploymentName) -> String {
     let catalog = db.views.catalog();
     let active = catalog.active_version(name);
-    match active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {
-        true => FailureCounter::TEMPORARY.to_owned(),
-        false => name.to_string(),
+    if active.is_some_and(|version| version.settings.queue_lifetime().is_temporary()) {
+        FailureCounter::TEMPORARY.to_owned()
+    } else {
+        name.to_string()
     }
 }

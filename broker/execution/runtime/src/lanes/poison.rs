@@ -1,9 +1,9 @@
-//! Isolates a poison record: one that crashes the process, among those in flight at a crash.
+//! Isolates a poison record: one that crashes the process.
 //!
-//! Earlier records are handled as usual. The suspects are parked, regardless of ordering, and then
-//! handled one at a time, each with its crash count committed before the call. A harmless record is
-//! settled as usual. One that keeps crashing the process is dead-lettered once its crash count
-//! exceeds the attempt limit.
+//! The records that were in flight at a crash are *suspects*. Earlier records are handled as usual.
+//! The suspects are parked, regardless of ordering, and then handled one at a time, each with its
+//! crash count committed before the module is invoked. A harmless record is settled as usual. One
+//! that keeps crashing the process is dead-lettered once its crash count exceeds the attempt limit.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::Continue;
@@ -18,18 +18,21 @@ use super::stream::TIMERS;
 use super::{Flow, Lane};
 use crate::modules::in_flight::InFlightRanges;
 
+/// A lane's progress in checking the records that were in flight at a crash.
 #[derive(Default)]
 pub(super) struct PoisonCheck {
-    /// The offsets that were in flight at the crash and are not parked yet, by input.
+    /// The offsets that were in flight at the crash and are not parked yet, each range with the
+    /// index of its input.
     pub(super) ranges: Vec<(usize, Range<Offset>)>,
-    /// The records to handle in isolation.
+    /// The suspects that are parked, and have yet to be handled in isolation.
     candidates: BTreeSet<InputOffset>,
-    /// The record whose crash count is committed but that has not been handled since.
+    /// The suspect whose crash count is committed, but that has not been handled since.
     counted: Option<InputOffset>,
 }
 
 impl PoisonCheck {
-    /// Takes the notes that were found for each input.
+    /// Creates the check from the ranges that were in flight at the crash. `found` has one list for
+    /// each input of the lane, in order.
     pub(super) fn new(found: impl IntoIterator<Item = Vec<InFlightRanges>>) -> Self {
         let ranges = found.into_iter().enumerate().flat_map(|(input, notes)| {
             notes.into_iter().flat_map(move |noted| [(input, noted.left), (input, noted.new)])
@@ -41,7 +44,7 @@ impl PoisonCheck {
         self.ranges.is_empty() && self.candidates.is_empty()
     }
 
-    /// Removes the records that must be handled in isolation.
+    /// Returns the `due` records without those that must be handled in isolation.
     pub(super) fn exclude(&self, mut due: Vec<InputOffset>) -> Vec<InputOffset> {
         due.retain(|record| !self.candidates.contains(record));
         due
@@ -49,7 +52,8 @@ impl PoisonCheck {
 }
 
 impl Lane {
-    /// Finds the suspects that runs have parked. While there are any, no commit is pending.
+    /// Adds the suspects that runs have parked to the candidates for isolation. While there are
+    /// suspects, the lane has no commit pending.
     pub(super) fn collect_candidates(&mut self) {
         let has_backlog = !self.poison.ranges.is_empty() && self.has_available();
         let before = self.poison.candidates.len();
@@ -59,20 +63,24 @@ impl Lane {
             let driver = &self.drivers[*input];
             let parked = driver.delivery.parked_in(range);
             candidates.extend(parked.map(|offset| InputOffset { input: *input, offset }));
-            // Timers get their offsets when they fire: those of the crash have, once nothing is due.
+            // Timers get their offsets when they fire. Those that were in flight at the crash have
+            // fired again once nothing is due.
             if !(is_stream && *input == TIMERS && has_backlog) {
                 range.end = range.end.min(driver.source.end());
             }
             range.start = range.start.max(driver.delivery.cursor().next);
             !Range::is_empty(range)
         });
-        if let Some(first) = candidates.first().filter(|_| candidates.len() > before) {
+
+        if candidates.len() > before
+            && let Some(first) = candidates.first()
+        {
             let records = candidates.len();
             tracing::warn!(first = %first.offset, records, "the process crashed with these records in flight; retrying each in isolation");
         }
     }
 
-    /// Commits `Delivery` changes made outside a run.
+    /// Commits the changes of the cursors that were made outside a run, if there are any.
     async fn commit_delivery(&mut self) -> Flow {
         if !self.has_changes() {
             return Continue(());
@@ -86,11 +94,13 @@ impl Lane {
         candidates.find(|at| self.drivers.is_due(*at, self.db.clock.now()))
     }
 
-    /// Handles a parked record in isolation, after counting a crash for it.
+    /// Handles a parked suspect in a run of its own, after committing an increment of its crash
+    /// count. Fails the record instead if that count exceeds the attempt limit.
     pub(super) async fn handle_isolated(&mut self, at: InputOffset) -> Flow {
         if self.poison.counted == Some(at) {
             return self.run_alone(at).await;
         }
+
         let driver = &mut self.drivers[at.input];
         let parked = driver.delivery.parked_record(at.offset);
         let crashes = parked.map_or(0, |parked| parked.crashes).saturating_add(1);
@@ -100,20 +110,22 @@ impl Lane {
             self.failed = Some((at, failure));
         } else {
             driver.delivery.count_crash(at.offset);
-            // Must be durable before the call, to survive a crash.
+            // The count must be durable before the invocation, to survive a crash.
             self.commit_delivery().await?;
             self.poison.counted = Some(at);
         }
         self.run_alone(at).await
     }
 
+    /// Executes a run of one suspect, which is no longer a candidate once that run has settled its
+    /// attempt.
     async fn run_alone(&mut self, at: InputOffset) -> Flow {
         let parked =
             |lane: &Self| lane.drivers[at.input].delivery.parked_record(at.offset).cloned();
         let before = parked(self);
         let batches = self.read_due(&[at]).await?;
         let flow = self.handle_batches(batches).await;
-        // Otherwise it was not handled, or its commit was rejected.
+        // If the parked record is unchanged, it was not handled, or its commit was rejected.
         if parked(self) != before {
             self.poison.candidates.remove(&at);
             self.poison.counted = None;

@@ -1,4 +1,8 @@
-//! Reads the records of a run: the parked ones that are due, new ones, and those of tables.
+//! Reads the records for one run of a module's lane.
+//!
+//! A run gets up to three kinds of records: parked records that are *due* for a retry, *new*
+//! records from the cursor on, and the records of tables that a stream module has yet to copy into
+//! its state. An *input* is a partition that the lane reads, identified by its index.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Deref;
@@ -10,7 +14,7 @@ use logmill_state::delivery::{Delivery, InputOffset, LaneDelivery as _};
 use logmill_state::internal::{ParkedRecord, RecordPosition};
 use logmill_wire::LostOffsets;
 
-use super::source::{corruption, covers};
+use super::source::{corruption, covers, dead_letter_corruption};
 use super::stream::TIMERS;
 use super::stream::watermarks::is_in_future;
 use super::{Flow, Interrupt, Lane};
@@ -18,15 +22,16 @@ use crate::limits::{CALLING_READ_BYTES_MAX, DUE_BATCHES_MAX, READ_BYTES_MAX};
 use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
 
-/// The records of a run.
+/// The records that a lane has read for one run.
 #[derive(Default)]
 pub(super) struct Batches {
-    /// In the order in which to handle them.
+    /// The parked records that are due, in the order in which to handle them.
     pub(super) due: Vec<DueRecord>,
+    /// The batches that contain the due records or their dead letters.
     pub(super) due_batches: Vec<StoredBatch>,
-    /// Parked records that are due and no longer exist.
+    /// The parked records that are due, but no longer exist in the log.
     pub(super) missing: Vec<InputOffset>,
-    /// `None` if the run is to handle only the due records.
+    /// The new records; `None` if the run is to handle only the due records.
     pub(super) new: Option<NewBatches>,
     pub(super) tables: TableBatches,
 }
@@ -35,7 +40,8 @@ pub(super) struct Batches {
 #[derive(Clone, Copy)]
 pub(super) struct DueRecord {
     pub(super) at: InputOffset,
-    /// `None` if the record is read from its call history.
+    /// Where the record is among the batches that were read; `None` if it is read from its HTTP
+    /// call history.
     pub(super) in_batch: Option<InBatch>,
 }
 
@@ -50,13 +56,16 @@ pub(super) struct InBatch {
 
 /// The first unread batches of a lane's inputs.
 pub(super) struct NewBatches {
+    /// The unread batches of each input, by input index.
     pub(super) inputs: Vec<Unread>,
-    /// The `end` of each input includes all commits up to this one.
+    /// The last commit that the `end` of every input includes. A later batch must wait, since
+    /// another input may have an earlier commit that was not read.
     pub(super) cut: Csn,
 }
 
 impl NewBatches {
-    /// Whether each input has its next batch here, or is read to its end.
+    /// Whether the next batch of every input is known: each input either has an unread batch here,
+    /// or is handled up to its end.
     pub(super) fn is_known(&self, deliveries: &[Delivery]) -> bool {
         self.inputs.iter().zip(deliveries).all(|(unread, delivery)| {
             !unread.batches.is_empty() || delivery.cursor().next >= unread.end
@@ -70,15 +79,19 @@ impl NewBatches {
     }
 }
 
+/// The next batches of one input.
 pub(super) struct Unread {
     pub(super) batches: SharedBatches,
+    /// The readable end of the input's partition when the batches were read.
     pub(super) end: Offset,
 }
 
-/// The rest of the batches of one read, shared by the runs that it is [kept](ReadAhead) for.
+/// The remaining batches of one read. Clones share the batches, so that the lane can
+/// [keep](ReadAhead) them for several runs.
 #[derive(Clone, Default)]
 pub(super) struct SharedBatches {
     all: Arc<[NewBatch]>,
+    /// The number of batches at the front of `all` that were already consumed.
     taken: usize,
 }
 
@@ -100,9 +113,10 @@ impl Deref for SharedBatches {
     }
 }
 
-/// An unread batch.
+/// A batch of new records.
 pub(super) struct NewBatch {
     pub(super) stored: StoredBatch,
+    /// Caches the result of [`latest_event_ts`](Self::latest_event_ts).
     latest_event_ts: OnceLock<Option<Timestamp>>,
 }
 
@@ -111,10 +125,13 @@ impl NewBatch {
         Self { stored, latest_event_ts: OnceLock::new() }
     }
 
-    /// The highest event time of its records. Only the first call decompresses them. A time that is
-    /// invalid or in the future is left out here, and reported when it is handled. An invalid batch has the
-    /// maximum time, so that it stops the lane only after the earlier commits of other inputs. So has one
-    /// that ends with a tombstone without a time, since nothing shows that it precedes those commits.
+    /// Returns the highest event time of the batch's records. Only the first call decompresses
+    /// them.
+    ///
+    /// Times that are invalid or far in the future are ignored here, and reported when their
+    /// records are handled. An invalid batch has the maximum time, so that it stops the lane only
+    /// after the earlier commits of other inputs. So does a batch that ends with a tombstone
+    /// without a time, since nothing shows that it precedes those commits.
     pub(super) fn latest_event_ts(&self, event_time: &EventTime) -> Option<Timestamp> {
         *self.latest_event_ts.get_or_init(|| {
             let Ok(records) = self.stored.batch.decompressed() else {
@@ -135,17 +152,18 @@ impl NewBatch {
     }
 }
 
-/// The batches that were last read of an input. A slow module needs many runs for them. A lane keeps them
-/// only from one run to the next, and not while it waits.
+/// The batches that were last read from one input, which a slow module needs many runs to handle. A
+/// lane keeps them only from one run to the next, and not while it waits.
 #[derive(Default)]
 pub(super) struct ReadAhead {
-    /// The cursor before the last run.
+    /// The position of the input's cursor before the last run.
     from: Offset,
     batches: SharedBatches,
 }
 
 impl ReadAhead {
-    /// Moves to the cursor `next`. Returns whether enough records remain for a run like the last one.
+    /// Drops the batches before the cursor position `next`. Returns whether enough records remain
+    /// for a run as long as the last one.
     fn advance(&mut self, next: Offset) -> bool {
         let from = std::mem::replace(&mut self.from, next);
         let end = |batch: &NewBatch| batch.stored.envelope.end_offset();
@@ -158,7 +176,8 @@ impl ReadAhead {
 /// The table records that a stream module's lane has not copied yet.
 pub(super) struct TableBatches {
     pub(super) batches: Vec<StoredBatch>,
-    /// Where partitions continue: after an accepted loss, or at their start if they were never copied.
+    /// The table partitions in which copying skips ahead, each with the offset at which it
+    /// continues: after an accepted loss, or at the partition's start if it was never copied.
     pub(super) skipped: Vec<(PartitionId, Offset)>,
     /// Whether the batches reach the ends of all tables.
     pub(super) is_complete: bool,
@@ -188,16 +207,19 @@ impl Lane {
     /// Reads the parked records that are due, and new ones if they may be handled.
     pub(super) async fn read(&mut self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = self.read_due(due).await?;
-        // Settling due records may make room. A redriven record also needs the new ones for its clocks.
+        // Settling due records may make room. A redriven record also needs the new ones for its
+        // clocks.
         if !self.calls.is_saturated && (self.drivers.has_room() || batches.has_due()) {
             batches.new = Some(self.read_new().await?);
         }
-        // Last, so that a record finds the rows that were written before it.
+        // Tables are read last, so that a record finds the rows that were written before it.
         self.update_table_copies().await?;
         batches.tables = self.read_tables().await?;
         Continue(batches)
     }
 
+    /// Reads the next batches of each source that has new records. Reuses the batches of the last
+    /// read if enough of them remain.
     async fn read_new(&mut self) -> Flow<NewBatches> {
         let cut = match self.sources().count() {
             1 => Csn(u64::MAX),
@@ -209,9 +231,11 @@ impl Lane {
         for (input, driver) in self.sources() {
             inputs[input].end = driver.source.end();
             let next = driver.delivery.cursor().next;
-            behind
-                .extend((next < inputs[input].end).then_some(InputOffset { input, offset: next }));
+            if next < inputs[input].end {
+                behind.push(InputOffset { input, offset: next });
+            }
         }
+
         let is_calling = self.drivers.calling_records() > 0;
         let bytes_max = if is_calling { CALLING_READ_BYTES_MAX } else { READ_BYTES_MAX };
         let mut read_ahead = std::mem::take(&mut self.read_ahead);
@@ -227,6 +251,8 @@ impl Lane {
         Continue(NewBatches { inputs, cut })
     }
 
+    /// Reads the batches that contain the `due` records, or their dead letters if they were
+    /// redriven. Omits the remaining records once it reaches a limit on bytes or batches.
     pub(super) async fn read_due(&self, due: &[InputOffset]) -> Flow<Batches> {
         let mut batches = Batches::default();
         let mut bytes = 0;
@@ -237,6 +263,7 @@ impl Lane {
                 batches.due.push(DueRecord { at, in_batch: None });
                 continue;
             }
+
             let dead_letter = driver.dead_letter_of(at.offset);
             let position = dead_letter.unwrap_or_else(|| driver.source.position(at.offset));
             let mut read = batches.due_batches.iter();
@@ -258,6 +285,7 @@ impl Lane {
                 bytes += stored.bytes();
                 batches.due_batches.push(stored);
             }
+
             let in_batch = Some(InBatch { batch, offset: position.offset });
             batches.due.push(DueRecord { at, in_batch });
         }
@@ -271,7 +299,7 @@ impl Lane {
     ) -> Flow<Option<StoredBatch>> {
         match self.drivers[source.input].source.batch_at(position).await {
             Ok(batch) => Continue(batch),
-            Err(error) => Break(interrupt(&error, source, true)),
+            Err(error) => Break(redriven_read_failed(&error, source)),
         }
     }
 
@@ -280,17 +308,19 @@ impl Lane {
             Ok(batches) => Continue(batches),
             // The next step finds the lane lost.
             Err(Error::State(StateError::OffsetOutOfRange { .. })) => Break(Interrupt::Restart),
-            Err(error) => Break(interrupt(&error, from, false)),
+            Err(error) => Break(read_failed(&error, from)),
         }
     }
 
-    /// Fetches the rows that other shards have for the lane's tables.
+    /// Fetches the latest rows of the lane's tables from other shards, if any table is distributed
+    /// over shards.
     async fn update_table_copies(&self) -> Flow {
-        let tables = self.context.stream.as_ref().map_or(&[][..], |stream| &stream.spec.tables);
-        let catalog = (!tables.is_empty()).then(|| self.db.views.catalog());
-        if catalog.is_none_or(|catalog| catalog.distributed().next().is_none()) {
+        let Some(stream) = &self.context.stream else { return Continue(()) };
+        let tables = &stream.spec.tables;
+        if tables.is_empty() || self.db.views.catalog().distributed().next().is_none() {
             return Continue(());
         }
+
         match self
             .home()
             .stop
@@ -305,7 +335,8 @@ impl Lane {
         }
     }
 
-    /// Reads tables in commit order: after a topic has grown, a key has rows in two partitions.
+    /// Reads the table records that the lane has not copied yet. Sorts them by commit, because
+    /// after a topic has gained partitions, a key has rows in two of them.
     async fn read_tables(&self) -> Flow<TableBatches> {
         let mut tables = TableBatches::default();
         // The commit up to which the batches of all partitions are known.
@@ -326,8 +357,8 @@ impl Lane {
                 }
                 Err(error) => {
                     let error = Error::from(error);
-                    return Break(match corruption(&error, from, false) {
-                        Some((why, _)) => Interrupt::Corrupt(TIMERS, why, None),
+                    return Break(match corruption(&error, from) {
+                        Some((why, _)) => Interrupt::Corrupt { input: TIMERS, why, lost: None },
                         None => Interrupt::Wait(error.into()),
                     });
                 }
@@ -338,12 +369,14 @@ impl Lane {
             }
             tables.batches.extend(read);
         }
+
         tables.batches.retain(|stored| stored.envelope.csn <= cut);
         tables.batches.sort_by_key(|stored| stored.envelope.csn);
         Continue(tables)
     }
 
-    /// Returns an input's next unreadable offsets, if an operator has accepted their loss.
+    /// Finds unreadable offsets at the cursor of an input or at one of the `due` records, whose
+    /// loss an operator has accepted. Returns the index of the input and those offsets.
     pub(super) fn accepted_loss(&self, due: &[InputOffset]) -> Option<(usize, LostOffsets)> {
         let next = self.drivers.iter().map(|driver| driver.delivery.cursor().next).enumerate();
         let due = due.iter().filter(|at| {
@@ -356,9 +389,18 @@ impl Lane {
     }
 }
 
-fn interrupt(error: &Error, from: InputOffset, is_redriven: bool) -> Interrupt {
-    match corruption(error, from.offset, is_redriven) {
-        Some((why, lost)) => Interrupt::Corrupt(from.input, why, Some(lost)),
+/// Returns the interrupt for a failed read of an input at `from`.
+fn read_failed(error: &Error, from: InputOffset) -> Interrupt {
+    match corruption(error, from.offset) {
+        Some((why, lost)) => Interrupt::Corrupt { input: from.input, why, lost: Some(lost) },
+        None => Interrupt::Wait(error.into()),
+    }
+}
+
+/// Returns the interrupt for a failed read of the dead letter from which `record` was redriven.
+fn redriven_read_failed(error: &Error, record: InputOffset) -> Interrupt {
+    match dead_letter_corruption(error, record.offset) {
+        Some((why, lost)) => Interrupt::Corrupt { input: record.input, why, lost: Some(lost) },
         None => Interrupt::Wait(error.into()),
     }
 }

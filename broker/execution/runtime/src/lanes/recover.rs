@@ -7,7 +7,8 @@ use super::call::LaneContext;
 use crate::{Error, StateError};
 
 impl Lane {
-    /// Breaks if the lane is stopped first.
+    /// Loads the module's state, its claims and its pending HTTP calls, and retries until that
+    /// succeeds. Halts the lane if the data is corrupt. Breaks if the lane is stopped first.
     pub(super) async fn recover(&mut self) -> ControlFlow<()> {
         loop {
             let recovery = async {
@@ -40,7 +41,8 @@ impl Lane {
         }
     }
 
-    /// Marks the state as current for the cursor's revision, which must be durable.
+    /// Declares that the module's state corresponds to the current revision of the lane's first
+    /// cursor, which must be durable.
     pub(super) fn publish_revision(&self) {
         self.store.state.set_revision(self.home().delivery.cursor().revision);
     }

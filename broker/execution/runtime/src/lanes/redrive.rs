@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::pipeline::append_cursors;
 use crate::Error;
 
-/// A request to a running lane.
+/// A request to a running lane to redrive some of its dead letters.
 #[derive(Debug)]
 pub struct Redrive {
     pub(super) candidates: Vec<RedriveCandidate>,
@@ -59,7 +59,7 @@ impl RedriveInbox {
         }
     }
 
-    /// Takes the request that is ready, unless its caller has disconnected.
+    /// Takes the request that was received, unless its caller has disconnected.
     pub(super) fn take(&mut self) -> Option<Redrive> {
         self.next.take().filter(|request| !request.reply.is_closed())
     }
@@ -78,8 +78,11 @@ impl RedriveInbox {
     }
 }
 
-/// Redrives dead letters of a lane, in the order of their records, and returns the outcome of each. After an
-/// error, nothing has changed but `delivery`.
+/// Redrives dead letters of a lane in one commit, in the order of their records, and returns the
+/// outcome of each.
+///
+/// # Errors
+/// Fails if the commit does. Only `delivery` has changed then, and must be reloaded.
 pub async fn redrive(
     db: &Database,
     lane: LaneId,

@@ -1,8 +1,13 @@
-//! A run: records and timers of one lane, handled sequentially on a worker thread.
+//! Executes a *run*: a sequence of records and timers of one lane, handled one after the other on a
+//! worker thread.
 //!
-//! `order` decides which call is next, and this module makes it and settles it. A run ends when it
-//! exhausts its input or its budget, or at a record that blocks the rest. Its result becomes one commit.
-//! Its only IO is reading the state's cache.
+//! The `order` module decides which record or timer is next. This module invokes the consumer
+//! module for it, and settles the outcome. A run ends when it exhausts its records or its budget,
+//! or at a record that blocks the rest. Its result becomes one commit. Its only IO is reading the
+//! cache of the module's state.
+//!
+//! An *input* is a partition that the lane reads, identified by its index. A *decision* is the
+//! stored result of an attempt, which replays and traces read.
 
 mod batch;
 mod blocker;
@@ -50,30 +55,39 @@ pub(super) use order::RunOrder;
 pub use records::OpenBatch;
 pub(super) use stream::{Observation, StreamRun};
 
+/// Everything that a run needs on its worker thread, and the result that it has collected so far.
 pub(super) struct Run {
     pub(super) context: Arc<LaneContext>,
     pub(super) catalog: Arc<CatalogCopy>,
-    /// The definition of each [granted topic](crate::modules::outputs::Grants::topics), if it exists.
+    /// The definition of each [topic that the module may write
+    /// to](crate::modules::outputs::Grants::topics); `None` for one that does not exist.
     pub(super) topics: Vec<Option<Arc<TopicRecord>>>,
-    /// None when there is no instance yet, or when the last one was lost.
+    /// The module instance; `None` if there is none yet, or if the last one was lost.
     pub(super) handler: Option<Box<dyn Handler>>,
-    /// Whether the lane's last call has lost its instance. The lane then starts a new one instead of taking an idle one.
-    /// Otherwise each retry of a record that traps would destroy the instance that the other lanes are using.
+    /// Whether the lane's last invocation lost its instance. The lane then starts a new one instead
+    /// of taking an idle one. Otherwise each retry of a record that traps would destroy the
+    /// instance that the other lanes are using.
     pub(super) must_replace_instance: bool,
-    /// By input, as is `expiry`.
+    /// The cursor and parked records of each input, taken from the lane for the duration of the
+    /// run.
     pub(super) deliveries: Vec<Delivery>,
+    /// The time-to-live policy of each input's topic.
     pub(super) expiry: Vec<ExpiryPolicy>,
     pub(super) store: RunStore,
+    /// The clocks and watermarks of a stream module; `None` for other modules.
     pub(super) stream: Option<StreamRun>,
-    /// A record whose attempt has already failed. It is settled without a call.
+    /// A record whose attempt has already failed. The run settles it without invoking the module.
     pub(super) failed: Option<(InputOffset, Failure)>,
-    /// Records that may have crashed the process, by input. They are parked, to be handled in isolation.
+    /// The offsets that were in flight when the process crashed, each range with its input index.
+    /// The run parks these records, to be handled in isolation.
     pub(super) suspects: Vec<(usize, Range<Offset>)>,
-    /// The call histories that the run deletes first.
+    /// The HTTP call histories that are no longer needed, which the run deletes before its first
+    /// record.
     pub(super) obsolete_histories: Vec<ObsoleteHistory>,
-    /// On a full disk, the run ends before the first record that writes anything.
+    /// How full the disk was when the run was built. On a full disk, the run ends before the first
+    /// record that writes anything.
     pub(super) disk_level: DiskLevel,
-    /// Asked whether a delayed output has room.
+    /// Used only to check whether there is memory for a delayed output.
     pub(super) db: Arc<Database>,
     pub(super) budget: RunBudget,
     pub(super) order: RunOrder,
@@ -82,7 +96,8 @@ pub(super) struct Run {
     pub(super) result: RunResult,
 }
 
-/// A run that waits for a worker.
+/// A run that waits for a worker thread. Either the thread takes it to execute it, or the lane
+/// takes it back when it is stopped.
 #[derive(Clone)]
 pub(super) struct QueuedRun(Arc<Mutex<Option<(Run, Batches)>>>);
 
@@ -93,42 +108,49 @@ pub(super) struct RunResult {
     pub(super) outputs: BatchAccumulator,
     /// The records of the timers that have fired.
     pub(super) timers: BatchPacker,
-    /// Whether another attempt may need one of them.
+    /// Whether one of the fired timers was parked, so that a later attempt will read its record.
     pub(super) has_failed_timers: bool,
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
-    /// What to do after the commit, for each record that has HTTP calls.
+    /// The updates to apply after the commit, one for each handled record that has HTTP calls.
     pub(super) calls: Vec<CallUpdate>,
     /// Whether a record with HTTP calls has given up idempotency keys that were reserved for it.
     pub(super) frees_claims: bool,
-    /// Set if the state failed while the run changed a call history. Nothing of the run may be committed.
+    /// The error that occurred if the state failed while the run changed an HTTP call history.
+    /// Nothing of the run may then be committed.
     pub(super) aborted_by: Option<ReadError>,
-    /// The outcome of each attempt; None if nothing was handled.
+    /// The decision of each attempt; `None` if no run produced this result, or once the commit has
+    /// taken them.
     pub(super) decisions: Option<DecisionsRecord>,
     /// How many records and timers were handled or parked.
     pub(super) records: usize,
+    /// The last record or timer that was settled.
     pub(super) last: Option<InputOffset>,
     pub(super) times: Times,
     pub(super) failures: FailureStreak,
-    /// Why the run ended early, if the next one would end at once.
+    /// The condition that ended the run early, and that would end the next run at once.
     pub(super) blocker: Option<Blocker>,
 }
 
-/// Call counts and timings for metrics.
+/// The counts and timings of a run, for metrics.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Times {
-    pub(super) calls: u64,
-    /// Duration of the first call, as a sample: timing every call is too expensive.
-    pub(super) first_call: Option<Duration>,
+    /// The number of module invocations.
+    pub(super) invocations: u64,
+    /// The duration of the first invocation, as a sample: timing every one is too expensive.
+    pub(super) first_invocation: Option<Duration>,
+    /// The duration of the whole run, without its wait for a thread.
     pub(super) run: Duration,
 }
 
-/// The attempt that has begun, if any.
+/// The attempt that a run is currently making.
 #[derive(Default)]
 struct Attempt {
+    /// The module invocation; `None` before the first attempt and after the last.
     call: Option<Call>,
-    /// Set if this call is timed.
+    /// When the invocation began; `None` unless it is timed for metrics.
     started: Option<Instant>,
+    /// The attempt's span, if its record belongs to a trace.
     traced: Option<Box<TracedAttempt>>,
 }
 
@@ -147,7 +169,8 @@ impl QueuedRun {
         self.0.lock().take()
     }
 
-    /// Handles the records; None if the lane has taken the run back.
+    /// Executes the run on the current thread, with an instance of the module. Returns `None` if
+    /// the lane has taken the run back.
     pub(super) fn execute(&self) -> Option<Run> {
         let (mut run, batches) = self.take()?;
         let instances = &run.context.instances;
@@ -159,7 +182,8 @@ impl QueuedRun {
         Some(run)
     }
 
-    /// Waits until the lane is stopped, then takes the run back, unless it has started.
+    /// Waits until the lane is stopped, and then takes the run back. Returns `None` if a thread has
+    /// already started it.
     pub(super) async fn take_back(&self, stop: &CancellationToken) -> Option<Run> {
         stop.cancelled().await;
         self.take().map(|(run, _)| run)
@@ -167,6 +191,7 @@ impl QueuedRun {
 }
 
 impl Run {
+    /// Handles the records in `batches` until the run ends, and returns the run with its result.
     pub(super) fn execute(mut self, batches: Batches) -> Self {
         // Exclude the time spent waiting for a worker.
         self.budget.started = Instant::now();
@@ -178,30 +203,34 @@ impl Run {
             history_ts: self.deliveries[0].cursor().history_ts(),
             ..DecisionsRecord::new(spec.source, spec.version, now)
         });
+
         if let Err(blocker) = self.start(batches, now) {
             self.end_before(blocker);
         }
         self.delete_obsolete_histories();
+
         let mut attempt = Attempt::default();
         while self.begin_next(&mut attempt) {
             self = self.call_batch(std::mem::take(&mut attempt));
         }
+
         self.finish_stream();
-        // Frees the batches, and clears the notes of records in flight.
+        // Frees the batches, and clears this run's entries in the file of records in flight.
         self.order = RunOrder::default();
         self.result.write_set = self.store.take();
         self.result.times.run = self.budget.started.elapsed();
         self
     }
 
-    /// Begins the next attempt that needs the module, and settles those before it that do not. Returns `false`
-    /// at the end of the run.
+    /// Begins the next attempt that needs the module, and settles those before it that do not.
+    /// Returns `false` at the end of the run.
     fn begin_next(&mut self, attempt: &mut Attempt) -> bool {
         loop {
             if let Err(blocker) = self.next_call(&mut attempt.call) {
                 self.end_before(blocker);
             }
             let Some(call) = &attempt.call else { return false };
+
             let failure = self.known_failure(call);
             let spec = &self.context.inputs[call.at.input];
             attempt.traced = TracedAttempt::begin(
@@ -212,7 +241,8 @@ impl Run {
                 call.attempt(),
             )
             .map(Box::new);
-            attempt.started = self.result.times.first_call.is_none().then(Instant::now);
+            attempt.started = self.result.times.first_invocation.is_none().then(Instant::now);
+
             match self.context.prepare(&mut self.store, call, failure) {
                 Ok(None) => {
                     let hook = self.context.before_call.as_ref();
@@ -229,18 +259,22 @@ impl Run {
         }
     }
 
-    /// The failure of an attempt that needs no call: that of a rejected commit, a crash or an expiry.
+    /// Returns the failure of an attempt that fails without invoking the module: its outputs were
+    /// rejected in an earlier commit, it keeps crashing the process, or its record has expired.
     fn known_failure(&mut self, call: &Call) -> Option<Failure> {
         if let Some((_, failure)) = self.failed.take_if(|(at, _)| *at == call.at) {
             return Some(failure);
         }
         let may_expire =
             call.dead_letter.is_none() && call.timer().is_none() && call.history.is_none();
-        let append_ts = call.append_ts.filter(|_| may_expire)?;
-        self.expiry[call.at.input].check(append_ts, call.hops, &call.record, call.now)
+        if !may_expire {
+            return None;
+        }
+        self.expiry[call.at.input].check(call.append_ts?, call.hops, &call.record, call.now)
     }
 
-    /// Ends an attempt with the result of the module. `context` is the run's own, which the outputs borrow.
+    /// Checks the module's result, and settles the attempt with it. `context` is a second reference
+    /// to the run's context, so that the outputs can borrow it.
     fn conclude(
         &mut self,
         context: &LaneContext,
@@ -253,26 +287,36 @@ impl Run {
         }
     }
 
+    /// Settles an attempt: updates the record's cursor, and adds its outputs, decision and state
+    /// changes to the run's result. Ends the run instead if the outcome cannot be written now.
     fn settle(&mut self, attempt: &Attempt, outcome: &mut CallOutcome<Writes<'_>>) {
-        let (call, Attempt { started, traced, .. }) = (attempt.call(), attempt);
+        let call = attempt.call();
+        let Attempt { started, traced, .. } = attempt;
         let InputOffset { input, offset } = call.at;
         if outcome.failure().is_some_and(|failure| failure.reason == FailureReason::Expired)
             && self.expiry[input].drops()
         {
             *outcome = CallOutcome::Expired;
         }
+
         let duration = started.map(|started| started.elapsed());
         if let Some(traced) = traced {
             traced.end(&self.context.inputs[input], outcome.failure());
         }
+
         let result = outcome.result(|| self.context.clock.now());
         if let Some(blocker) = self.find_blocker(call.at, outcome, result) {
             return self.end_before(blocker);
         }
+
         let delivery = &mut self.deliveries[input];
         let is_new = offset >= delivery.cursor().next;
-        let dead_letter =
-            call.dead_letter.as_ref().and_then(|_| delivery.parked_record(offset)?.dead_letter());
+        let mut dead_letter = None;
+        if call.dead_letter.is_some()
+            && let Some(parked) = delivery.parked_record(offset)
+        {
+            dead_letter = parked.dead_letter();
+        }
         let settlement = delivery.settle(offset, result, || record_info(offset, &call.record));
         self.order.has_parked |= settlement == Settlement::Retry;
         if is_new {
@@ -280,12 +324,14 @@ impl Run {
         } else {
             self.keep_clocks(call);
         }
+
         let decision = self.add(call, outcome, settlement, traced.as_deref());
         if let Some(dead_letter) = dead_letter
             && let Some(decisions) = &mut self.result.decisions
         {
             decisions.push_dead_letter(dead_letter);
         }
+
         self.result.times.count(decision, duration);
         self.result.failures.count(decision);
         self.result.last = Some(call.at);
@@ -293,6 +339,7 @@ impl Run {
             Some(_) => self.settle_with_calls(call, decision),
             None => self.store.settle(decision, self.result.decisions.as_mut()),
         };
+
         self.count_record();
         if self.result.failures.after(self.context.breaker.length()) >= BROKEN_RECORDS_MAX {
             self.order.is_over = true;
@@ -306,7 +353,8 @@ impl Run {
         self.order.is_over |= self.budget.is_exhausted(&self.result);
     }
 
-    /// Adds the outputs or the dead letter of a call, and its decision, to the result of the run.
+    /// Adds an invocation's outputs or dead letter to the run's result, together with its decision.
+    /// Returns that decision.
     fn add(
         &mut self,
         call: &Call,
@@ -344,6 +392,7 @@ impl Run {
             }
             (CallOutcome::Failed(failure, _), _) => Decision::Retried(failure.reason),
         };
+
         if let Some(decisions) = &mut self.result.decisions {
             let clocks = call.stream.as_ref().map(|stream| stream.clocks);
             decisions.begin(self.context.position(call.at), clocks, call.dead_letter.is_some());
@@ -352,8 +401,8 @@ impl Run {
         decision
     }
 
-    /// Appends the outputs and HTTP requests of a call to their batches. Returns their hash, which omits the
-    /// trace headers that a replay lacks.
+    /// Appends an invocation's outputs and HTTP requests to their batches. Returns the hash by
+    /// which a replay compares them, which omits the trace headers because a replay lacks those.
     fn write_outputs(
         &mut self,
         call: &Call,
@@ -367,6 +416,7 @@ impl Run {
             }
             _ => writes.hash(),
         };
+
         let Writes { outputs, requests, were_sent } = writes;
         for (grant, write) in outputs {
             let continued = trace.as_ref().and_then(|trace| write.with_default_header(trace));
@@ -377,6 +427,7 @@ impl Run {
             }
             self.written.push(self.result.outputs.add_borrowed(topic, write, call.at.offset.0));
         }
+
         if *were_sent {
             self.withhold(call, requests);
         }
@@ -385,17 +436,15 @@ impl Run {
             self.context.origin(call, reset_ts).attach(requests);
             let source = call.record.to_record();
             for request in requests {
-                self.write(
-                    call,
-                    continued_request(request, &source, traced).as_ref().unwrap_or(request),
-                );
+                let continued = continued_request(request, &source, traced);
+                self.write(call, continued.as_ref().unwrap_or(request));
             }
         }
         hash
     }
 
-    /// Marks the HTTP requests of a timer that had sent some before a repair armed it again, so that they become dead
-    /// letters.
+    /// Flags a timer's HTTP requests so that they become dead letters instead of being sent. The
+    /// timer had already sent requests before a repair armed it again.
     fn withhold(&mut self, call: &Call, requests: &mut [RecordWrite]) {
         let detail = "this timer had already made an HTTP request before a repair armed it again";
         self.context.log(call, LogLevel::Warn, &format!("withheld an HTTP request: {detail}"));
@@ -405,7 +454,7 @@ impl Run {
         }
     }
 
-    /// Appends a dead letter or an HTTP request.
+    /// Appends a dead letter or an HTTP request to the run's outputs.
     fn write(&mut self, call: &Call, write: &RecordWrite) {
         let deployment = self.context.deployment_store.deployment();
         let partition =
@@ -422,6 +471,8 @@ impl Run {
 }
 
 impl Times {
+    /// Counts a settled attempt as an invocation, unless its decision shows that the module was
+    /// skipped.
     fn count(&mut self, decision: Decision, duration: Option<Duration>) {
         match decision {
             Decision::Duplicate
@@ -429,13 +480,14 @@ impl Times {
             | Decision::TooManyHops
             | Decision::DeadLettered(FailureReason::Expired | FailureReason::Hops) => {}
             _ => {
-                self.calls += 1;
-                self.first_call = self.first_call.or(duration);
+                self.invocations += 1;
+                self.first_invocation = self.first_invocation.or(duration);
             }
         }
     }
 }
 
+/// Returns the key hash under which a record is parked or leased.
 pub(crate) fn record_info(offset: Offset, record: &impl RecordView) -> RecordInfo {
     RecordInfo::new(key_hash(record.key(), offset))
 }

@@ -10,6 +10,7 @@ use logmill_wire::LostOffsets;
 
 use crate::{Error, StateError};
 
+/// Reads the committed records of one partition that a lane consumes.
 pub(crate) struct SourceReader {
     reader: Reader,
     source: PartitionId,
@@ -20,11 +21,13 @@ impl SourceReader {
         Self { reader, source }
     }
 
-    /// The first offset from which the source can be read without a loss.
+    /// Returns the first offset from which the source can be read without a loss. Retention has
+    /// removed the records before it.
     pub(crate) fn start(&self) -> Offset {
         self.reader.views.removed_end(self.source)
     }
 
+    /// Returns the offset up to which the source can be read, which is before any open transaction.
     pub(crate) fn end(&self) -> Offset {
         self.reader.views.stable_end(self.source)
     }
@@ -33,13 +36,14 @@ impl SourceReader {
         RecordPosition { partition: self.source, offset }
     }
 
-    /// The unreadable offsets that start at `from`, if an operator has accepted their loss.
+    /// Returns the unreadable offsets that start at `from`, if an operator has accepted their loss.
     pub(crate) fn accepted_loss(&self, from: Offset) -> Option<LostOffsets> {
         let to = self.reader.log.after_accepted(self.source, from);
         (to > from).then_some(LostOffsets { from, to })
     }
 
-    /// Reads the source from an offset. Returns at least one batch, if there is one.
+    /// Reads up to `bytes_max` bytes of the source from offset `from` on. Returns at least one
+    /// batch, if there is one.
     pub(super) async fn read(
         &self,
         from: Offset,
@@ -48,8 +52,9 @@ impl SourceReader {
         Ok(self.reader.read(self.source, from, bytes_max).await?)
     }
 
-    /// Reads the batch of a record, or a later one if the record no longer exists. Returns `None`
-    /// if retention or topic deletion removed it.
+    /// Reads the batch of the record at `position`, which may be in any partition. Returns a later
+    /// batch if compaction has removed the record, and `None` if retention or the deletion of its
+    /// topic has.
     pub(crate) async fn batch_at(
         &self,
         position: RecordPosition,
@@ -62,24 +67,27 @@ impl SourceReader {
     }
 }
 
-/// Why a lane is halted and which offsets are unreadable, if reading the record at `from` failed
-/// because of corruption.
-pub(crate) fn corruption(
-    error: &Error,
-    from: Offset,
-    is_redriven: bool,
-) -> Option<(String, LostOffsets)> {
-    let Error::State(error) = error else { return None };
-    if is_redriven {
-        let why = format!("corrupt: the dead letter of offset {from}: {}", error.corrupt()?);
-        return Some((why, LostOffsets { from, to: from.next() }));
-    }
-    let StateError::CorruptRange(range) = error else { return None };
+/// If reading a source at offset `from` failed because of corruption, returns the reason to report
+/// and the unreadable offsets.
+pub(crate) fn corruption(error: &Error, from: Offset) -> Option<(String, LostOffsets)> {
+    let Error::State(StateError::CorruptRange(range)) = error else { return None };
     let why = format!("corrupt: {range}; {ADVICE}: the lane continues after it");
     Some((why, LostOffsets { from, to: range.to }))
 }
 
-/// Whether a position is within the offsets of a batch.
+/// If reading the dead letter of the redriven record at `offset` failed because of corruption,
+/// returns the reason to report and that one offset.
+pub(crate) fn dead_letter_corruption(
+    error: &Error,
+    offset: Offset,
+) -> Option<(String, LostOffsets)> {
+    let Error::State(error) = error else { return None };
+    let why = format!("corrupt: the dead letter of offset {offset}: {}", error.corrupt()?);
+    Some((why, LostOffsets { from: offset, to: offset.next() }))
+}
+
+/// Whether `position` is within the offsets of the batch that has this `envelope` in this
+/// `partition`.
 pub(crate) fn covers(
     partition: PartitionId,
     envelope: &Envelope,

@@ -12,26 +12,32 @@ use logmill_state::seed::seed;
 use crate::modules::log::ModuleLog;
 use crate::spans::Tracer;
 
-/// A deployment version on one partition.
+/// The settings of one deployment version on one partition.
 #[derive(Clone)]
 pub struct LaneSpec {
     pub deployment: DeploymentName,
     pub version: u32,
-    /// The module that dead letters name.
+    /// The digest of the version's module, which dead letters record; `None` if it has no module.
     pub digest: Option<ModuleDigest>,
+    /// The topic that the lane reads.
     pub topic: TopicName,
-    /// The identity of the topic, if it is in the catalog.
+    /// The number that distinguishes the topic from earlier ones of the same name; `None` if it is
+    /// not in the catalog.
     pub(crate) topic_id: Option<u64>,
+    /// The partition that the lane reads.
     pub source: PartitionId,
+    /// The order, attempt limit and backoff with which records are delivered.
     pub policy: DeliveryPolicy,
+    /// The dead-letter topic.
     pub dlq: TopicName,
     pub log: Arc<ModuleLog>,
-    /// Receives a span for each attempt.
+    /// Receives a span for each attempt; `None` if tracing is disabled.
     pub tracer: Option<Arc<dyn Tracer>>,
 }
 
 impl LaneSpec {
-    /// Creates a spec without a tracer. Returns `None` for a kind of deployment without lanes.
+    /// Creates the spec of version `number` on the partition `source`, without a tracer. Returns
+    /// `None` for a kind of deployment that has no lanes.
     pub fn new(
         name: &DeploymentName,
         number: u32,
@@ -60,6 +66,8 @@ impl LaneSpec {
         RecordPosition { partition: self.source, offset }
     }
 
+    /// Returns the provenance that the lane's dead letters record. `reset_ts` is the time of the
+    /// last reset of its cursor.
     pub(crate) fn dead_letter_origin(&self, reset_ts: Option<Timestamp>) -> DeadLetterOrigin<'_> {
         DeadLetterOrigin {
             deployment: &self.deployment,
@@ -73,7 +81,8 @@ impl LaneSpec {
         }
     }
 
-    /// Logs that a redriven record was lost because its dead letter was deleted.
+    /// Logs that the redriven record at `offset` was lost, because its dead letter at `position`
+    /// was removed.
     pub(crate) fn report_lost(&self, offset: Offset, position: RecordPosition, now: Timestamp) {
         let dead_letter = position.offset;
         let text = format!(

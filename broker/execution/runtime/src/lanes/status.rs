@@ -1,4 +1,4 @@
-//! Lane status, as reported to operators.
+//! The status of a lane, as reported to operators: whether it waits or is halted, and why.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,50 +10,64 @@ use parking_lot::Mutex;
 
 use crate::rules::wait::WaitReason;
 
-/// A reason that returns sooner than this continues the same wait: the lane has only retried.
+/// A wait reason that returns within this time is not logged again, since the lane has only
+/// retried.
 const SAME_WAIT: Duration = Duration::from_secs(5);
 
+/// The condition of a lane on one partition, as far as its cursor does not show it.
 #[derive(Debug, Clone, Default)]
 pub struct LaneStatus {
+    /// The number of records that the lane's current run has read.
     pub in_flight: u64,
+    /// Why the lane is waiting or halted; `None` if it is making progress.
     pub waiting: Option<WaitReason>,
+    /// Whether corrupt data keeps the lane from continuing.
     pub is_corrupt: bool,
-    /// Whether the lane has reached a limit of its deployment.
+    /// Whether the lane has stopped until an operator changes its deployment, for example by
+    /// raising a limit.
     pub is_halted: bool,
-    /// The unreadable offsets.
+    /// The offsets that corruption has made unreadable, if they are known.
     pub lost: Option<LostOffsets>,
-    /// Only `SharedStatus::set_limit` changes it, so retries do not reset it.
+    /// The limit of parked records, if it keeps a queue's or webhook's lane from reading new ones.
+    /// Reporting a wait does not reset it.
     pub limit: Option<ReachedLimit>,
-    /// The rate limit that the lane last had to wait for. It explains a lag. Only `SharedStatus::set_throttled` changes it.
+    /// Describes the rate limit that the lane last had to wait for, which explains a lag. Reporting
+    /// a wait does not reset it.
     pub throttled: Option<String>,
-    /// In the timers partition of a stream module's lane. Only `SharedStatus::set_stream` changes it.
+    /// The status of a stream module's lane, which only its timers partition has. Reporting a wait
+    /// does not reset it.
     pub stream: Option<StreamStatus>,
 }
 
 /// The state of a stream module's lane that its cursors do not show.
 #[derive(Debug, Clone, Default)]
 pub struct StreamStatus {
-    /// The source partition that holds the watermark; `None` if all are idle or there is no event time.
+    /// The source partition with the lowest watermark, which holds back the lane's. `None` if all
+    /// are idle or there is no event time.
     pub watermark_straggler: Option<PartitionId>,
-    /// The watermark that advances with the clock while all lanes, or all upstream, are idle. Only work commits it.
+    /// The watermark that advances with the clock while all lanes, or all upstream modules, are
+    /// idle. It is committed only when the lane has work.
     pub idle_watermark: Option<IdleWatermark>,
-    /// The earliest due time, by `TimeDomain as usize`. If it is before its clock, timers have a backlog.
+    /// The earliest due time of a timer or entry on each clock, indexed by `TimeDomain as usize`.
+    /// If it is before that clock's time, timers have a backlog.
     pub next_due: [Option<Timestamp>; 2],
-    /// The shard for whose records due timers have been waiting.
+    /// The shard whose records in transit have kept due timers from firing for several seconds, if
+    /// there is one.
     pub timers_held_by: Option<ShardId>,
     /// The number of table records that are not copied yet.
     pub table_lag: u64,
 }
 
-/// The limit of parked records, when it keeps a leased lane from reading new ones.
+/// Describes the limit of parked records that keeps a queue's or webhook's lane from reading new
+/// ones.
 #[derive(Debug, Clone)]
 pub struct ReachedLimit {
-    /// Parked and leased records, including those that no commit has stored yet.
+    /// The number of parked and leased records, including those that no commit has stored yet.
     pub records: u64,
     pub reason: String,
 }
 
-/// A status, and what has been logged about it.
+/// A lane's status, and the wait reason that was last logged for it.
 #[derive(Default)]
 struct Tracked {
     status: LaneStatus,
@@ -62,6 +76,7 @@ struct Tracked {
 }
 
 impl Tracked {
+    /// Replaces the status, except for its `limit`, `throttled` and `stream`.
     fn set(&mut self, status: LaneStatus, now: Instant) {
         if let Some((why, applied)) = &mut self.logged
             && self.status.waiting.as_ref() == Some(&*why)
@@ -73,7 +88,8 @@ impl Tracked {
         self.status = LaneStatus { limit, throttled, stream: self.status.stream.take(), ..status };
     }
 
-    /// Resets the status to a wait reason. Returns the reason if it begins a new wait.
+    /// Resets the status to a wait reason. Returns the reason if it begins a new wait, and so
+    /// should be logged.
     fn report(&mut self, waiting: Option<WaitReason>, now: Instant) -> Option<&WaitReason> {
         self.set(LaneStatus { waiting, ..LaneStatus::default() }, now);
         let why = self.status.waiting.as_ref()?;
@@ -97,12 +113,13 @@ impl SharedStatus {
         self.0.lock().status.clone()
     }
 
-    /// Sets or clears the limit that keeps a leased lane from reading new records.
+    /// Sets or clears the limit that keeps a queue's or webhook's lane from reading new records.
     pub(crate) fn set_limit(&self, limit: Option<ReachedLimit>) {
         self.0.lock().status.limit = limit;
     }
 
-    /// Sets or clears the rate limit that keeps a leased lane from delivering its records faster.
+    /// Sets or clears the rate limit that keeps a queue's or webhook's lane from delivering its
+    /// records faster.
     pub(crate) fn set_throttled(&self, reason: Option<String>) {
         self.0.lock().status.throttled = reason;
     }
@@ -122,14 +139,15 @@ impl SharedStatus {
         tracked.set(status, Instant::now());
     }
 
-    /// Clears whatever kept the lane from making progress.
+    /// Clears the wait reason and any report of a halt or corruption, because a commit has
+    /// succeeded.
     pub(super) fn report_progress(&self) {
         let mut tracked = self.0.lock();
         let status = LaneStatus { in_flight: tracked.status.in_flight, ..LaneStatus::default() };
         tracked.set(status, Instant::now());
     }
 
-    /// Resets the status to a wait reason, and logs the reason once per wait.
+    /// Resets the status to a wait reason, or to normal for `None`. Logs the reason once per wait.
     pub fn report(&self, waiting: Option<WaitReason>) {
         let mut tracked = self.0.lock();
         if let Some(why) = tracked.report(waiting, Instant::now()) {
@@ -137,6 +155,7 @@ impl SharedStatus {
         }
     }
 
+    /// Reports and logs that the lane has stopped until an operator changes its deployment.
     pub(super) fn report_halted(&self, why: String) {
         tracing::error!(why, "the lane is halted");
         let status =
@@ -144,7 +163,8 @@ impl SharedStatus {
         self.0.lock().set(status, Instant::now());
     }
 
-    /// Reports that unreadable data halts the lane.
+    /// Reports that corrupt data halts the lane. `lost` has the unreadable offsets, if they are
+    /// known.
     pub(crate) fn report_corrupt(&self, why: String, lost: Option<LostOffsets>) {
         let mut tracked = self.0.lock();
         if !tracked.status.is_corrupt {

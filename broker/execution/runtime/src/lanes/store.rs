@@ -1,8 +1,14 @@
-//! The module state and the claims, as a run sees them.
+//! A module's state and its claims of idempotency keys, as one run of a lane sees them.
 //!
-//! A call sees the durable state, the changes of earlier records in the run, and its own. Its
-//! changes join the run's commit if its outcome allows. If a run fails or is rejected, its changes
-//! are discarded and its claimed keys are released.
+//! An *invocation* passes one record or timer to the module, and a *run* is a sequence of
+//! invocations that share a commit. An invocation sees the durable state, the changes of earlier
+//! invocations, and its own. Its changes are *kept*, and join the run's commit, if its outcome
+//! allows. If a run fails or its commit is rejected, its changes are discarded and its claimed keys
+//! are released.
+//!
+//! An *entry* is a named value in the state of a record key, which only a stream module has. While
+//! a record waits for an unsafe [HTTP call](crate::calls), its claimed keys are *reserved* for it.
+//! That call is *pinned* once it may have had an effect.
 
 mod backend;
 mod calls;
@@ -39,78 +45,87 @@ pub use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub use due::{DueEntries, DueEntry, to_timer};
 pub use state::{ReadError, StateAhead, StateBuffer};
 
-/// The claims that a module call sees.
+/// The claims of idempotency keys as a module invocation sees them. Lanes and replays implement
+/// this differently.
 pub trait CallClaims: Send + 'static {
-    /// Starts a record, releasing the keys of the previous one that were not kept.
+    /// Starts the invocation for a record, and releases the keys of the previous one that were not
+    /// kept.
     fn begin(&mut self, record: RecordPosition, now: Timestamp);
 
-    /// Lets the current record pass the claims that were committed for it when it became a dead letter with a pinned call.
+    /// Lets the current record claim again the keys that were committed for it when it became a
+    /// dead letter with a pinned HTTP call.
     fn pass_own_claims(&mut self) {}
 
-    /// Claims the idempotency key of the record.
+    /// Claims the idempotency key that the deployment's settings declare for the record.
     fn claim_declared(&mut self, key: Bytes) -> ClaimCheck;
 
-    /// Claims a key for the module.
+    /// Claims a key that the module has requested.
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded>;
 
-    /// Returns the wait condition after a call has found a key busy.
+    /// Returns the condition to wait for, after an invocation has found a key busy.
     fn take_wait(&mut self) -> ClaimWait;
 }
 
-/// The state of a lane, and the claims of its deployment.
+/// The state of a lane and the claims of its deployment, as the lane keeps them between its runs.
 pub(crate) struct LaneStore {
     db: Arc<Database>,
     id: LaneId,
     /// The durable state.
     pub(crate) state: Arc<LaneState>,
+    /// The changes of the runs that are not durable yet.
     pub(crate) ahead: StateAhead,
-    /// Includes all changes, durable or not. A run borrows it, as it does the next two.
+    /// The recently used keys, including all changes, durable or not. A run borrows this, as well
+    /// as `used` and `due`.
     table: Table,
     used: UsedNames,
     pub(crate) due: DueEntries,
     pub(crate) claims: Arc<Claims>,
 }
 
-/// The store of a run.
+/// The state and the claims during a run of a live lane.
 pub(crate) type RunStore = Buffered<ClaimBuffer>;
 
-/// The changes of a run.
+/// The state changes and the claims that a run adds to its commit.
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     pub(crate) state: Arc<StateChanges>,
-    /// The size of the module's state after the changes.
+    /// The size of the module's state after the changes, in bytes.
     pub(crate) state_bytes: u64,
-    /// `None` if the run claimed no keys.
+    /// The idempotency keys that the run has claimed; `None` if there are none.
     pub(crate) claims: Option<HeldKeys>,
 }
 
-/// The state and the claims that a module uses during a call.
+/// The state, claims and HTTP calls that a module uses during its invocations. Changes are buffered
+/// until the outcome of an invocation is known.
 pub struct Buffered<C> {
     pub state: StateBuffer,
     pub claims: C,
     pub calls: CallScope,
-    /// Set in a stream module.
+    /// The record key, clocks and tables of the current invocation; `None` unless the module is a
+    /// stream module.
     stream: Option<StreamScope>,
-    /// The buffers for the state key and the value of an entry.
+    /// A reused buffer for the state key of an entry.
     entry_key: Vec<u8>,
+    /// A reused buffer for the stored value of an entry.
     entry_value: Vec<u8>,
     used: UsedNames,
-    /// Why the current call was aborted at a read.
+    /// The error of the state read that aborted the current invocation, if one did.
     read_error: Option<ReadError>,
     /// Whether the deployment also runs in other shards.
     is_spread: bool,
-    /// For the layout of the sources; None in a module test.
+    /// The catalog, to check which partition a record key belongs in; `None` in a module test.
     catalog: Option<Arc<CatalogCopy>>,
-    /// Under the key scope: the fingerprint of the current record's key, or why the record cannot claim.
+    /// If claims are scoped to the record key: the fingerprint of the current record's key, or why
+    /// the record cannot claim. Otherwise `None`.
     scope: Option<Result<u128, Failure>>,
 }
 
-/// What a run has done with the idempotency keys that are reserved for its record.
+/// The effect of one invocation on the idempotency keys that are reserved for its record.
 #[derive(Debug, Default)]
 pub(crate) struct ReservedClaims {
-    /// The keys that are reserved after the run.
+    /// The keys that are reserved after the invocation.
     pub(crate) reserved: Vec<Fingerprint>,
-    /// The keys that no longer are.
+    /// The keys that are no longer reserved.
     pub(crate) released: Vec<Fingerprint>,
     /// Whether the released keys become free, instead of being committed.
     pub(crate) are_given_up: bool,
@@ -118,10 +133,12 @@ pub(crate) struct ReservedClaims {
     pub(crate) bytes: usize,
 }
 
-/// Which changes of a record are kept.
+/// Which changes of an invocation join the run's commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kept {
+    /// The state changes and the claims.
     All,
+    /// Only the claims.
     Claims,
     Nothing,
 }
@@ -130,10 +147,20 @@ impl LaneStore {
     pub(crate) fn new(db: &Arc<Database>, deployment_store: &DeploymentStore, id: LaneId) -> Self {
         let state = deployment_store.lane(id.source);
         let claims = deployment_store.claims(db);
-        let (ahead, table, used, due) = Default::default();
-        Self { db: Arc::clone(db), id, state, ahead, table, used, due, claims }
+        Self {
+            db: Arc::clone(db),
+            id,
+            state,
+            ahead: StateAhead::default(),
+            table: Table::default(),
+            used: UsedNames::default(),
+            due: DueEntries::default(),
+            claims,
+        }
     }
 
+    /// Creates the store of the next run, which borrows the lane's cached keys until
+    /// [`end_run`](Self::end_run).
     pub(crate) fn run(&mut self) -> RunStore {
         let claims =
             ClaimBuffer::new(Arc::clone(&self.claims), Arc::clone(&self.db), self.id.source);
@@ -146,12 +173,16 @@ impl LaneStore {
         store
     }
 
-    /// Takes back what a run has borrowed. Its changes must be committed, or the store reloaded.
+    /// Takes back the cached keys that a run has borrowed. The run's changes must then be
+    /// committed, or the store reloaded.
     pub(crate) fn end_run(&mut self, store: RunStore) {
-        (self.table, self.due, self.used) = (store.state.table, store.state.due, store.used);
+        self.table = store.state.table;
+        self.due = store.state.due;
+        self.used = store.used;
     }
 
-    /// Frees a large table before the lane waits, if all changes are durable.
+    /// Frees the lane's cached keys before it waits, if they use much memory and all changes are
+    /// durable.
     pub(crate) fn shrink(&mut self) {
         if self.ahead.is_empty() && self.table.memory() > STATE_TABLE_IDLE_BYTES {
             self.table = Table::default();
@@ -167,7 +198,8 @@ impl LaneStore {
 }
 
 impl<C: CallClaims> Buffered<C> {
-    /// Restricts the claims to those that this shard can decide, for a lane with this source.
+    /// Notes how the topic of `source` is partitioned and whether it is spread over shards, so that
+    /// claims which this shard cannot decide alone are rejected.
     pub fn set_layout(&mut self, db: &Database, source: PartitionId) {
         let catalog = db.views.catalog();
         let topic = catalog.topic_name(source.topic).and_then(|name| catalog.topic(name));
@@ -179,19 +211,24 @@ impl<C: CallClaims> Buffered<C> {
         self.is_spread
     }
 
-    /// Whether a record key is in a partition that its hash has never led to.
+    /// Whether a record key is in a partition that its hash has not led to under any of the topic's
+    /// partition counts.
     pub(crate) fn is_misplaced(&self, topic: &TopicName, partition: u32, key: &[u8]) -> bool {
         let topic = self.catalog.as_ref().and_then(|catalog| catalog.topic(topic));
         topic.is_some_and(|topic| !topic.has_placed(key, partition))
     }
 
-    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes them fail.
+    /// Scopes the module's claims for the current record to the fingerprint of its key, or makes
+    /// them fail.
     pub(crate) fn set_scope(&mut self, scope: Result<u128, Failure>) {
         self.scope = Some(scope);
     }
 
-    /// Starts a record, discarding any changes of the previous one that were not kept. A timer that is
-    /// firing no longer sees its entry.
+    /// Starts the invocation for a record with this `key`, and discards any changes of the previous
+    /// one that were not kept. If the invocation fires a timer, removes the timer's entry.
+    ///
+    /// # Errors
+    /// Fails if the timer's entry cannot be read.
     pub fn begin(
         &mut self,
         record: RecordPosition,
@@ -202,6 +239,7 @@ impl<C: CallClaims> Buffered<C> {
         self.state.begin();
         self.claims.begin(record, now);
         self.scope = None;
+
         let Some((context, call)) = stream else {
             self.stream = None;
             return Ok(());
@@ -210,12 +248,13 @@ impl<C: CallClaims> Buffered<C> {
         if call.timer.is_none() {
             self.used.begin_record();
         }
+
         let Some(timer) = call.firing() else { return Ok(()) };
         self.entry_key.extend_from_slice(timer.entry.name.as_bytes());
         self.state.fire(&self.entry_key)
     }
 
-    /// Returns the cause after a call was aborted at a read of the state.
+    /// Returns the error of the state read that has aborted an invocation.
     pub(crate) fn take_read_error(&mut self) -> ReadError {
         self.read_error.take().expect("only a failed read makes the state unavailable")
     }
@@ -227,19 +266,19 @@ impl RunStore {
         self.claims.deployment_claims().look_ahead(keys);
     }
 
-    /// Prefetches the entries of the next records, which have these keys.
+    /// Prefetches the entries that the next records, which have these keys, will probably use.
     pub(super) fn read_ahead<'a>(&mut self, keys: impl Iterator<Item = &'a [u8]>) {
         self.state.read_ahead(&mut self.used, keys);
     }
 
-    /// Drops the changes of the record.
+    /// Discards the state changes of the current invocation, and releases its claims.
     pub(crate) fn forget(&mut self) {
         self.state.begin();
         self.claims.release();
     }
 
-    /// Keeps the changes that the record's outcome allows, and returns their size in bytes. Adds the results
-    /// of its claims to the last of the `decisions`.
+    /// Keeps the changes that the invocation's `decision` allows, and returns their size in bytes.
+    /// Adds the results of its claims to the last of the `decisions`.
     pub(crate) fn settle(
         &mut self,
         decision: Decision,
@@ -256,11 +295,12 @@ impl RunStore {
         bytes
     }
 
-    /// Decides what becomes of the idempotency keys that are reserved for a record with calls. Call it before
-    /// [`settle`](Self::settle).
+    /// Decides what becomes of the idempotency keys that are reserved for a record with HTTP calls.
+    /// Call this before [`settle`](Self::settle).
     ///
-    /// A record that sends an unsafe call reserves the keys that it has claimed, so that its duplicates are skipped while it
-    /// waits. The keys are committed if the record takes effect, or if it fails while that call may have had an effect.
+    /// A record that sends an unsafe HTTP call reserves the keys that it has claimed, so that its
+    /// duplicates are skipped while it waits. The keys are committed if the record takes effect, or
+    /// if it fails while that call may have had an effect.
     pub(crate) fn settle_reserved_claims(&mut self, decision: Decision) -> ReservedClaims {
         let history = self.calls.open().expect("the run has calls").history();
         let mut keys = history.reserved_claims.clone();
@@ -294,6 +334,7 @@ impl RunStore {
     }
 }
 
+/// Returns which changes of an invocation are kept, given its decision.
 pub fn kept(decision: Decision) -> Kept {
     match decision {
         Decision::Done => Kept::All,
@@ -324,7 +365,8 @@ impl<C> Buffered<C> {
         }
     }
 
-    /// Keeps the state changes that the record's outcome allows, and returns their size in bytes.
+    /// Keeps the state changes that the invocation's `decision` allows, and returns their size in
+    /// bytes.
     pub fn settle_state(&mut self, decision: Decision) -> usize {
         if kept(decision) != Kept::All {
             self.state.discard();

@@ -12,10 +12,12 @@ use logmill_wasm::Failure;
 use super::spec::LaneSpec;
 use crate::spans::{HEADER, Span, TraceParent, Work, trace_headers};
 
-/// A module call or a lease that is traced.
+/// The span of an attempt at a record that belongs to a trace. The attempt is a module invocation
+/// or a lease.
 pub(crate) struct TracedAttempt {
     parent: TraceParent,
-    /// Deterministic, so an attempt repeated after a crash gets the same ID.
+    /// The span's ID. It is deterministic, so an attempt that is repeated after a crash gets the
+    /// same ID.
     id: u64,
     offset: Offset,
     attempt: u32,
@@ -39,9 +41,12 @@ impl TracedAttempt {
         Some(Self { parent, id, offset, attempt, started_ts: clock.now(), started: Instant::now() })
     }
 
-    /// Reports the span.
+    /// Ends the span, and reports it to the tracer if its trace is sampled.
     pub(crate) fn end(&self, spec: &LaneSpec, failure: Option<&Failure>) {
-        let Some(tracer) = spec.tracer.as_ref().filter(|_| self.parent.is_sampled) else { return };
+        let Some(tracer) = &spec.tracer else { return };
+        if !self.parent.is_sampled {
+            return;
+        }
         tracer.report(Span {
             trace: self.parent.trace,
             parent: self.parent.span,
@@ -60,7 +65,8 @@ impl TracedAttempt {
         });
     }
 
-    /// Makes this span the parent of what follows from a record with these headers.
+    /// Replaces the trace header among a record's `headers`, so that this span becomes the parent
+    /// of whatever handles the record next.
     pub(crate) fn propagate(&self, headers: &mut [Header]) {
         if let Some(header) = headers.iter_mut().find(|header| header.name == HEADER) {
             *header = self.header();
@@ -73,8 +79,9 @@ impl TracedAttempt {
     }
 }
 
-/// Returns an HTTP request with the trace context of its `source` record, even if the broker reports no
-/// spans. `None` if there is no context or no room for it, or if the module set one itself.
+/// Returns a copy of a module's HTTP request with the trace context of its `source` record, even if
+/// the broker reports no spans. Returns `None` if there is no context or no room for it, or if the
+/// module set one itself.
 pub(super) fn continued_request(
     request: &RecordWrite,
     source: &Record,
@@ -90,7 +97,8 @@ pub(super) fn continued_request(
     Some(request)
 }
 
-/// Adds the trace context of its `source` record to the request of a call, unless the module has set one itself.
+/// Adds the trace context of its `source` record to the request of an HTTP call, unless the module
+/// has set one itself.
 pub(super) fn continue_call(
     request: &mut HttpOutput,
     source: &Record,
@@ -102,7 +110,8 @@ pub(super) fn continue_call(
     }
 }
 
-/// The headers that continue the trace of a record in a request. There are none if the request has one of their names.
+/// Returns the headers that continue the trace of a `source` record in an HTTP request. Returns
+/// none if the request's `own_names` already include one of them.
 fn trace_context<'a>(
     mut own_names: impl Iterator<Item = &'a str>,
     source: &Record,

@@ -30,7 +30,7 @@ use crate::lanes::driver::{LaneChannels, LaneDriver};
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
 use crate::lanes::stream::StreamContext;
-use crate::lanes::stream::partitioners::Partitioners;
+use crate::lanes::stream::partitioners::{Partitioners, Precedence};
 use crate::lanes::stream::shared::SharedByLanes;
 use crate::lanes::stream::transit::Transit;
 use crate::lanes::stream::watermarks::LaneActivities;
@@ -187,7 +187,9 @@ impl<'a> Launcher<'a> {
     fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
         let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
         let partitioners = Partitioners::new(spec.lanes, 0);
-        progress.for_each(|progress| partitioners.merge(progress.excluded_partitioners, false));
+        progress.for_each(|progress| {
+            partitioners.merge(progress.excluded_partitioners, Precedence::Own)
+        });
         let checks_keys = spec.lanes > 1 && spec.misplaced_keys != MisplacedKeys::Allow;
         StreamContext {
             partitioners: checks_keys.then(|| Arc::new(partitioners)),

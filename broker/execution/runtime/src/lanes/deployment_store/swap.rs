@@ -1,7 +1,9 @@
 //! Applies a repair to a deployment's stopped lanes atomically, although that takes many commits.
+//! This is called a *swap*.
 //!
-//! The repair first logs its [`SwapStep`]s in `_repairs`, and then commits them with one record. Applying them is part
-//! of every recovery, which lanes and readers wait for, so a swap continues after a crash.
+//! The repair first logs its [`SwapStep`]s in `_repairs`, and then commits them with one record.
+//! Applying them is part of every recovery of the state, which lanes and readers wait for, so a
+//! swap continues after a crash.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -24,16 +26,17 @@ use super::DeploymentStore;
 use crate::modules::outputs::BatchAccumulator;
 use crate::{Error, StateError};
 
-/// The requests that one commit removes from the sender's lane.
+/// The maximum number of withdrawn HTTP requests that one commit removes from the sender's lane.
 const WITHDRAWN_PER_COMMIT: usize = 1000;
 
-/// The swaps of one deployment.
+/// Serializes the swaps of one deployment, and tracks whether one is in progress.
 #[derive(Debug, Default)]
 pub struct Swaps {
-    /// Held to commit or apply one.
+    /// Held while a swap is committed or applied.
     lock: Mutex<()>,
-    /// Whether none is known to be committed and not applied.
+    /// Whether every committed swap is known to be applied.
     is_settled: AtomicBool,
+    /// The number of swaps that have begun.
     begun: AtomicU64,
 }
 
@@ -42,13 +45,17 @@ impl Swaps {
         self.is_settled.load(SeqCst)
     }
 
-    /// The number of swaps that have begun. A reader that finds it unchanged after recovering and reading the state
-    /// has not seen a part of a swap.
+    /// Returns the number of swaps that have begun. A reader that finds it unchanged after
+    /// recovering and reading the state has not seen a part of a swap.
     pub fn begun(&self) -> u64 {
         self.begun.load(SeqCst)
     }
 
-    /// Commits the records of a repair. The lanes must be stopped.
+    /// Begins a swap by committing the records of a repair. The next recovery of the state applies
+    /// it. The lanes must be stopped.
+    ///
+    /// # Errors
+    /// Fails if the commit does.
     pub async fn commit(&self, db: &Database, records: &[ReplaysRecord]) -> Result<(), Error> {
         let _lock = self.lock.lock().await;
         self.is_settled.store(false, SeqCst);
@@ -58,16 +65,20 @@ impl Swaps {
 }
 
 impl DeploymentStore {
-    /// Applies the swap that is committed, if any. Once begun, this continues even if the future is dropped.
+    /// Applies the swap that is committed, if there is one. Once begun, this continues even if the
+    /// future is dropped.
     pub(super) async fn settle(self: &Arc<Self>, db: &Arc<Database>) -> Result<(), Error> {
         if self.swaps.is_settled() {
             return Ok(());
         }
-        let (store, db) = (Arc::clone(self), Arc::clone(db));
+        let store = Arc::clone(self);
+        let db = Arc::clone(db);
         let settled = tokio::spawn(async move { store.swap(&db).await });
         settled.await.map_err(|_| StateError::Panicked("a swap of module state panicked"))?
     }
 
+    /// Applies all steps of the deployment's last repair if it is being swapped in, and then moves
+    /// the repair to its next phase.
     async fn swap(&self, db: &Database) -> Result<(), Error> {
         let _lock = self.swaps.lock.lock().await;
         let last = db
@@ -83,15 +94,10 @@ impl DeploymentStore {
                 let steps = db.repair_pages.read_page(self.deployment(), &mut next).await?;
                 self.apply_steps(db, steps).await?;
             }
+
             let phase = RepairPhase::Publishing(repair.amendments.start, 0);
-            commit(
-                db,
-                &[ReplaysRecord::Repair(
-                    id,
-                    Some(RepairRecord { phase, swapped_ts: Some(db.entry_time()), ..repair }),
-                )],
-            )
-            .await?;
+            let swapped = RepairRecord { phase, swapped_ts: Some(db.entry_time()), ..repair };
+            commit(db, &[ReplaysRecord::Repair(id, Some(swapped))]).await?;
         }
         self.swaps.is_settled.store(true, SeqCst);
         Ok(())
@@ -140,7 +146,11 @@ impl DeploymentStore {
         write_outputs(db, &outputs).await
     }
 
-    /// Notes in the cursor of a source partition how far its corrections are applied. The lanes must be stopped.
+    /// Records in the cursor of a source partition how far the corrections of that partition are
+    /// applied. The lanes must be stopped.
+    ///
+    /// # Errors
+    /// Fails if the commit does.
     pub async fn apply_corrections(
         &self,
         db: &Database,
@@ -156,8 +166,9 @@ impl DeploymentStore {
         }
     }
 
-    /// Discards requests, so that the sender drops them. Those that await a retry leave its lane at once, since they
-    /// would hold back the later requests of their keys until then.
+    /// Discards the HTTP requests at these offsets of the deployment's outbox, so that the sender
+    /// drops them. Those that await a retry leave the sender's lane at once, since they would hold
+    /// back the later requests of their keys until then.
     async fn withdraw(&self, db: &Database, requests: Vec<Offset>) -> Result<(), Error> {
         let Some(partition) = PartitionId::requests_of(self.deployment()) else { return Ok(()) };
         if requests.is_empty() {
@@ -177,9 +188,12 @@ impl DeploymentStore {
         Ok(())
     }
 
+    /// Commits claims of idempotency keys, and releases of such claims.
     async fn claim(&self, db: &Database, keys: &[StoredKey]) -> Result<(), Error> {
-        let partition = PartitionId::claims_of(self.deployment()).filter(|_| !keys.is_empty());
-        let Some(partition) = partition else { return Ok(()) };
+        let Some(partition) = PartitionId::claims_of(self.deployment()) else { return Ok(()) };
+        if keys.is_empty() {
+            return Ok(());
+        }
         let records = KeyPage::encode(keys.iter().copied());
         let appends = RecordBatch::pack(records)?
             .into_iter()
@@ -190,7 +204,8 @@ impl DeploymentStore {
     }
 }
 
-/// Writes the last values of keys, except to topics that were deleted since.
+/// Commits the outputs with which a repair gives the keys of compacted topics their last values.
+/// Omits those for topics that were deleted since.
 async fn write_outputs(db: &Database, outputs: &[RecordWrite]) -> Result<(), Error> {
     let mut batches = BatchAccumulator::default();
     let catalog = db.views.catalog();
@@ -204,11 +219,11 @@ async fn write_outputs(db: &Database, outputs: &[RecordWrite]) -> Result<(), Err
     Ok(())
 }
 
-/// A change of an open dead letter.
+/// A change of the status of an open dead letter.
 struct LetterChange {
     position: RecordPosition,
     status: DeadLetterStatus,
-    /// The dead letter that replaces it.
+    /// The dead letter to append in place of this one, if any.
     replacement: Option<RecordWrite>,
 }
 

@@ -1,4 +1,5 @@
-//! Lends a run to the batch call of its module, which then pulls one attempt after the other.
+//! Enters a module once for many records. The module's host then pulls one attempt after the other
+//! from the run, which avoids the cost of entering the guest for each record.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -10,15 +11,17 @@ use super::{Attempt, Run};
 use crate::lanes::blocker::Blocker;
 use crate::lanes::call::{Consumer, LaneContext, borrow};
 
-/// A run during a batch call.
+/// A run while it is lent to the module's host, to which it supplies attempts.
 struct BatchRun {
     run: Run,
+    /// A second reference to the run's context, which outputs can borrow while the run is changed.
     context: Arc<LaneContext>,
     current: Attempt,
 }
 
 impl Run {
-    /// Makes an attempt and those that follow it, until the run ends or the instance must be replaced.
+    /// Invokes the module for the `current` attempt and those that follow it, until the run ends or
+    /// the instance must be replaced. Starts an instance if the run has none.
     pub(super) fn call_batch(mut self, current: Attempt) -> Self {
         let context = Arc::clone(&self.context);
         let mut handler = self.handler.take();
@@ -39,12 +42,16 @@ impl Run {
                 return self;
             }
         };
+
         let (driver, unsettled) =
             instance.handle_batch(Box::new(BatchRun { run: self, context, current }));
         let driver = (driver as Box<dyn Any>).downcast().expect("the driver is returned as it was");
         let BatchRun { mut run, context, current } = *driver;
+
         run.handler = handler.filter(|instance| !instance.needs_replacement());
         run.budget.tick();
+        // The host leaves an invocation unsettled if it could not pass its result to `settle`, for
+        // example after a trap.
         match unsettled.map(|called| Consumer::returned(&mut run.handler, &mut run.store, called)) {
             Some(Ok(result)) => run.conclude(&context, &current, borrow(&result)),
             Some(Err(blocker)) => run.end_before(blocker),

@@ -1,4 +1,5 @@
-//! Finds what blocks the outcome of a call from being written.
+//! Finds the condition that keeps a run from writing the outcome of a module invocation, such as a
+//! full disk or a missing topic.
 
 use logmill_model::CommitClass;
 use logmill_state::delivery::{AttemptResult, InputOffset};
@@ -9,7 +10,8 @@ use crate::lanes::call::CallOutcome;
 use crate::modules::outputs::Writes;
 
 impl Run {
-    /// Returns the reason an outcome cannot be written now, if any.
+    /// Returns the reason why the outcome of the record `at` cannot be written now; `None` if it
+    /// can.
     #[inline]
     pub(super) fn find_blocker(
         &self,
@@ -31,13 +33,12 @@ impl Run {
             }),
             CallOutcome::Failed(..) if self.deliveries[at.input].is_last(at.offset, result) => {
                 let dlq = &self.context.spec().dlq;
-                match is_disk_full {
-                    true => Some(Blocker::DiskFull),
-                    false => self
-                        .catalog
-                        .topic(dlq)
-                        .is_none()
-                        .then(|| Blocker::NoDeadLetterTopic(dlq.clone())),
+                if is_disk_full {
+                    Some(Blocker::DiskFull)
+                } else if self.catalog.topic(dlq).is_none() {
+                    Some(Blocker::NoDeadLetterTopic(dlq.clone()))
+                } else {
+                    None
                 }
             }
             _ => None,

@@ -1,4 +1,8 @@
-//! A run's budget of time, records, bytes and batches.
+//! Limits the time, records, bytes and batches of one run of a module, so that its result fits in
+//! one commit and other lanes get their turn.
+//!
+//! *Due* records are parked records that are ready for a retry. They come first in a run, but get
+//! only a share of its budget while new records wait.
 
 use std::time::{Duration, Instant};
 
@@ -12,25 +16,28 @@ use crate::limits::{RUN_BYTES_MAX, RUN_DETAILS_MAX, RUN_TIME_MAX, SHARED_RUN_TIM
 use crate::modules::pool::{Payer, Pool};
 use crate::rules::FanOut;
 
-/// The steps between two readings of the clock, unless the module's epoch ticks. A reading would be a
-/// noticeable part of a fast attempt.
+/// How many checks of a run's budget pass between two readings of the clock, unless the module's
+/// epoch timer ticks. A reading would be a noticeable part of a fast attempt.
 const UNTIMED_STEPS: u32 = 32;
 
 /// A run's limits and its usage so far.
 pub(crate) struct RunBudget {
+    /// The thread pool that executes the run. The run ends earlier while others wait for this pool.
     pool: Pool,
+    /// The deployment to which the pool charges the run's time.
     payer: Payer,
     pub(super) started: Instant,
-    /// The time that due records took before they gave way to new ones, which get the full time again.
+    /// The time that due records took before they gave way to new ones, which get the full time
+    /// again.
     due_time: Duration,
     records_max: usize,
-    /// The steps until the clock is read again.
+    /// The number of checks that remain until the clock is read again.
     untimed_steps: u32,
-    /// The most that one output can become through bindings.
+    /// The most that one output can grow to when bindings copy it.
     fan_out: FanOut,
-    /// Bytes of module state, claims and timer records.
+    /// The bytes of module state, claims and timer records that the run has added to its commit.
     pub(super) bytes: usize,
-    /// Bytes of decompressed batches, which stay in memory until the run ends.
+    /// The bytes of the batches that the run has decompressed, which stay in memory until it ends.
     pub(super) decompressed: usize,
 }
 
@@ -58,11 +65,13 @@ impl RunBudget {
         Ok(open)
     }
 
-    /// Notes that a millisecond or more may have passed.
+    /// Makes the next check read the clock, because a millisecond or more may have passed.
     pub(super) fn tick(&mut self) {
         self.untimed_steps = 0;
     }
 
+    /// Whether the run has used up its time, which is shorter while others wait for a thread. Reads
+    /// the clock only now and then.
     fn is_out_of_time(&mut self) -> bool {
         if self.untimed_steps > 0 {
             self.untimed_steps -= 1;
@@ -75,8 +84,9 @@ impl RunBudget {
         is_out
     }
 
-    /// Whether the due records have had their share of the run: half of its records or bytes, or all of
-    /// its time. If so, the time starts over, so that even a slow module reaches a new record.
+    /// Whether the due records have had their share of the run: half of its records or bytes, or
+    /// all of its time. If so, the time starts over, so that even a slow module reaches a new
+    /// record.
     pub(super) fn ends_due_share(&mut self, result: &RunResult) -> bool {
         let is_used = result.records >= self.records_max / 2
             || result.outputs.bytes() + self.bytes >= RUN_BYTES_MAX / 2
@@ -87,7 +97,8 @@ impl RunBudget {
         is_used
     }
 
-    /// Called after each step of the run.
+    /// Whether the run must end because it has reached a limit. The run checks this after each
+    /// record or entry.
     #[inline]
     pub(super) fn is_exhausted(&mut self, result: &RunResult) -> bool {
         result.records >= self.records_max

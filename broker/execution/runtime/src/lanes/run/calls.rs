@@ -1,5 +1,9 @@
-//! The part of a run that concerns HTTP [calls](crate::calls): it opens a record's history before the handler runs, stores it
-//! afterward, and deletes obsolete histories.
+//! Maintains the histories of [HTTP calls](crate::calls) during a run.
+//!
+//! A record's *history* lists the HTTP calls that its handler has made, and is kept in the lane's
+//! state. The run opens it before it invokes the module, stores it afterward, and deletes histories
+//! that are *obsolete* because their records are finished. While a record waits for an unsafe HTTP
+//! call, the idempotency keys that it has claimed are *reserved* for it.
 
 use std::sync::Arc;
 
@@ -19,21 +23,23 @@ use crate::lanes::call::Call;
 use crate::lanes::calls::is_at_call_limit;
 use crate::lanes::store::ReadError;
 
-/// What changes outside the lane's state once a run of a record with calls is durable.
+/// The changes outside the lane's state that follow from one invocation with HTTP calls, once its
+/// commit is durable.
 pub(in crate::lanes) struct CallUpdate {
     pub(in crate::lanes) record: RecordPosition,
-    /// The call to send.
+    /// The HTTP call to send next; `None` if the record waits for none.
     pub(in crate::lanes) next: Option<OutgoingCall>,
     /// The idempotency keys that are reserved for the record from then on.
     pub(in crate::lanes) reserved: Vec<Fingerprint>,
-    /// The idempotency keys that are no longer reserved for it.
+    /// The idempotency keys that are no longer reserved for the record.
     pub(in crate::lanes) released: Vec<Fingerprint>,
-    /// Set if the record is finished.
+    /// The record's history, to be deleted later; `None` unless the record is finished.
     pub(in crate::lanes) obsolete: Option<ObsoleteHistory>,
 }
 
 impl Run {
-    /// Builds the call of a parked record from the copy in its history.
+    /// Builds the invocation for a parked record from the copy of the record in its HTTP call
+    /// history.
     pub(super) fn call_from_history(&mut self, at: InputOffset) -> Result<Call, ReadError> {
         let position = self.context.position(at);
         let StoredInput { record, append_ts, hops } =
@@ -60,7 +66,8 @@ impl Run {
         })
     }
 
-    /// Opens the call history of a parked record for its next run. Returns `None` if it has none.
+    /// Opens the HTTP call history of a parked record for its next invocation. Returns `None` if
+    /// the record has none.
     pub(super) fn open_history(
         &mut self,
         at: InputOffset,
@@ -85,8 +92,8 @@ impl Run {
         Ok(Some(Arc::new(open)))
     }
 
-    /// Settles the state and the claims of a run whose record has calls, and stores its history. Returns the size of the
-    /// changes in bytes.
+    /// Settles the state changes and claims of an invocation whose record has HTTP calls, and
+    /// stores its history. Returns the size of the changes in bytes.
     pub(super) fn settle_with_calls(&mut self, call: &Call, decision: Decision) -> usize {
         let record = self.context.position(call.at);
         let claims = self.store.settle_reserved_claims(decision);
@@ -127,7 +134,7 @@ impl Run {
         bytes + history_bytes
     }
 
-    /// Whether so many records wait for calls that no new record or timer may be handled.
+    /// Whether so many records wait for HTTP calls that no new record or timer may be handled.
     #[inline]
     pub(super) fn is_at_call_limit(&self) -> bool {
         self.order.has_parked
@@ -138,7 +145,8 @@ impl Run {
             )
     }
 
-    /// Deletes the histories that are still obsolete. On a full disk, it leaves them to the next sweep.
+    /// Deletes the histories that are still obsolete. On a full disk, it leaves them to the next
+    /// sweep.
     pub(super) fn delete_obsolete_histories(&mut self) {
         let histories = std::mem::take(&mut self.obsolete_histories);
         if !self.disk_level.admits(CommitClass::Produce) {
@@ -152,6 +160,8 @@ impl Run {
         }
     }
 
+    /// Deletes a history, unless its record is parked again or the history has changed since it was
+    /// found obsolete. Returns the size of the changes in bytes.
     fn delete_if_obsolete(&mut self, obsolete: ObsoleteHistory) -> Result<usize, ReadError> {
         let record = obsolete.record;
         let input = self.context.inputs.iter().position(|input| input.source == record.partition);

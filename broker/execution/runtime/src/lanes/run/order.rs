@@ -1,8 +1,16 @@
-//! Decides which call of a run is next.
+//! Decides which record or timer a run passes to the module next.
 //!
-//! Due parked records come first, up to their share of the run, then new ones. Of several partitions, the batch that was committed first
-//! is next, unless another one is entirely earlier in event time. In a stream module's lane,
-//! the entries that are due by a record's clocks precede it.
+//! Parked records that are *due* for a retry come first, up to their share of the run. *New*
+//! records, which are those from the cursor on, follow. If the lane has several *inputs*
+//! (partitions), the batch that was committed first is next, unless another one is entirely earlier
+//! in event time.
+//!
+//! In a stream module's lane, the *entries* of the module's state can have a due time: a timer
+//! fires then, and any other entry expires. The entries that are due by a record's clocks precede
+//! that record. Those of a key with a parked record are *held* until that record has been handled.
+//!
+//! A *suspect* is a record that was in flight when the process crashed. The run parks it, to be
+//! handled in isolation.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -26,45 +34,71 @@ use crate::lanes::stream::TIMERS;
 use crate::limits::{IN_FLIGHT_RECORDS_MAX, RUN_BYTES_MAX};
 use crate::modules::in_flight::{InFlightRanges, RUN_SLOTS, Slot};
 
-/// The records that a run has yet to handle.
+/// The records that a run has yet to handle, and its position among them.
 #[derive(Default)]
 pub(in crate::lanes) struct RunOrder {
-    /// The time that the module sees in all calls.
+    /// The time that the module sees in all invocations of the run.
     pub(super) now: Timestamp,
+    /// Whether the run must end before its next record.
     pub(super) is_over: bool,
     /// Whether any record may be parked. While none is, a new record costs no hash or lookup.
     pub(super) has_parked: bool,
-    /// Whether the run has parked a suspect. That must be durable before the next call, which may crash too.
+    /// Whether the run has parked a suspect. That must be durable before the next invocation, which
+    /// may crash too.
     pub(super) has_isolated: bool,
-    /// Whether untried parked records are ready, but left to the next run. Parking more records behind
-    /// them would keep their key's queue from ever draining.
+    /// Whether parked records without an attempt are ready, but left to the next run. Parking more
+    /// records behind them would keep the queue of their key from ever draining.
     has_backlog: bool,
-    /// The redriven records that the run has handled, and the new ones that it has parked.
+    /// The number of redriven records that the run has handled.
     redriven: usize,
+    /// The number of new records and timers that the run has parked without an attempt.
     newly_parked: usize,
+    /// The due records that the run has yet to handle, in order.
     due: VecDeque<DueRecord>,
+    /// The batches that contain the due records.
     due_batches: Vec<StoredBatch>,
-    /// The batch of the last due record, by its index.
+    /// The decompressed batch of the last due record, with its index in `due_batches`.
     open_due: Option<(usize, OpenBatch)>,
     /// The last redriven record that has let a backlog of due entries go first.
     behind_backlog: Option<InputOffset>,
-    /// `None` if the run handles only due records.
+    /// The unread batches of the inputs; `None` if the run handles only due records.
     new: Option<NewBatches>,
-    /// The batch of the next new record, and its input.
+    /// The decompressed batch of the next new record, with the index of its input.
     open: Option<(usize, OpenBatch)>,
-    /// Whether the due records are done, and whether the new ones are.
+    /// Whether the run has finished with the due records.
     is_past_due: bool,
+    /// Whether no further batch of new records can be opened.
     is_past_new: bool,
-    /// For records and for timers: the slot in the in-flight file, and the input and end of its note.
-    notes: [Option<(Option<Slot>, InputOffset)>; RUN_SLOTS],
+    /// The run's entries in the file of records in flight: the first for records, and the second
+    /// for timers.
+    notes: [Option<InFlightNote>; RUN_SLOTS],
+}
+
+/// A run's entry in the file that lists the records in flight, from which suspects are identified
+/// after a crash.
+struct InFlightNote {
+    /// The entry's place in the file; `None` if no place was available.
+    slot: Option<Slot>,
+    /// The input, and the end of the range of new records that the entry covers. The offset is 0 if
+    /// it covers a parked record.
+    end: InputOffset,
+}
+
+/// The kind of record that a run notes as in flight.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum InFlight {
+    /// A new record or timer. Its note also covers those that follow it.
+    New,
+    /// A parked record, whose note covers only itself.
+    Parked,
 }
 
 impl RunOrder {
     /// Whether a new record whose key is blocked may be parked. Otherwise it ends the run, and all
     /// later records wait with it.
     ///
-    /// A redrive can take minutes, so its backlog must not stop the lane. It still drains, since a run
-    /// parks only one record for every two that it has redriven.
+    /// A redrive can take minutes, so its backlog must not stop the lane. It still drains, since a
+    /// run parks only one record for every two that it has redriven.
     fn may_park(&self) -> bool {
         !self.has_backlog || 2 * self.newly_parked < self.redriven
     }
@@ -76,7 +110,8 @@ impl RunOrder {
 }
 
 impl Run {
-    /// Takes the records that the lane has read.
+    /// Begins the run at time `now` with the records that the lane has read. Gives up the due
+    /// records that no longer exist, and copies new table rows.
     pub(super) fn start(&mut self, batches: Batches, now: Timestamp) -> Result<(), Blocker> {
         let Batches { due, due_batches, missing, new, tables } = batches;
         self.order = RunOrder {
@@ -91,8 +126,8 @@ impl Run {
         self.start_stream(tables)
     }
 
-    /// Replaces `call` by the next one, in place: moving it would cost more than a small module does. `None`
-    /// at the end of the run.
+    /// Replaces `call` with the next invocation, or with `None` at the end of the run. It is
+    /// replaced in place, because moving it would cost more than a small module does.
     #[inline]
     pub(super) fn next_call(&mut self, call: &mut Option<Call>) -> Result<(), Blocker> {
         *call = None;
@@ -106,7 +141,8 @@ impl Run {
         Ok(())
     }
 
-    /// Leaves the remaining due records to the next run if they have had their share and new ones wait.
+    /// Leaves the remaining due records to the next run if they have used their share of this run
+    /// and new records are waiting.
     #[inline]
     pub(super) fn share_with_new_records(&mut self) {
         if !self.order.due.is_empty()
@@ -117,7 +153,9 @@ impl Run {
         }
     }
 
-    /// Takes one step among the due records. Returns `None` if it has led to no call.
+    /// Returns the invocation for the next due record, or for a timer that precedes it. Returns
+    /// `None` if this step needed no invocation, for example because it removed an expired entry or
+    /// no due record is left.
     #[inline(never)]
     fn step_due(&mut self) -> Result<Option<Call>, Blocker> {
         let now = self.order.now;
@@ -130,24 +168,31 @@ impl Run {
             self.release_entries();
             return Ok(None);
         };
+
         // When a record fails again, later records with its key are no longer due.
-        let parked = self.deliveries[at.input].parked_record(at.offset);
-        let Some(parked) = parked.filter(|_| self.deliveries.is_due(at, now)).cloned() else {
-            self.order.due.pop_front();
-            return Ok(None);
+        let parked = match self.deliveries[at.input].parked_record(at.offset) {
+            Some(parked) if self.deliveries.is_due(at, now) => parked.clone(),
+            _ => {
+                self.order.due.pop_front();
+                return Ok(None);
+            }
         };
-        let key_clocks = self.stream.as_ref().and_then(|_| self.deliveries.key_clocks(at));
-        // A redriven record or timer has the lane's clocks, unless parked records hold those of its key.
+
+        let key_clocks = if self.stream.is_some() { self.deliveries.key_clocks(at) } else { None };
+        // A redriven record or timer has the lane's clocks, unless parked records hold those of its
+        // key.
         let has_lane_clocks = self.stream.is_some() && key_clocks.is_none();
         if has_lane_clocks && let Some(entry) = self.catch_up(at)? {
             return self.take_entry(entry, self.lane_clocks().unwrap_or_default());
         }
         let clocks = key_clocks.or_else(|| self.lane_clocks());
-        if let Some(clocks) = clocks.filter(|_| has_lane_clocks || at.input != TIMERS)
+        if let Some(clocks) = clocks
+            && (has_lane_clocks || at.input != TIMERS)
             && let Some(entry) = self.next_entry_before(&parked, clocks)?
         {
             return self.take_entry(entry, clocks);
         }
+
         self.order.due.pop_front();
         let call = match in_batch {
             Some(in_batch) => self.call_from_batch(at, in_batch, &parked)?,
@@ -157,16 +202,18 @@ impl Run {
             self.remove_missing(at);
             return Ok(None);
         };
+
         call.history = self.open_history(at, &parked)?;
         if let Some(failed) = parked.failed {
             call.retry(now, *failed);
         }
         self.order.redriven += usize::from(parked.place.is_some());
-        self.note(at, false);
+        self.note(at, InFlight::Parked);
         Ok(Some(self.context.with_clocks(call, clocks.unwrap_or_default())))
     }
 
-    /// Builds the call of a parked record from its source or its dead letter. Returns `None` if compaction has removed it.
+    /// Builds the invocation for a parked record from the batch of its source or of its dead
+    /// letter. Returns `None` if compaction has removed the record.
     fn call_from_batch(
         &mut self,
         at: InputOffset,
@@ -185,8 +232,9 @@ impl Run {
         Ok(Some(if parked.place.is_some() { call.into_redriven() } else { call }))
     }
 
-    /// Advances the clocks before a redriven record or timer, since those of an idle lane are as old as its
-    /// last run. Returns the next due entry of another key: a backlog of them would otherwise all be held.
+    /// Advances the lane's clocks before a redriven record or timer, since the clocks of an idle
+    /// lane are as old as its last run. Returns the next due entry of another key, if there is one:
+    /// a backlog of such entries would otherwise all be held.
     fn catch_up(&mut self, redriven: InputOffset) -> Result<Option<DueEntry>, Blocker> {
         let Some(new) = &self.order.new else { return Ok(None) };
         if new.is_known(&self.deliveries) {
@@ -197,19 +245,21 @@ impl Run {
         else {
             return Ok(None);
         };
-        // Earlier calls of this run may have freed keys, whose held entries precede their other ones.
+        // Earlier invocations of this run may have freed keys, whose held entries precede their
+        // other ones.
         if self.order.behind_backlog.replace(redriven) != Some(redriven) {
             self.release_entries();
         }
         self.next_entry(clocks)
     }
 
-    /// The clocks of a stream module's lane.
+    /// Returns the lane's current clocks; `None` unless it runs a stream module.
     fn lane_clocks(&self) -> Option<Clocks> {
         self.stream.as_ref().map(|stream| stream.progress.clocks)
     }
 
-    /// Takes one step among the new records and the due entries. Sets `next` if it leads to a call.
+    /// Handles the next due entry, or else the next new record. Sets `next` if that needs an
+    /// invocation. A record that has to wait for its key is parked instead.
     #[inline]
     fn step_new(&mut self, next: &mut Option<Call>) -> Result<(), Blocker> {
         if self.is_at_call_limit() {
@@ -219,6 +269,7 @@ impl Run {
         if self.order.open.is_none() && !self.order.is_past_new {
             self.open_next()?;
         }
+
         let clocks = self.lane_clocks();
         if let Some(clocks) = clocks
             && let Some(entry) = self.next_entry(clocks)?
@@ -226,29 +277,36 @@ impl Run {
             *next = self.take_entry(entry, clocks)?;
             return Ok(());
         }
-        let Some((input, open)) = self.order.open.as_mut().filter(|_| !self.order.is_over) else {
+
+        let (Some((input, open)), false) = (&mut self.order.open, self.order.is_over) else {
             self.order.is_over = true;
             return Ok(());
         };
         let input = *input;
         let Some((offset, record)) = open.take_from(self.deliveries[input].cursor().next) else {
-            // It may be a marker or aborted, or compaction may have removed its last records.
+            // The batch may be a transaction marker or aborted, or compaction may have removed its
+            // last records.
             self.deliveries[input].skip_to(open.envelope.end_offset());
             self.order.open = None;
             self.order.is_over = self.budget.decompressed >= RUN_BYTES_MAX;
             return Ok(());
         };
+
         let at = InputOffset { input, offset };
         let call = next.insert(Call::new(at, &open.envelope, record, self.order.now));
         self.context.set_clocks(call, clocks.unwrap_or_default());
-        let admission = match self.order.has_parked {
-            _ if self.is_suspect(at) => Admission::Later,
-            _ if self.order.has_isolated => Admission::Full,
-            true => self.deliveries.admission(record_info(offset, &call.record).key),
-            false => Admission::Now,
+
+        let admission = if self.is_suspect(at) {
+            Admission::Later
+        } else if self.order.has_isolated {
+            Admission::Full
+        } else if self.order.has_parked {
+            self.deliveries.admission(record_info(offset, &call.record).key)
+        } else {
+            Admission::Now
         };
         match admission {
-            Admission::Now if self.note(at, true) => self.prefetch(),
+            Admission::Now if self.note(at, InFlight::New) => self.prefetch(),
             Admission::Now => {}
             Admission::Later if self.order.may_park() => self.park(call),
             Admission::Later | Admission::Full => self.order.is_over = true,
@@ -259,7 +317,8 @@ impl Run {
         Ok(())
     }
 
-    /// Opens the next batch, if it is known to be next, and advances the clocks to it.
+    /// Opens the next batch of new records, if it is known which one is next, and advances the
+    /// clocks to it.
     fn open_next(&mut self) -> Result<(), Blocker> {
         let Some(new) = &self.order.new else { return Ok(()) };
         if let Some(stream) = &self.stream {
@@ -268,18 +327,24 @@ impl Run {
         let NewBatches { inputs, cut } = new;
         let is_known = new.is_known(&self.deliveries);
         let oldest = new.oldest_append_ts();
-        let fronts = inputs.iter().enumerate();
-        let fronts = fronts.filter_map(|(input, unread)| Some((input, unread.batches.first()?)));
-        // After the cut, a partition that was not read may have an earlier commit.
-        let next =
-            self.choose(fronts.filter(|(_, batch)| is_known && batch.stored.envelope.csn <= *cut));
-        let next = next.zip(self.order.new.as_mut());
-        match next.and_then(|(input, new)| Some((input, new.inputs[input].batches.pop_front()?))) {
-            Some((input, batch)) => {
-                self.order.open = Some((input, self.budget.open(&batch.stored)?))
-            }
-            None => self.order.is_past_new = true,
+        let mut input = None;
+        if is_known {
+            let fronts = inputs.iter().enumerate();
+            let fronts =
+                fronts.filter_map(|(input, unread)| Some((input, unread.batches.first()?)));
+            // After the cut, a partition that was not read may have an earlier commit.
+            input = self.choose(fronts.filter(|(_, batch)| batch.stored.envelope.csn <= *cut));
         }
+
+        if let Some(input) = input
+            && let Some(new) = &mut self.order.new
+            && let Some(batch) = new.inputs[input].batches.pop_front()
+        {
+            self.order.open = Some((input, self.budget.open(&batch.stored)?));
+        } else {
+            self.order.is_past_new = true;
+        }
+
         if is_known {
             self.advance_processing_time(oldest);
         }
@@ -287,10 +352,12 @@ impl Run {
         Ok(())
     }
 
-    /// Of the next batches of the inputs, returns the input of the one that was committed first, so that a
-    /// response follows its request. But if sources were loaded one after the other, the watermark would then
-    /// wait for the last. So an input that is behind all those with earlier commits goes first, if its whole
-    /// batch is earlier than the event time that each of them has reached.
+    /// Chooses among the next batches of the inputs, and returns the index of the chosen input.
+    ///
+    /// Normally this is the batch that was committed first, so that a response follows its request.
+    /// But if sources were loaded one after the other, the watermark would then wait for the last.
+    /// So an input that is behind all those with earlier commits goes first, if its whole batch is
+    /// earlier than the event time that each of them has reached.
     fn choose<'a>(&self, fronts: impl Iterator<Item = (usize, &'a NewBatch)>) -> Option<usize> {
         let csn = |(_, batch): &(usize, &NewBatch)| batch.stored.envelope.csn;
         let Some(stream) =
@@ -298,6 +365,7 @@ impl Run {
         else {
             return fronts.min_by_key(csn).map(|(input, _)| input);
         };
+
         let reached = |input: usize| self.deliveries[input].cursor().event_ts;
         let mut fronts = fronts.sorted_by_key(csn);
         let (mut chosen, _) = fronts.next()?;
@@ -311,6 +379,8 @@ impl Run {
         Some(chosen)
     }
 
+    /// Whether a record was in flight when the process crashed, and has not been parked for
+    /// isolation yet.
     pub(super) fn is_suspect(&self, at: InputOffset) -> bool {
         self.suspects.iter().any(|(input, range)| *input == at.input && range.contains(&at.offset))
     }
@@ -327,32 +397,46 @@ impl Run {
         self.count_record();
     }
 
+    /// Gives up a parked record that no longer exists. Logs it as lost if it was redriven and its
+    /// dead letter is gone.
     fn remove_missing(&mut self, at: InputOffset) {
         if let Some(dead_letter) = self.deliveries[at.input].remove_missing(at.offset) {
             self.context.inputs[at.input].report_lost(at.offset, dead_letter, self.order.now);
         }
     }
 
-    /// Notes that a record is in flight. The note of a new one covers those that follow it. Returns
-    /// `false` if an earlier note has covered it.
-    pub(super) fn note(&mut self, at: InputOffset, is_new: bool) -> bool {
+    /// Notes in the file of records in flight that the run is about to handle a record. Returns
+    /// `false` if an earlier note already covers the record.
+    pub(super) fn note(&mut self, at: InputOffset, kind: InFlight) -> bool {
         let is_timer = self.stream.is_some() && at.input == TIMERS;
         let note = &mut self.order.notes[usize::from(is_timer)];
-        if is_new && note.as_ref().is_some_and(|(_, end)| end.input == at.input && at < *end) {
+        if kind == InFlight::New
+            && let Some(InFlightNote { end, .. }) = note
+            && end.input == at.input
+            && at < *end
+        {
             return false;
         }
-        let slot = note.take().map_or_else(|| self.context.in_flight.slot(), |(slot, _)| slot);
-        let end = Offset(at.offset.0.saturating_add(IN_FLIGHT_RECORDS_MAX as u64));
-        let ranges = match is_new {
-            true => InFlightRanges { new: at.offset..end, ..InFlightRanges::default() },
-            false => {
-                InFlightRanges { left: at.offset..at.offset.next(), ..InFlightRanges::default() }
-            }
+
+        let slot = match note.take() {
+            Some(earlier) => earlier.slot,
+            None => self.context.in_flight.slot(),
         };
-        let deployment = self.context.deployment_store.deployment();
-        let lane = LaneId { deployment, source: self.context.inputs[at.input].source };
-        slot.iter().for_each(|slot| slot.note(lane, &ranges));
-        *note = Some((slot, InputOffset { offset: ranges.new.end, ..at }));
+        let mut ranges = InFlightRanges::default();
+        match kind {
+            InFlight::New => {
+                let end = Offset(at.offset.0.saturating_add(IN_FLIGHT_RECORDS_MAX as u64));
+                ranges.new = at.offset..end;
+            }
+            InFlight::Parked => ranges.left = at.offset..at.offset.next(),
+        }
+
+        if let Some(slot) = &slot {
+            let deployment = self.context.deployment_store.deployment();
+            let lane = LaneId { deployment, source: self.context.inputs[at.input].source };
+            slot.note(lane, &ranges);
+        }
+        *note = Some(InFlightNote { slot, end: InputOffset { offset: ranges.new.end, ..at } });
         true
     }
 
@@ -363,16 +447,16 @@ impl Run {
             new.inputs[*input].batches.iter().map_while(|batch| batch.stored.batch.plain_records());
         let records = open.last_and_rest().chain(later.flatten());
         self.store.read_ahead(records.filter_map(|record| record.key));
+
         let idempotency = &self.context.idempotency;
         if !idempotency.is_none() {
             let keys = open.last_and_rest().take(IN_FLIGHT_RECORDS_MAX).filter_map(|record| {
                 let key = idempotency.plain_key_of(&record)?;
-                Some(match self.context.scopes_declared_keys() {
-                    true => {
-                        Cow::Owned(fingerprints::scoped(fingerprints::from_key(record.key?), key))
-                    }
-                    false => Cow::Borrowed(key),
-                })
+                if !self.context.scopes_declared_keys() {
+                    return Some(Cow::Borrowed(key));
+                }
+                let record_key = fingerprints::from_key(record.key?);
+                Some(Cow::Owned(fingerprints::scoped(record_key, key)))
             });
             self.store.look_ahead(keys);
         }

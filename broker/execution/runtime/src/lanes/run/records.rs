@@ -1,22 +1,27 @@
-//! Iterates over the records of a batch, across calls.
+//! Iterates over the records of a stored batch, and keeps its position between module invocations.
 
 use logmill_log::StoredBatch;
 use logmill_model::{EncodedRecord, Envelope, Offset, PlainBatch, RecordBatch, RecordRef};
 
 use crate::lanes::blocker::Blocker;
 
-/// A decompressed batch, and a position in it.
+/// A decompressed batch, and the position up to which its records were taken.
 pub struct OpenBatch {
     pub envelope: Envelope,
     records: PlainBatch,
-    /// The bytes of the records that were taken or skipped, and the offset after them.
+    /// The byte position after the records that were taken or skipped.
     position: usize,
+    /// The offset after the records that were taken or skipped.
     next: Offset,
-    /// The position of the last record that was taken.
+    /// The byte position of the last record that was taken.
     last: usize,
 }
 
 impl OpenBatch {
+    /// Decompresses a stored batch.
+    ///
+    /// # Errors
+    /// Returns [`Blocker::Batch`] if the batch cannot be decompressed.
     pub fn new(stored: &StoredBatch) -> Result<Self, Blocker> {
         let envelope = stored.envelope;
         let records = stored.batch.decompressed();
@@ -28,12 +33,13 @@ impl OpenBatch {
         self.records.bytes().len()
     }
 
-    /// The last record that was taken, and those after it.
+    /// Returns the last record that was taken, followed by all later ones.
     pub(super) fn last_and_rest(&self) -> impl Iterator<Item = RecordRef<'_>> {
         self.records.iter_after(self.last)
     }
 
-    /// Takes the first record at or after an offset, and moves the position past it.
+    /// Takes the first record at or after offset `from`, and moves the position past it. Starts
+    /// over at the beginning if the position is already beyond `from`.
     #[inline]
     pub fn take_from(&mut self, from: Offset) -> Option<(Offset, EncodedRecord)> {
         let base = self.envelope.base_offset;

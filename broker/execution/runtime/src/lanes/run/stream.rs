@@ -1,4 +1,12 @@
-//! The clocks, timers and tables of a stream module's run.
+//! Maintains the clocks, timers and tables during a run of a stream module.
+//!
+//! The lane's *clocks* are its processing time and its watermark. An *entry* is a named value in
+//! the state of a record key. It can have a due time, at which it fires as a timer or expires. The
+//! due entries of a key with a parked record are *held* until that record has been handled. A *row*
+//! is the latest value of a key in a table, which the lane copies into its state.
+//!
+//! An *upstream watermark* is the watermark of the modules that write a source, which a deployment
+//! can follow instead of reading event times.
 
 use itertools::Itertools;
 use logmill_log::StoredBatch;
@@ -15,6 +23,7 @@ use logmill_state::internal::{
 };
 
 use super::Run;
+use super::order::InFlight;
 use crate::lanes::blocker::Blocker;
 use crate::lanes::call::Call;
 use crate::lanes::read::{NewBatches, TableBatches};
@@ -28,21 +37,23 @@ const ROWS_DELETED_MAX: usize = 256;
 /// The state of a run that only a stream module has.
 pub(in crate::lanes) struct StreamRun {
     context: StreamContext,
-    /// Includes the changes of the run.
+    /// The lane's clocks and table positions, including the changes of this run.
     pub(super) progress: StreamProgress,
     pub(in crate::lanes) watermarks: Watermarks,
     observed: Observation,
-    /// The sequence number of the parked record before which timers are firing.
+    /// The arrival number of the parked record ahead of which timers are currently firing; `None`
+    /// among new records. A timer that fails gets this number, so that it keeps its place.
     firing_before: Option<u64>,
 }
 
-/// What a lane knew before it looked for new records.
+/// The times that a lane noted before it looked for new records. They limit how far a run may
+/// advance its clocks.
 pub(in crate::lanes) struct Observation {
-    /// The wall clock.
+    /// The wall-clock time.
     pub(in crate::lanes) now: Timestamp,
-    /// The time before which the records of other shards had arrived.
+    /// The time before which all records that other shards committed for the lane had arrived.
     pub(in crate::lanes) arrived: Timestamp,
-    /// How long they had taken.
+    /// How long the records from other shards had taken to arrive.
     pub(in crate::lanes) delays: Vec<Delay>,
 }
 
@@ -56,12 +67,14 @@ impl StreamRun {
         Self { context, progress, watermarks, observed, firing_before: None }
     }
 
-    /// Raises the upstream watermark of each input to that before its next batch. The watermark of a batch also holds for
-    /// later ones in the topic's other partitions, which may have none.
+    /// Raises the event time of each input to the upstream watermark that its next batch carries.
+    /// The watermark of a batch also holds for later batches in the topic's other partitions, which
+    /// may carry none.
     pub(super) fn follow_batches(&self, new: &NewBatches, deliveries: &mut [Delivery]) {
         if self.context.spec.event_time != EventTime::Upstream {
             return;
         }
+
         let fronts = new
             .inputs
             .iter()
@@ -69,6 +82,7 @@ impl StreamRun {
             .filter_map(|(input, unread)| Some((input, &unread.batches.first()?.stored)));
         let fronts =
             fronts.sorted_by_key(|(_, stored)| (stored.partition.topic, stored.envelope.csn));
+
         for (_, of_topic) in &fronts.chunk_by(|(_, stored)| stored.partition.topic) {
             let mut reached = None;
             for (input, stored) in of_topic {
@@ -82,7 +96,8 @@ impl StreamRun {
 }
 
 impl Run {
-    /// Copies new table records. Ends the run if the tables are not complete afterward.
+    /// Begins the run of a stream module by copying new table records into its state. Ends the run
+    /// if the tables are not complete afterward.
     pub(super) fn start_stream(&mut self, tables: TableBatches) -> Result<(), Blocker> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         if let Some(decisions) = &mut self.result.decisions {
@@ -90,6 +105,7 @@ impl Run {
             recorded.had_parked = self.deliveries.has_open();
             decisions.stream.insert(recorded).tables = stream.context.tables.to_vec();
         }
+
         self.order.is_over = !tables.is_complete;
         for (partition, next) in tables.skipped {
             let from = stream.progress.table_position(partition);
@@ -103,6 +119,7 @@ impl Run {
             }
             stream.progress.set_table_position(partition, next);
         }
+
         for stored in &tables.batches {
             if !self.copy_rows(stored)? {
                 self.order.is_over = true;
@@ -112,7 +129,8 @@ impl Run {
         self.delete_removed_tables()
     }
 
-    /// Copies the new records of a table's batch. Returns `false` if the run's budget ends before them.
+    /// Copies the records of a table's batch that the lane has not copied yet. Returns `false` if
+    /// the run's budget is exhausted first.
     fn copy_rows(&mut self, stored: &StoredBatch) -> Result<bool, Blocker> {
         let mut open = self.budget.open(stored)?;
         let partition = stored.partition;
@@ -133,6 +151,8 @@ impl Run {
         Ok(true)
     }
 
+    /// Stores one record of a table in the lane's state, or deletes its row if `value` is `None`.
+    /// Logs and skips a record without a valid key.
     fn copy_row(
         &mut self,
         partition: PartitionId,
@@ -149,10 +169,11 @@ impl Run {
             self.context.spec().log.write(self.order.now, LogLevel::Warn, None, &text);
             return Ok(());
         };
+
         let state = &mut self.store.state;
         state.begin();
         state.change(&StateKey::row(partition.topic, key), value)?;
-        // A row must not block the records whose call histories fill the state for now.
+        // A row must not block the records whose HTTP call histories fill the state for now.
         if state.exceeds(self.context.max_state_bytes) && self.deliveries.calling_records() == 0 {
             return Err(self.context.state_full());
         }
@@ -168,10 +189,12 @@ impl Run {
                 break;
             }
             // Rows that remain after a crash must be copied over if the table is added again.
-            let positions = stream.progress.tables.iter_mut();
-            positions
-                .filter(|(partition, _)| partition.topic == table)
-                .for_each(|(_, next)| *next = Offset::ZERO);
+            for (partition, next) in stream.progress.tables.iter_mut() {
+                if partition.topic == table {
+                    *next = Offset::ZERO;
+                }
+            }
+
             let state = &mut self.store.state;
             let rows =
                 state.scan(&StateKey::row(table, &[]), None, ROWS_DELETED_MAX, usize::MAX)?;
@@ -185,17 +208,22 @@ impl Run {
         Ok(())
     }
 
-    /// Advances the processing time to the append time of the oldest unread record, if there is one.
+    /// Advances the processing time to the append time of the oldest unread record, or to the wall
+    /// clock if all records are read.
     pub(super) fn advance_processing_time(&mut self, oldest_unread: Option<Timestamp>) {
         let Some(stream) = &mut self.stream else { return };
         let Observation { now, arrived, delays } = &stream.observed;
-        let complete =
-            oldest_unread.map_or(*now, |time| Delay::earliest_commit(delays, time)).min(*arrived);
+        // All records that any shard committed for the lane before this time have been read.
+        let complete = match oldest_unread {
+            Some(append_ts) => Delay::earliest_commit(delays, append_ts),
+            None => *now,
+        };
+        let complete = complete.min(*arrived);
         stream.progress.clocks =
             stream.progress.clocks.advanced(oldest_unread.unwrap_or(*now), complete);
     }
 
-    /// Advances the watermark to that of the inputs, or as an operator has requested.
+    /// Advances the lane's watermark as far as its inputs allow, or as an operator has requested.
     pub(super) fn advance_watermark(&mut self) {
         let Some(stream) = &mut self.stream else { return };
         if stream.context.spec.event_time == EventTime::Upstream {
@@ -205,6 +233,7 @@ impl Run {
                 }
             }
         }
+
         let StreamProgress { clocks, advance, .. } = &mut stream.progress;
         *clocks = stream.watermarks.advance(&self.deliveries, *clocks);
         // A new version may have no event time.
@@ -215,16 +244,21 @@ impl Run {
         }
     }
 
-    /// The next entry that is due by the lane's clocks. Ends the run if due entries have to wait for
-    /// parked records, since no new record may overtake them.
+    /// Returns the next entry that is due by the lane's clocks, and holds those whose keys have
+    /// parked records. Ends the run if no more entries can be held or parked, since no new record
+    /// may overtake them.
     pub(super) fn next_entry(&mut self, clocks: Clocks) -> Result<Option<DueEntry>, Blocker> {
         let order = self.context.spec().policy.order;
-        let key_hash = |key: &[u8]| {
-            let key_hash = self.order.has_parked.then(|| key_hash_of(order, key));
-            key_hash.filter(|key_hash| self.deliveries.blocks(*key_hash))
+        let blocked_key_hash = |key: &[u8]| {
+            if !self.order.has_parked {
+                return None;
+            }
+            let key_hash = key_hash_of(order, key);
+            self.deliveries.blocks(key_hash).then_some(key_hash)
         };
         let state = &mut self.store.state;
-        let entry = state.next_due(clocks, key_hash)?;
+        let entry = state.next_due(clocks, blocked_key_hash)?;
+
         // A timer that fails needs room among the parked records.
         if state.due.is_held_full() || (entry.is_some() && !self.deliveries.has_room()) {
             self.order.is_over = true;
@@ -239,7 +273,8 @@ impl Run {
         due.has_due(clocks) && !due.is_held_full() && self.deliveries.has_room()
     }
 
-    /// The next entry of a parked record's key that is due by the record's clocks.
+    /// Returns the next entry of a parked record's key that is due by that record's `clocks`, and
+    /// thus precedes it.
     pub(super) fn next_entry_before(
         &mut self,
         parked: &ParkedRecord,
@@ -262,7 +297,8 @@ impl Run {
         }
     }
 
-    /// Removes an expired entry, or returns the call of a timer.
+    /// Removes an expired entry, or returns the invocation that fires a timer. Parks a timer
+    /// instead if it was in flight when the process crashed.
     pub(super) fn take_entry(
         &mut self,
         entry: DueEntry,
@@ -276,6 +312,7 @@ impl Run {
                 return Ok(None);
             }
         };
+
         let offset = self.deliveries[TIMERS].cursor().next;
         let call = self.context.fire(timer, offset, clocks, self.order.now);
         if !self.is_suspect(call.at) {
@@ -283,9 +320,10 @@ impl Run {
                 self.order.is_over = true;
                 return Ok(None);
             }
-            self.note(call.at, true);
+            self.note(call.at, InFlight::New);
             return Ok(Some(call));
         }
+
         if let Some(timer) = call.timer() {
             let key = StateKey::entry(&timer.key, &timer.entry.name);
             self.budget.bytes += self.store.state.change_now(&key, None)?;
@@ -294,7 +332,9 @@ impl Run {
         Ok(None)
     }
 
-    /// Accounts for a new record or timer that the cursor has just passed.
+    /// Does the bookkeeping for a new record or timer that the cursor has just passed. If it was
+    /// parked, stores its clocks and its place among the parked records. For a timer, writes its
+    /// record. For a record, counts it if it is late, and advances the watermark.
     pub(super) fn arrive(&mut self, call: &Call, settlement: &Settlement) {
         let Some((stream, times)) = self.stream.as_mut().zip(call.stream.as_ref()) else { return };
         let delivery = &mut self.deliveries[call.at.input];
@@ -305,14 +345,18 @@ impl Run {
             let timer = timer.map(Timer::due);
             delivery.set_arrival(call.at.offset, Arrival { sequence, clocks: times.clocks, timer });
         }
+
         if timer.is_some() {
             let mut record = RecordParts::from(&call.record);
             // Only another attempt needs the value.
-            record.value.take_if(|_| *settlement == Settlement::Final);
+            if *settlement == Settlement::Final {
+                record.value = None;
+            }
             self.budget.bytes += BatchBuilder::encoded_bytes(&record);
             self.result.has_failed_timers |= record.value.is_some();
             return self.result.timers.push(&record).expect("an entry fits a batch");
         }
+
         if !stream.context.reads_event_time() || !times.has_own_time {
             return;
         }
@@ -332,7 +376,9 @@ impl Run {
         }
     }
 
-    /// Lets a redriven record that is parked again keep the clocks of its first attempt, and its place.
+    /// Stores the clocks of this attempt with a redriven record that is parked again, unless it
+    /// already has clocks. Its later attempts then see the same clocks, and it stays ahead of the
+    /// other parked records.
     pub(super) fn keep_clocks(&mut self, call: &Call) {
         let Some(times) = &call.stream else { return };
         let delivery = &mut self.deliveries[call.at.input];
@@ -342,12 +388,14 @@ impl Run {
         }
     }
 
-    /// Stores the progress in the lane's first cursor.
+    /// Ends the run of a stream module: computes the lane's output watermark, and stores its clocks
+    /// and table positions in its first cursor.
     pub(super) fn finish_stream(&mut self) {
         align_keys(&mut self.deliveries);
         self.store.state.file_postponed();
         self.release_entries();
         let Some(stream) = &mut self.stream else { return };
+
         let state = &self.store.state;
         let has_changes =
             state.has_run_changes() || self.deliveries.iter().any(Delivery::has_changes);
@@ -355,6 +403,7 @@ impl Run {
         if self.result.blocker.is_some() && !has_changes {
             return;
         }
+
         let progress = &mut stream.progress;
         progress.started_ts.get_or_insert(self.order.now);
         let settled = state.due.settled_clocks(self.deliveries.settled_clocks(progress.clocks));
@@ -362,11 +411,13 @@ impl Run {
         if let Some(partitioners) = &stream.context.partitioners {
             progress.excluded_partitioners = partitioners.excluded();
         }
+
         if let Some(decisions) = self.result.decisions.as_mut().and_then(|all| all.stream.as_mut())
         {
             decisions.settled = settled;
-            decisions.swept = Some(state.due.swept_clocks(progress.clocks))
-                .filter(|swept| *swept != settled && self.deliveries.blocks_only_retried_keys());
+            let swept = state.due.swept_clocks(progress.clocks);
+            let is_ahead = swept != settled && self.deliveries.blocks_only_retried_keys();
+            decisions.swept = is_ahead.then_some(swept);
         }
         self.deliveries[TIMERS].set_progress(progress.clone());
     }

@@ -1,4 +1,9 @@
-//! Implements a module's access to its state, entries, tables, claims and HTTP calls.
+//! Implements the host functions through which a module uses its state, entries, tables, claims and
+//! HTTP calls.
+//!
+//! An *invocation* passes one record or timer to the module. An *entry* is a named value in the
+//! state of a record key, which only a stream module has. A timer is an entry with a due time. The
+//! *state key* of an entry combines the record key and the name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,32 +26,40 @@ use crate::limits::{
     TIMER_DEPTH_MAX,
 };
 
+/// The error for an invocation that changes more state than it may.
 const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     what: "changes of the state in one call",
     bytes_max: STATE_CALL_BYTES_MAX as u64,
 };
 
+/// Returns an error that fails the attempt and discards the module instance.
 fn fail(reason: FailureReason, detail: impl Into<String>) -> StateError {
     StateError::Failed(Failure { reason, detail: detail.into(), instance_lost: true })
 }
 
-/// What the current call of a stream module may use. It is reused, so a record allocates nothing.
+/// The record key, clocks and tables of a stream module's current invocation. It is reused, so a
+/// record allocates nothing.
 #[derive(Default)]
 pub(super) struct StreamScope {
-    /// The length of the record key, if there is one.
+    /// The length of the record key in bytes; `None` if the record has no key.
     key_bytes: Option<usize>,
-    /// Where the name begins in the state keys of its entries.
+    /// The byte position at which the name begins in the state keys of the record key's entries.
     name_at: usize,
+    /// The hop count that the timers set by this invocation inherit.
     hops: u8,
+    /// The clocks by which entries are due.
     clocks: Clocks,
+    /// The clocks that the module sees.
     visible_clocks: Clocks,
     event_ts: Timestamp,
+    /// The timer that the invocation handles; `None` if it handles a record.
     timer: Option<Arc<Timer>>,
     tables: Arc<[(TopicName, TopicId)]>,
 }
 
 impl StreamScope {
-    /// Starts a call, and sets `entry_key` to the common prefix of its entries.
+    /// Starts an invocation, and sets `entry_key` to the common prefix of the state keys of its
+    /// entries.
     pub(super) fn begin(
         &mut self,
         context: &StreamContext,
@@ -59,9 +72,13 @@ impl StreamScope {
         if let Some(key) = key.filter(|key| key.len() <= ENTRY_KEY_BYTES_MAX) {
             StateKey::put_entry(entry_key, key, "");
         }
-        (self.key_bytes, self.name_at) = (key.map(<[u8]>::len), entry_key.len());
-        (self.hops, self.event_ts) = (call.hops, call.event_ts);
-        (self.clocks, self.visible_clocks) = (call.clocks, call.visible_clocks());
+
+        self.key_bytes = key.map(<[u8]>::len);
+        self.name_at = entry_key.len();
+        self.hops = call.hops;
+        self.event_ts = call.event_ts;
+        self.clocks = call.clocks;
+        self.visible_clocks = call.visible_clocks();
         self.timer.clone_from(&call.timer);
         if !Arc::ptr_eq(&self.tables, &context.tables) {
             self.tables = Arc::clone(&context.tables);
@@ -70,7 +87,8 @@ impl StreamScope {
 }
 
 impl<C> Buffered<C> {
-    /// Aborts the call if the state could not be read.
+    /// Turns a failed read of the state into an error that aborts the invocation, and remembers the
+    /// cause.
     #[inline]
     pub(super) fn available<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
         result.map_err(|error| {
@@ -79,7 +97,8 @@ impl<C> Buffered<C> {
         })
     }
 
-    /// Checks the result of an access to the state, and the limits of the call.
+    /// Checks the result of an access to the state, and that the invocation is within its limits on
+    /// changed bytes and disk reads.
     fn checked<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
         match self.available(result) {
             Err(error) => Err(error),
@@ -105,12 +124,15 @@ impl<C> Buffered<C> {
         self.checked(result)
     }
 
+    /// Returns the scope of the current invocation. Fails the attempt if the module is not a stream
+    /// module.
     fn stream(&self) -> Result<&StreamScope, StateError> {
         let detail = "uses entries or tables, which only a stream module has";
         self.stream.as_ref().ok_or_else(|| fail(FailureReason::NotGranted, detail))
     }
 
-    /// Finds an entry of the current record's key.
+    /// Loads the entry with this name of the current record's key into the lane's cache, and
+    /// returns its slot there.
     fn entry(&mut self, name: &str) -> Result<SlotId, StateError> {
         self.set_entry_key(name)?;
         if self.stream()?.timer.is_none() {
@@ -120,7 +142,8 @@ impl<C> Buffered<C> {
         self.checked(result)
     }
 
-    /// Sets `entry_key` to the state key of an entry of the current record's key.
+    /// Sets `entry_key` to the state key of the entry with this name of the current record's key.
+    /// Fails the attempt if the record has no valid key.
     fn set_entry_key(&mut self, name: &str) -> Result<(), StateError> {
         let StreamScope { key_bytes, name_at, .. } = *self.stream()?;
         match key_bytes {
@@ -143,7 +166,9 @@ impl<C> Buffered<C> {
     }
 }
 
-/// The depth of a timer that a call sets. Rejects chains of timers that would never end.
+/// Returns the depth of a timer that an invocation sets: how many timers in a row have set the next
+/// one to a time that has already passed. Fails the attempt for a chain of timers that would never
+/// end.
 fn timer_depth(call: &StreamScope, name: &str, due: Due) -> Result<u32, StateError> {
     let Some(timer) = call.timer.as_deref() else { return Ok(0) };
     if timer.entry.name == name && timer.domain == due.domain && due.at <= timer.at {
@@ -153,20 +178,22 @@ fn timer_depth(call: &StreamScope, name: &str, due: Due) -> Result<u32, StateErr
         );
         return Err(fail(FailureReason::InvalidOutput, detail));
     }
+
     // A periodic timer that is catching up after a pause reaches the clock by itself.
     let step_ms = if timer.domain == due.domain { timer.at.ms_until(due.at) } else { 0 };
     let behind_ms = due.at.ms_until(call.clocks.get(due.domain));
-    match behind_ms > step_ms.saturating_mul(TIMER_CATCH_UP_MAX) {
-        false => Ok(0),
-        true if timer.depth < TIMER_DEPTH_MAX => Ok(timer.depth + 1),
-        true => Err(fail(
-            FailureReason::InvalidOutput,
-            format!(
-                "{TIMER_DEPTH_MAX} timers in a row have set the next one to a time that had passed; set it after the current {} time",
-                due.domain
-            ),
-        )),
+    if behind_ms <= step_ms.saturating_mul(TIMER_CATCH_UP_MAX) {
+        return Ok(0);
     }
+
+    if timer.depth >= TIMER_DEPTH_MAX {
+        let detail = format!(
+            "{TIMER_DEPTH_MAX} timers in a row have set the next one to a time that had passed; set it after the current {} time",
+            due.domain
+        );
+        return Err(fail(FailureReason::InvalidOutput, detail));
+    }
+    Ok(timer.depth + 1)
 }
 
 impl<C: CallClaims> StateBackend for Buffered<C> {

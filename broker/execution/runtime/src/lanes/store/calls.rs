@@ -1,6 +1,15 @@
-//! Implements `http.fetch` on a lane's state, and stores a record's call history after each run.
+//! Implements `http.fetch` on a lane's state, and stores a record's history of HTTP calls after
+//! each invocation of its handler.
 //!
-//! [`crate::calls`] explains the mechanism, and [`OpenHistory`] makes its decisions.
+//! In this file, a *call* is always an HTTP call. The handler is invoked again from its start once
+//! a call has a result, and then gets the results of its earlier calls from the record's *history*.
+//! An unsafe call that may have had an effect is *pinned*: each later invocation must repeat it
+//! unchanged. The table *rows* that the handler read before a call are stored with it, so that
+//! later invocations see the same values.
+//!
+//! A history is stored in *parts*, such as a request or a response, each of which is split into
+//! *chunks* that fit in a state value. [`crate::calls`] explains the mechanism, and [`OpenHistory`]
+//! makes its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,65 +33,80 @@ use super::state::{ReadError, StateBuffer};
 use crate::calls::history::{self, CallRejected, Lookup, OpenHistory, describe_change, digest};
 use crate::limits::CALL_LINE_BYTES_MAX;
 
-/// The settings of a deployment that its calls depend on.
+/// The settings of a deployment that govern its HTTP calls.
 #[derive(Debug, Default)]
 pub struct CallRules {
+    /// The hosts and secrets that the calls may use.
     pub(crate) access: Arc<HttpAccess>,
     /// Whether the lane handles other keys while a record waits.
     pub(crate) is_ordered_by_key: bool,
 }
 
-/// The calls of the current run of a handler. It is reused, so a run without calls allocates nothing.
+/// The HTTP calls of a handler's current invocation. It is reused, so an invocation without calls
+/// allocates nothing.
 #[derive(Default)]
 pub struct CallScope {
     rules: Arc<CallRules>,
-    /// The current record, and the current time.
+    /// The position of the current record, and the current time; `None` before the first
+    /// invocation.
     record: Option<(RecordPosition, Timestamp)>,
-    /// Set if the record has a history, or the run has made a call.
+    /// The invocation's progress through its calls; `None` unless the record has a history, or the
+    /// invocation has made a call.
     run: Option<Box<HandlerRun>>,
+    /// Whether the invocation has read state that all keys of the lane share.
     pub(super) has_read_lane_state: bool,
-    /// The state keys of the table rows that the run has read since its last call.
+    /// The state keys of the table rows that the invocation has read since its last call.
     rows_read: BTreeSet<Vec<u8>>,
-    /// Whether an unsafe call gets its recorded response even if its request has changed, as in a repair.
+    /// Whether an unsafe call gets its recorded response even if its request has changed, as in a
+    /// repair.
     pub accepts_changed: bool,
 }
 
+/// The progress of one invocation through the HTTP calls of its record.
 #[derive(Default)]
 struct HandlerRun {
     open: OpenHistory,
-    /// The rows that were read before the [upcoming](OpenHistory::upcoming) call, once they are loaded.
+    /// The rows that were stored with the [upcoming](OpenHistory::upcoming) call; `None` until they
+    /// are loaded.
     stored_rows: Option<RowsByKey>,
-    /// The call that has returned `pending`.
+    /// The call that has returned `pending` to the handler, if one has.
     awaited: Option<AwaitedCall>,
-    /// Describes the first pinned call that was [accepted](CallScope::accepts_changed) although it has changed.
+    /// Describes the first pinned call that was [accepted](CallScope::accepts_changed) although it
+    /// has changed.
     changed: Option<String>,
 }
 
+/// The stored values of table rows by state key; `None` for a row that did not exist.
 type RowsByKey = BTreeMap<Bytes, Option<Bytes>>;
 
-/// A call that must be sent.
+/// An HTTP call that has no result yet, and must be sent once the invocation's commit is durable.
 pub struct AwaitedCall {
+    /// The call's entry in the history.
     pub stored: StoredCall,
-    /// `None` if the stored request is sent again, because the operator has chosen to keep it.
+    /// The request to store and send; `None` if the stored request is sent again, because the
+    /// operator has chosen to keep it.
     pub request: Option<HttpOutput>,
-    /// The table rows to store with it. Those of a resent call are already stored.
+    /// The table rows to store with the call. Empty for a resent call, whose rows are already
+    /// stored.
     rows: StoredRows,
 }
 
-/// How a run has ended, as far as its call history is concerned.
+/// How an invocation of a handler has ended, as far as its record's history of HTTP calls is
+/// concerned.
 pub struct RunEnd {
     /// The stage that the record has reached.
     pub stage: CallStage,
     /// A copy of the record, if the history needs one.
     pub input: Option<StoredInput>,
-    /// See [`CallHistory::origin`]. A history that has one keeps it.
+    /// The value for [`CallHistory::origin`], from which the idempotency keys of the calls are
+    /// derived. A history that already has one keeps it.
     pub origin: String,
-    /// See [`CallHistory::reserved_claims`].
+    /// The idempotency keys that stay reserved for the record while it waits.
     pub reserved_claims: Vec<Fingerprint>,
 }
 
 impl CallScope {
-    /// Starts a run.
+    /// Starts an invocation for a record, which has this `history` if it has made calls before.
     #[inline]
     pub(crate) fn begin(
         &mut self,
@@ -103,19 +127,20 @@ impl CallScope {
             .map(|open| Box::new(HandlerRun { open: open.clone(), ..HandlerRun::default() }));
     }
 
-    /// The record's history, if it has one or the run has made a call.
+    /// Returns the record's history, if it has one or the invocation has made a call.
     #[inline]
     pub fn open(&self) -> Option<&OpenHistory> {
         self.run.as_ref().map(|run| &run.open)
     }
 
-    /// The call that has returned `pending`, if one has.
+    /// Returns the call that has returned `pending` to the handler, if one has.
     #[inline]
     pub fn awaited(&self) -> Option<&AwaitedCall> {
         self.run.as_ref()?.awaited.as_ref()
     }
 
-    /// The request of the call that has returned `pending`, unless a stored one is sent instead.
+    /// Returns the request of the call that has returned `pending`, unless a stored request is sent
+    /// instead.
     pub(crate) fn new_request(&mut self) -> Option<&mut HttpOutput> {
         self.run.as_mut()?.awaited.as_mut()?.request.as_mut()
     }
@@ -125,7 +150,8 @@ impl CallScope {
         self.run.as_ref()?.changed.as_deref()
     }
 
-    /// The failure of a run that would finish its record without having repeated a pinned call.
+    /// Returns the failure of an invocation that would finish its record without having repeated a
+    /// pinned call; `None` if it has repeated all.
     #[inline]
     pub(crate) fn find_omitted(&self) -> Option<Failure> {
         let omitted = self.run.as_ref()?.open.omitted()?;
@@ -146,11 +172,14 @@ fn invalid_call(detail: String) -> StateError {
     failure(FailureReason::InvalidCall, detail).into()
 }
 
-/// The choices after a pinned call has changed or was left out.
+/// The advice for operators after a pinned call has changed or was left out.
 const KEEP_ADVICE: &str = "restore the call and redrive, or redrive with `--calls keep` to use its recorded response; `--calls forget` may repeat its effect";
-/// The choices after another unsafe call has taken the place of a pinned one. Keeping the recorded calls would not help.
+/// The advice for operators after another unsafe call has taken the place of a pinned one. Keeping
+/// the recorded calls would not help.
 const RESTORE_ADVICE: &str = "restore the name and the order of the calls and redrive; `--calls forget` may repeat its effect";
 
+/// Builds the failure for a pinned call that was `sent`, but not repeated unchanged. `how`
+/// completes the sentence "was sent, but".
 fn call_changed(sent: &StoredCall, how: &str, advice: &str) -> Failure {
     failure(FailureReason::CallChanged, format!("{}\n{advice}", describe_sent(sent, how)))
 }
@@ -160,7 +189,9 @@ fn describe_sent(sent: &StoredCall, how: &str) -> String {
 }
 
 impl<C> Buffered<C> {
-    /// See [`logmill_wasm::StateBackend::fetch`].
+    /// Handles a handler's `http.fetch`. Returns the stored result if the call has one. Otherwise
+    /// notes the call as the one to send, and returns `pending`. Fails the attempt if the call is
+    /// invalid or conflicts with a pinned one.
     pub(super) fn make_call(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
         if self.calls.awaited().is_some() {
             return Ok(CallProgress::Pending);
@@ -187,7 +218,7 @@ impl<C> Buffered<C> {
         progress
     }
 
-    /// Returns the stored result of the call with this index.
+    /// Returns the result of the call with this `index` in the history.
     fn reuse(
         &mut self,
         run: &mut HandlerRun,
@@ -213,8 +244,9 @@ impl<C> Buffered<C> {
         Ok(CallProgress::Answered { result, now: run.open.visible_time(now) })
     }
 
-    /// Notes the pinned call with this index as the call to send. It is sent with its old idempotency key, but with the current
-    /// headers, since a token in the old ones may have expired.
+    /// Notes the pinned call with this index as the call to send. It is sent with its old
+    /// idempotency key, but with the current headers, since a token in the old ones may have
+    /// expired.
     fn resend(
         &self,
         run: &mut HandlerRun,
@@ -232,7 +264,8 @@ impl<C> Buffered<C> {
         Ok(CallProgress::Pending)
     }
 
-    /// Checks a call's request against the grants and the size limits. Returns its receiver, as `HOST:PORT`.
+    /// Checks a call's request against the grants and the size limits. Returns its receiver, as
+    /// `HOST:PORT`.
     fn validate(&self, call: &HttpCall) -> Result<String, StateError> {
         let HttpCall { name, request, .. } = call;
         let url =
@@ -253,7 +286,8 @@ impl<C> Buffered<C> {
         Ok(host_of(&url))
     }
 
-    /// Validates a call that has no stored result, and notes it as the call to send once this run is committed.
+    /// Validates a call that has no stored result, and notes it as the call to send once this
+    /// invocation is committed.
     fn new_call(
         &mut self,
         run: &mut HandlerRun,
@@ -282,7 +316,8 @@ impl<C> Buffered<C> {
         Ok(CallProgress::Pending)
     }
 
-    /// The table rows that the run has seen since its last call.
+    /// Returns the table rows that the invocation has seen since its last call, to be stored with
+    /// the call `name`. Fails the attempt if they are too large.
     fn rows_before_call(&mut self, run: &HandlerRun, name: &str) -> Result<StoredRows, StateError> {
         let mut rows = StoredRows::new();
         let mut bytes = 0;
@@ -306,6 +341,7 @@ impl<C> Buffered<C> {
         Ok(rows)
     }
 
+    /// Builds the error for a call that the history has rejected.
     fn explain(
         &mut self,
         run: &HandlerRun,
@@ -339,7 +375,8 @@ impl<C> Buffered<C> {
         Ok(format!("has changed: {}", describe_change(&request, &now.request)))
     }
 
-    /// Notes that the run looks up a table row. Returns whether it must see the [stored](Self::stored_row) value.
+    /// Notes that the invocation looks up the table row with this state key. Returns whether it
+    /// must see the [stored](Self::stored_row) value instead of the current one.
     #[inline]
     pub(super) fn note_row(&mut self, key: &[u8]) -> Result<bool, StateError> {
         let may_call = !self.calls.rules.access.hosts.is_empty();
@@ -353,7 +390,8 @@ impl<C> Buffered<C> {
         is_stored
     }
 
-    /// The rows that were read before the run's upcoming call.
+    /// Returns the table rows that were stored with the invocation's upcoming call, and reads them
+    /// on first use.
     fn load_rows<'r>(&mut self, run: &'r mut HandlerRun) -> Result<&'r RowsByKey, StateError> {
         if run.stored_rows.is_none()
             && let Some(upcoming) = run.open.upcoming().filter(|call| call.has_rows)
@@ -364,11 +402,14 @@ impl<C> Buffered<C> {
         Ok(run.stored_rows.get_or_insert_default())
     }
 
-    /// The value that a table row had when an earlier run looked it up.
+    /// Returns the value that a table row had when an earlier invocation looked it up; `None` if it
+    /// had none.
     pub(super) fn stored_row(&self, key: &[u8]) -> Option<&[u8]> {
         self.calls.run.as_ref()?.stored_rows.as_ref()?.get(key)?.as_deref()
     }
 
+    /// Reads and decodes a part of the current record's history: from a recording in a replay, and
+    /// otherwise from the state.
     fn read_part<T: DeserializeOwned>(
         &mut self,
         open: &OpenHistory,
@@ -382,12 +423,13 @@ impl<C> Buffered<C> {
         self.available(value)
     }
 
-    /// Writes the history that the current run leaves. Call it once the run's own changes are kept or discarded.
+    /// Writes the history that the current invocation leaves. Call this once the invocation's own
+    /// changes are kept or discarded.
     ///
     /// Returns that history, and the size of the changes in bytes.
     ///
     /// # Errors
-    /// If the state cannot be read. Some of the changes may then have been kept.
+    /// Fails if the state cannot be read. Some of the changes may then have been kept.
     pub fn store_history(&mut self, end: RunEnd) -> Result<(CallHistory, usize), ReadError> {
         let (record, _) = self.calls.record();
         let HandlerRun { open, awaited, .. } =
@@ -445,10 +487,11 @@ impl StateBuffer {
         Ok(stored.map(|stored| CallHistory::decode(&stored)).transpose()?)
     }
 
-    /// Deletes a record's call history between two runs. Returns the size of the changes in bytes.
+    /// Deletes a record's history between two invocations. Returns the size of the changes in
+    /// bytes.
     ///
     /// # Errors
-    /// If the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn delete_call_history(
         &mut self,
         record: RecordPosition,
@@ -467,7 +510,7 @@ impl StateBuffer {
 struct HistoryWriter<'a> {
     state: &'a mut StateBuffer,
     record: RecordPosition,
-    /// The size of the changes so far.
+    /// The size of the changes so far, in bytes.
     bytes: usize,
 }
 
@@ -483,7 +526,7 @@ impl HistoryWriter<'_> {
         Ok(self.state.table.value(slot).is_some_and(|chunk| chunk.len() == CallPart::CHUNK_BYTES))
     }
 
-    /// Replaces a part.
+    /// Writes a part of the history, and deletes any further chunks of its previous value.
     fn write(&mut self, part: CallPart<'_>, value: &impl Serialize) -> Result<(), ReadError> {
         let mut next = 0;
         let mut has_further_chunks = false;

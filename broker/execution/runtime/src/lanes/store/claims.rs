@@ -1,4 +1,8 @@
-//! A run's pending claims, layered over those of its deployment.
+//! Buffers the idempotency keys that a run claims, on top of the claims of its deployment.
+//!
+//! An *invocation* passes one record to the module, and a *run* is a sequence of invocations that
+//! share a commit. A claimed key is *held* until that commit is durable. While a record waits for
+//! an unsafe HTTP call, its keys are *reserved* for it instead.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,43 +18,48 @@ use super::CallClaims;
 use crate::lanes::claims::{ClaimLookup, Claims, HeldKeys};
 use crate::limits::{CLAIMS_CALL_BYTES_MAX, CLAIMS_RECORDED_MAX};
 
+/// The error for an invocation that claims more bytes of keys than it may.
 pub const CALL_FULL: StateLimitExceeded = StateLimitExceeded {
     what: "keys claimed in one call",
     bytes_max: CLAIMS_CALL_BYTES_MAX as u64,
 };
 
-/// Whether a record with an idempotency key is the first with it.
+/// Whether a record is the first one with its idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClaimCheck {
     First,
     Duplicate,
-    /// Not known yet.
+    /// The result is not known until this condition is met.
     Waits(ClaimWait),
 }
 
-/// The event that a blocked record waits for.
+/// The condition that a record waits for before it can claim a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClaimWait {
     /// The record of another lane that holds this key must be settled.
     Key(Fingerprint),
-    /// The budget is exhausted, so old claims must expire.
+    /// The memory budget for keys is exhausted, so old claims must expire.
     Room,
 }
 
+/// The idempotency keys that the current run and its current invocation have claimed.
 pub(crate) struct ClaimBuffer {
     claims: Arc<Claims>,
     db: Arc<Database>,
-    /// The first input of the lane.
+    /// The first partition of the lane, which identifies it.
     lane: PartitionId,
-    /// Keys held by the run and by the current call.
+    /// The keys that are held for the run and for the current invocation.
     held: HeldKeys,
-    /// The current record.
+    /// The position of the current record.
     record: RecordPosition,
     now: Timestamp,
-    /// See [`CallClaims::pass_own_claims`].
+    /// Whether the current record may claim again the keys that were committed for itself. See
+    /// [`CallClaims::pass_own_claims`].
     passes_own_claims: bool,
+    /// The condition to wait for, after a claim has found its key busy.
     wait: Option<ClaimWait>,
-    /// The results of the module's claims in the current call: the key's hash, and an earlier claimant.
+    /// The results of the module's claims in the current invocation: the hash of each key, and the
+    /// record that had already claimed it, if any.
     results: Vec<(u64, Option<RecordPosition>)>,
 }
 
@@ -75,24 +84,27 @@ impl ClaimBuffer {
         &self.claims
     }
 
-    /// Releases the keys of the call.
+    /// Releases the keys of the current invocation, and forgets the results of its claims.
     pub(super) fn release(&mut self) {
         self.held.release_call();
         self.results.clear();
     }
 
-    /// Releases the keys of the call, but keeps the results of its claims for its decision.
+    /// Releases the keys of the current invocation, but keeps the results of its claims for its
+    /// decision.
     pub(super) fn release_keys(&mut self) {
         self.held.release_call();
     }
 
-    /// Holds the call's keys until the run is durable without committing them, and adds them to `reserved`.
+    /// Adds the current invocation's keys to `reserved`. They stay held until the run is durable,
+    /// but are not committed.
     pub(super) fn reserve_call(&mut self, reserved: &mut Vec<Fingerprint>) {
         let known: HashSet<Fingerprint> = reserved.iter().copied().collect();
         reserved.extend(self.held.reserve_call().into_iter().filter(|key| !known.contains(key)));
     }
 
-    /// Moves the call's keys and those that are reserved for its record to the run. Returns their size in bytes.
+    /// Adds the current invocation's keys, and those that are `reserved` for its record, to the
+    /// run's commit. Returns their size in bytes.
     pub(super) fn commit_reserved(&mut self, reserved: &[Fingerprint]) -> usize {
         for key in reserved {
             self.held.try_claim_fingerprint(*key, self.record, self.now);
@@ -100,7 +112,8 @@ impl ClaimBuffer {
         self.held.keep()
     }
 
-    /// Adds the results of the call's claims to its decision, which is the last one.
+    /// Adds the results of the current invocation's claims to the last of the `decisions`, so that
+    /// a replay can repeat them.
     pub(super) fn record_results(&self, decisions: &mut DecisionsRecord) {
         for (key, claimant) in &self.results {
             decisions.push_claim(*key, *claimant);
@@ -120,12 +133,12 @@ impl ClaimBuffer {
         (fingerprint, lookup)
     }
 
-    /// Moves the call's keys to the run and returns their size in bytes.
+    /// Adds the current invocation's keys to the run's commit. Returns their size in bytes.
     pub(super) fn keep(&mut self) -> usize {
         self.held.keep()
     }
 
-    /// Takes the keys of the run; None if there are none.
+    /// Takes the keys of the run for its commit; `None` if there are none.
     pub(super) fn take(&mut self) -> Option<HeldKeys> {
         self.held.release_call();
         let none = HeldKeys::none(Arc::clone(&self.claims), self.lane);
@@ -138,7 +151,9 @@ impl CallClaims for ClaimBuffer {
     fn begin(&mut self, record: RecordPosition, now: Timestamp) {
         let now = now.max(self.db.views.time());
         self.release();
-        (self.record, self.now, self.wait) = (record, now, None);
+        self.record = record;
+        self.now = now;
+        self.wait = None;
         self.passes_own_claims = false;
     }
 

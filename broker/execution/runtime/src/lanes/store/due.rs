@@ -1,12 +1,19 @@
-//! Finds the entries that are due, in order.
+//! Finds the entries of a stream module's state that are due, in order.
 //!
-//! The lane's state has an index by due time. [`DueEntries`] keeps its beginning in memory, so that a
-//! record costs no scan, and a scan never starts before entries that were already removed. A due entry
-//! whose key has a parked record is *held*: it is set aside until that record's clocks have passed it, or
-//! until the key is free.
+//! An *entry* is a named value in the state of a record key. It can have a due time on one of two
+//! clocks, processing time or event time. Once that clock has passed the time, the entry fires as a
+//! timer or expires.
 //!
-//! A timeout moves later with each record of its key. Such a *postponed* entry stays filed under its
-//! old time until a clock passes that time, or the run ends.
+//! The lane's state has an *index* of the entries by due time. [`DueEntries`] keeps the beginning
+//! of that index in memory, in one *window* per clock. So a record costs no scan, and a scan never
+//! starts before entries that were already removed. An entry is *filed* under the time at which a
+//! window lists it.
+//!
+//! A due entry whose key has a parked record is *held*: it is set aside until that record's clocks
+//! have passed it, or until the key is free.
+//!
+//! A timeout moves later with each record of its key. Such a *postponed* entry stays filed under
+//! its old time until a clock passes that time, or the run ends.
 
 mod lookup;
 
@@ -20,58 +27,67 @@ use logmill_state::store::InlineKey;
 
 use crate::limits::{DUE_HELD_BYTES, DUE_WINDOW_BYTES};
 
-/// The memory of an index key besides the key of its entry.
+/// The memory of an index key in a window, in bytes, in addition to the state key of its entry.
 const KEY_OVERHEAD_BYTES: usize = 74;
-/// What a held one takes in addition.
+/// The additional memory of an index key whose entry is held, in bytes.
 const HELD_OVERHEAD_BYTES: usize = 64;
 
 /// The beginning of a lane's index by due time. The default value has read nothing yet.
 #[derive(Default)]
 pub struct DueEntries {
-    /// By [`TimeDomain`].
+    /// One window for each clock, indexed by [`TimeDomain`].
     windows: [Window; 2],
     held: Held,
     /// Whether the state may list timers that a repair has armed again; `None` until that is read.
     pub(super) has_rearmed: Option<bool>,
 }
 
-/// The index keys of held entries. Some may be obsolete.
+/// The index keys of the held entries. Some of these entries may since have been changed or
+/// removed.
 #[derive(Default)]
 struct Held {
-    /// With the hash of their parked key.
+    /// The index keys, each after the hash of the record key that blocks it.
     keys: BTreeSet<(u64, IndexKey)>,
-    /// The number of those keys for each due time, by [`TimeDomain`].
+    /// For each clock, the number of `keys` with each due time.
     times: [ChunkMap<Timestamp, u64>; 2],
-    /// The hashes that were added since the last release. They may have no parked record.
+    /// The key hashes that were added since entries were last released. They may have no parked
+    /// record.
     added: Vec<u64>,
+    /// The memory of the held keys, in bytes.
     bytes: usize,
-    /// The size at which the current run ends.
+    /// The value of `bytes` at which the current run must end; `None` for no limit.
     bytes_max: Option<usize>,
 }
 
-/// All index keys of one clock up to `end`, except those of held entries.
+/// The index keys of one clock up to `end`, except those of held entries.
 #[derive(Default)]
 struct Window {
     keys: BTreeSet<IndexKey>,
+    /// The memory of `keys`, in bytes.
     bytes: usize,
     end: WindowEnd,
-    /// The earliest time under which a postponed entry is filed.
+    /// The earliest time under which a postponed entry is filed; `None` if no entry is postponed.
     postponed: Option<Timestamp>,
 }
 
-/// A decoded key of the index, in the same order.
+/// A decoded key of the index. It sorts in the same order as the encoded key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct IndexKey {
     domain: TimeDomain,
     at: Timestamp,
+    /// The state key of the entry.
     entry: InlineKey,
 }
 
+/// How much of the index a window covers.
 #[derive(Default)]
 enum WindowEnd {
+    /// The window covers nothing.
     #[default]
     Unread,
+    /// The window covers the index up to and including this key.
     Including(IndexKey),
+    /// The window covers the whole index of its clock.
     Complete,
 }
 
@@ -79,7 +95,7 @@ enum WindowEnd {
 #[derive(Debug, PartialEq, Eq)]
 pub enum DueEntry {
     Timer(Timer),
-    /// The time to live of the entry with this encoded key has passed.
+    /// The time to live of the entry with this state key has passed.
     Expired(Bytes),
 }
 
@@ -92,7 +108,8 @@ impl DueEntries {
         self.windows.iter().any(Window::needs_refill)
     }
 
-    /// Follows a change of an entry's due time.
+    /// Updates the windows after the due time of the entry with this state key has changed. `None`
+    /// means that it has no due time.
     pub(super) fn refile(&mut self, entry: &[u8], from: Option<DueTime>, to: Option<DueTime>) {
         if from == to {
             return;
@@ -109,12 +126,14 @@ impl DueEntries {
         }
     }
 
-    /// Lets an entry stay filed under an earlier time than its new one. Returns `false` if it must be
-    /// refiled now.
+    /// Lets an entry stay `filed` under an earlier time than its new `due` time. Returns `false` if
+    /// it must be refiled now.
     pub(super) fn postpone(&mut self, filed: Option<DueTime>, due: Option<DueTime>) -> bool {
-        let Some(((domain, filed), due)) = filed.zip(due) else { return false };
+        let (Some((domain, filed)), Some((due_domain, due_at))) = (filed, due) else {
+            return false;
+        };
         // A held entry is in no window, so nothing would lead back to it.
-        if due.0 != domain || due.1 <= filed || !self.held.keys.is_empty() {
+        if due_domain != domain || due_at <= filed || !self.held.keys.is_empty() {
             return false;
         }
         let earliest = self.window(domain).postponed.get_or_insert(filed);
@@ -122,7 +141,9 @@ impl DueEntries {
         true
     }
 
-    /// The earliest due time of each clock, without held entries. `Timestamp::ZERO` if it is unknown.
+    /// Returns the earliest due time on each clock, indexed by [`TimeDomain`], without the held
+    /// entries. A time is `None` if there is no entry, and [`Timestamp::ZERO`] if the index has not
+    /// been read.
     pub fn next_times(&self) -> [Option<Timestamp>; 2] {
         self.windows.each_ref().map(|window| match (window.keys.first(), &window.end) {
             (Some(key), _) | (None, WindowEnd::Including(key)) => Some(key.at),
@@ -137,32 +158,36 @@ impl DueEntries {
         next.any(|(domain, at)| at.is_some_and(|at| clocks.get(domain) > at))
     }
 
-    /// The `clocks`, held back to the earliest due times of the entries that are not held.
+    /// Returns the `clocks`, each set back to the earliest due time of an entry that is not held,
+    /// if that is earlier.
     pub(crate) fn swept_clocks(&self, clocks: Clocks) -> Clocks {
         let next = TimeDomain::ALL.into_iter().zip(self.next_times());
         next.fold(clocks, |clocks, (domain, at)| at.map_or(clocks, |at| clocks.held_at(domain, at)))
     }
 
-    /// The `clocks`, held back to the earliest due times.
+    /// Returns the `clocks`, each set back to the earliest due time of any entry, held or not, if
+    /// that is earlier.
     pub(crate) fn settled_clocks(&self, clocks: Clocks) -> Clocks {
         let held = TimeDomain::ALL.into_iter().zip(&self.held.times);
         let held = held.filter_map(|(domain, times)| Some((domain, *times.first_key()?)));
         held.fold(self.swept_clocks(clocks), |clocks, (domain, at)| clocks.held_at(domain, at))
     }
 
-    /// Returns the memory of the held entries in bytes, to be charged before a run adds more.
+    /// Returns the memory of the held entries in bytes, for the lane's memory budget. Allows the
+    /// next run to hold [`DUE_HELD_BYTES`] more.
     pub(crate) fn charge_held(&mut self) -> u64 {
         self.held.bytes_max = Some(self.held.bytes + DUE_HELD_BYTES);
         self.held.bytes as u64
     }
 
-    /// Whether no more entries should be held until they are [charged](Self::charge_held).
+    /// Whether the run has held as many entries as it may until they are
+    /// [charged](Self::charge_held) to the memory budget.
     pub(crate) fn is_held_full(&self) -> bool {
         self.held.bytes_max.is_some_and(|max| self.held.bytes >= max)
     }
 
-    /// Returns the entries of the key hashes that are not `is_parked` to the other due entries. `freed` has
-    /// the hashes that have lost a parked record since the last call; `None` checks all.
+    /// Stops holding the entries of the key hashes for which `is_parked` is false. `freed` has the
+    /// hashes that have lost a parked record since the last release, or is `None` to check all.
     pub fn release(&mut self, freed: Option<Vec<u64>>, is_parked: impl Fn(u64) -> bool) {
         let mut hashes = std::mem::take(&mut self.held.added);
         match freed {
@@ -185,7 +210,8 @@ impl DueEntries {
 
 impl Held {
     fn insert(&mut self, hash: u64, key: IndexKey) {
-        let (bytes, domain, at) = (size(&key), key.domain, key.at);
+        let bytes = size(&key);
+        let IndexKey { domain, at, .. } = key;
         if self.keys.insert((hash, key)) {
             self.bytes += bytes + HELD_OVERHEAD_BYTES;
             self.times[domain as usize].increment(&at);
@@ -200,13 +226,14 @@ impl Held {
         }
     }
 
-    /// The first index key of a hash on this clock, or on a later one if it has none.
+    /// Returns the first index key that is held under a key hash on the clock `domain`, or on a
+    /// later clock if there is none.
     fn first_from(&self, hash: u64, domain: TimeDomain) -> Option<&IndexKey> {
         let from = (hash, IndexKey::new((domain, Timestamp::ZERO), &[]));
         self.keys.range(from..).next().filter(|(found, _)| *found == hash).map(|(_, key)| key)
     }
 
-    /// The first index key of a hash that is due.
+    /// Returns the first index key that is held under a key hash and is due by these clocks.
     fn first_due(&self, hash: u64, clocks: Clocks) -> Option<&IndexKey> {
         earliest_due(TimeDomain::ALL.map(|domain| self.first_from(hash, domain)), clocks)
     }
@@ -217,7 +244,7 @@ impl Window {
         self.keys.is_empty() && !matches!(self.end, WindowEnd::Complete)
     }
 
-    /// Whether keys with this time may be before its end.
+    /// Whether the window may cover index keys with this due time.
     fn may_cover(&self, at: Timestamp) -> bool {
         match &self.end {
             WindowEnd::Unread => false,
@@ -226,6 +253,8 @@ impl Window {
         }
     }
 
+    /// Adds an index key if the window covers it. Shortens the window if it exceeds its memory
+    /// limit.
     fn insert(&mut self, key: IndexKey) {
         let is_covered = match &self.end {
             WindowEnd::Unread => false,
@@ -251,7 +280,7 @@ impl Window {
     }
 }
 
-/// The timer that an entry is, if it is one.
+/// Converts a stored entry with its state key to a timer; `None` if the entry is not a timer.
 pub fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
     let StoredEntry { value, due, hops, depth } = stored;
     let Due { domain, at, .. } = due.filter(|due| due.is_timer)?;
@@ -260,7 +289,8 @@ pub fn to_timer(entry_key: &[u8], stored: StoredEntry) -> Option<Timer> {
     Some(Timer { key: key.into(), entry, domain, at, hops, depth })
 }
 
-/// Of these index keys, the first by time, key and name among those that are due.
+/// Returns the earlier of two index keys by time, record key and name, counting only those that are
+/// due by these clocks.
 fn earliest_due(keys: [Option<&IndexKey>; 2], clocks: Clocks) -> Option<&IndexKey> {
     let due = keys.into_iter().flatten().filter(|key| clocks.get(key.domain) > key.at);
     due.min_by_key(|key| (key.at, &key.entry, key.domain))
@@ -283,6 +313,7 @@ impl IndexKey {
     }
 }
 
+/// Returns the record key to which the entry of an index key belongs.
 fn record_key(index: &IndexKey) -> Vec<u8> {
     match StateKey::decode(&index.entry) {
         Some(StateKey::Entry { key, .. }) => key,
@@ -290,6 +321,7 @@ fn record_key(index: &IndexKey) -> Vec<u8> {
     }
 }
 
+/// Returns the memory of an index key, in bytes.
 fn size(key: &IndexKey) -> usize {
     KEY_OVERHEAD_BYTES + key.entry.len()
 }

@@ -1,8 +1,10 @@
-//! Reads the entries that the next records will probably use, if the state is on disk.
+//! Reads the entries that a stream module's next records will probably use, if its state is on
+//! disk.
 //!
-//! A record is expected to use the names that most records before it have used. The entries are read
-//! in the order of their keys, and by several threads if that takes long. This changes no result: an
-//! entry that cannot be read is left to the call that needs it.
+//! An *entry* is a named value in the state of a record key. A record is expected to use the names
+//! that most records before it have used. The entries are read in the order of their keys, and by
+//! several threads if that takes long. This changes no result: an entry that cannot be read is left
+//! to the module invocation that needs it.
 
 use std::thread;
 use std::time::Duration;
@@ -14,32 +16,36 @@ use logmill_state::store::{DiskReads, LaneState, StateChange, StatePage};
 use super::StateBuffer;
 use crate::limits::RUN_TIME_MAX;
 
-/// The entries that are read at once.
+/// The maximum number of entries that one read-ahead fetches.
 const KEYS_MAX: usize = 1024;
-/// The names that are counted.
+/// The maximum number of different entry names whose use is counted.
 const NAMES_MAX: usize = 4;
-/// The threads that read at once, and the bytes after which each stops.
+/// The maximum number of threads that read at once.
 const READERS_MAX: usize = 8;
+/// The number of bytes after which each reading thread stops.
 const READER_BYTES: usize = 256 << 10;
-/// The keys whose reads show how fast the disk is.
+/// The number of keys that are read first, to measure how fast the disk is.
 const SAMPLE_KEYS: usize = 16;
-/// The work that is worth another thread.
+/// The expected reading time that justifies another thread.
 const READER_TIME: Duration = Duration::from_millis(4);
 
-/// The names of the entries that records have used since the last read ahead.
+/// Counts how many records have used each entry name since the last read-ahead.
 #[derive(Default)]
 pub(super) struct UsedNames {
-    /// Names are counted only while the state has files.
+    /// Whether names are counted, which they are only while the state has files on disk.
     is_counting: bool,
+    /// The number of records since the last read-ahead.
     records: usize,
-    /// The records that the last read ahead was for.
+    /// The number of records whose entries the last read-ahead fetched.
     covered: usize,
     names: Vec<UsedName>,
 }
 
+/// An entry name, and how many records have used it.
 struct UsedName {
     name: String,
     records: usize,
+    /// The number of the last record that used the name, so that no record is counted twice.
     last_record: usize,
 }
 
@@ -48,6 +54,7 @@ impl UsedNames {
         self.records += 1;
     }
 
+    /// Notes that the current record uses the entry with this name.
     pub(super) fn add(&mut self, name: &str) {
         if !self.is_counting {
             return;
@@ -64,7 +71,8 @@ impl UsedNames {
         }
     }
 
-    /// Returns the names that more than three quarters of the records have used, and starts again.
+    /// Returns the names that more than three quarters of the records have used, and resets the
+    /// counts. `is_counting` decides whether names are counted from now on.
     fn take_common(&mut self, is_counting: bool) -> Vec<String> {
         let Self { records, names, .. } =
             std::mem::replace(self, Self { is_counting, ..Self::default() });
@@ -77,8 +85,8 @@ impl UsedNames {
 }
 
 impl StateBuffer {
-    /// Reads the commonly `used` entries of these record keys into the table, once most records of
-    /// the last read ahead are handled.
+    /// Reads the commonly `used` entries of these record keys into the lane's cache. Does nothing
+    /// until most records of the last read-ahead have been handled.
     pub(super) fn read_ahead<'a>(
         &mut self,
         used: &mut UsedNames,
@@ -91,8 +99,10 @@ impl StateBuffer {
         if names.is_empty() {
             return;
         }
+
         self.table.make_room();
-        // A lane that takes turns with others loses its table. This limits the share of wasted reads.
+        // A lane that takes turns with others loses its cache. This bound limits the share of
+        // wasted reads.
         let count = (self.table.keys() / 4).clamp(SAMPLE_KEYS, KEYS_MAX);
         let mut keys: Vec<_> = record_keys
             .take(count / names.len())
@@ -103,6 +113,7 @@ impl StateBuffer {
             .collect();
         keys.sort_unstable();
         keys.dedup();
+
         for page in read_all(&self.lane, &keys, READER_TIME) {
             for StateChange { key, value, .. } in page.changes.iter() {
                 if let Err(hash) = self.table.find(key) {
@@ -113,13 +124,14 @@ impl StateBuffer {
     }
 }
 
-/// Reads sorted keys, with a thread for each `reader_time` that this is expected to take.
+/// Reads sorted keys, with one thread for each `reader_time` that this is expected to take.
 fn read_all(lane: &LaneState, keys: &[Vec<u8>], reader_time: Duration) -> Vec<StatePage> {
     let (sample, rest) = keys.split_at(keys.len().min(SAMPLE_KEYS));
     let (first, time) = read(lane, sample);
     let expected = time * (rest.len() / SAMPLE_KEYS) as u32;
     let readers =
         (2..=READERS_MAX).rfind(|count| reader_time * *count as u32 <= expected).unwrap_or(1);
+
     let mut parts = rest.chunks(rest.len().div_ceil(readers).max(1));
     let own = parts.next().unwrap_or_default();
     thread::scope(|scope| {
@@ -132,9 +144,11 @@ fn read_all(lane: &LaneState, keys: &[Vec<u8>], reader_time: Duration) -> Vec<St
     })
 }
 
-/// Reads sorted keys until a limit or an error. Also returns the time spent on the disk.
+/// Reads sorted keys until it reaches a limit of bytes or time, or a read fails. Also returns the
+/// time spent on the disk.
 fn read(lane: &LaneState, keys: &[Vec<u8>]) -> (StatePage, Duration) {
-    let (mut page, mut reads) = (StatePage::new(usize::MAX, READER_BYTES), DiskReads::default());
+    let mut page = StatePage::new(usize::MAX, READER_BYTES);
+    let mut reads = DiskReads::default();
     for key in keys {
         let add = |value: Option<&[u8]>| page.fill([StateChange { key, value, existed: false }]);
         if lane.read_for_update(key, &mut reads, add).is_err()

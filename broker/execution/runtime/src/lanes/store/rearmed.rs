@@ -1,34 +1,44 @@
 //! Keeps a timer that a repair has armed again from sending its HTTP requests twice.
 //!
-//! The state lists such timers by record key. A module may move or rename one before it fires, as a session window
-//! does, so the list follows it by its name or its due time. It leaves the list when it is canceled.
+//! Such a timer is *rearmed*: it has fired and sent requests, but is pending again in the repaired
+//! state. The state has a list of the rearmed timers of each record key. A module may move or
+//! rename a timer before it fires, as a session window does, so the list follows it by its name or
+//! its due time. A timer leaves the list when it is canceled, or when it sends its requests.
 
 use logmill_model::{Timer, Timestamp};
 use logmill_state::internal::{Kind, StateKey, StoredEntry};
 
 use super::{ReadError, StateBuffer, to_timer};
 
+/// The encoding of a key's list of rearmed timers.
 const REARMED: Kind = Kind(31, "list of timers");
 
-/// The name and the due time of a timer.
+/// The name and the due time of a rearmed timer.
 type Listed = (String, Timestamp);
 
 impl StateBuffer {
-    /// Lists the successor of a timer that has sent requests `at` a time, and no longer fires then: the key's next
-    /// timer of the same [kind](Timer::kind_of). Used between calls.
+    /// Lists a timer as rearmed. The timer `name` of `key` has sent requests `at` a time at which
+    /// it no longer fires, so its successor is listed: the key's next timer of the same
+    /// [kind](Timer::kind_of). Call this only between invocations.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
     pub fn rearm(&mut self, key: &[u8], name: &str, at: Timestamp) -> Result<(), ReadError> {
         self.begin();
         let mut next = None::<Listed>;
         self.visit_entries(key, |entry, stored: StoredEntry| {
-            if stored.due.is_some_and(|due| {
-                due.is_timer && due.at > at && next.as_ref().is_none_or(|(_, next)| due.at < *next)
-            }) && let Some(timer) = to_timer(entry, stored)
+            if let Some(due) = stored.due
+                && due.is_timer
+                && due.at > at
+                && next.as_ref().is_none_or(|(_, earliest)| due.at < *earliest)
+                && let Some(timer) = to_timer(entry, stored)
                 && Timer::kind_of(&timer.entry.name) == Timer::kind_of(name)
             {
                 next = Some((timer.entry.name, timer.at));
             }
         })?;
         let Some(next) = next else { return Ok(()) };
+
         let mut list = self.rearmed(key)?;
         list.retain(|(listed, _)| *listed != next.0);
         list.push(next);
@@ -36,8 +46,9 @@ impl StateBuffer {
         self.change_now(&StateKey::rearmed(key), Some(&REARMED.encode(&list))).map(drop)
     }
 
-    /// Follows the listed timers of a key after a call. `sending` is the call's timer, if it has made requests.
-    /// Returns whether they were sent before.
+    /// Updates the list of a key's rearmed timers after an invocation, which may have moved,
+    /// renamed or canceled some. `sending` is the invocation's timer, if it has made HTTP requests.
+    /// Returns whether that timer is rearmed, so that its requests were sent before.
     #[inline]
     pub(crate) fn follow_rearmed(
         &mut self,
@@ -48,9 +59,8 @@ impl StateBuffer {
             self.due.has_rearmed =
                 Some(!self.scan(&StateKey::rearmed(&[]), None, 1, 1)?.is_empty());
         }
-        let Some(key) = key.filter(|_| self.due.has_rearmed == Some(true)) else {
-            return Ok(false);
-        };
+        let (Some(key), Some(true)) = (key, self.due.has_rearmed) else { return Ok(false) };
+
         let before = self.rearmed(key)?;
         let is_sending = |(name, at): &Listed| {
             sending.is_some_and(|timer| (&timer.entry.name, timer.at) == (name, *at))
@@ -67,6 +77,7 @@ impl StateBuffer {
             }
             after.extend(found.map(|timer| (timer.entry.name, timer.at)));
         }
+
         if after != before {
             let value = (!after.is_empty()).then(|| REARMED.encode(&after));
             self.change(&StateKey::rearmed(key), value.as_deref())?;
@@ -74,6 +85,7 @@ impl StateBuffer {
         Ok(before.iter().any(is_sending))
     }
 
+    /// Reads the list of a key's rearmed timers.
     fn rearmed(&mut self, key: &[u8]) -> Result<Vec<Listed>, ReadError> {
         Ok(REARMED.decode(self.get(&StateKey::rearmed(key))?.as_deref())?.unwrap_or_default())
     }

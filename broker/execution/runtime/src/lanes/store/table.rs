@@ -1,8 +1,15 @@
-//! The keys that a lane is using, with their latest values. Pure.
+//! An in-memory table of the state keys that a lane is using, with their latest values. Performs no
+//! IO.
 //!
-//! An attempt changes a value in place, and saves the old one in the *undo log*. If its changes are
-//! kept, their keys join the *dirty list*, which becomes the run's commit. A key stays in the table
-//! at least until its value is durable, so any other key has the value of the durable state.
+//! An *attempt*, which is one invocation of the module, changes a value in place, and saves the old
+//! one in the *undo log*. If its changes are *kept*, their keys join the *dirty list*, which
+//! becomes the commit of the *run*: the sequence of attempts on one thread. A key stays in the
+//! table at least until its value is durable, so any key outside the table has the value of the
+//! durable state.
+//!
+//! A key can have a due time, under which it is *filed* in [`DueEntries`], and in the durable
+//! *index* by due time. A key whose due time has moved later may be *postponed*: it stays filed
+//! under its earlier time for a while, since it is likely to move again.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -17,57 +24,72 @@ use smallvec::SmallVec;
 use super::due::DueEntries;
 use crate::limits::{STATE_CALL_BYTES_MAX, STATE_TABLE_BYTES};
 
-/// The memory of a short key and value, including their part of the hash table.
+/// The memory of a slot with a short key and value, including its part of the hash table, in bytes.
 const SLOT_BYTES: usize = size_of::<Slot>() + 12;
 
-/// Identifies a key until the next [`Table::make_room`] or [`Table::undo`].
+/// Identifies a key's slot in a [`Table`]. It is valid until the next [`Table::make_room`] or
+/// [`Table::undo`].
 pub(super) type SlotId = usize;
 
+/// A lane's cache of state keys, which also tracks the changes of the current attempt and of the
+/// current run.
 #[derive(Default)]
 pub(super) struct Table {
-    /// Seeded, since producers and modules choose the keys. No result depends on its order.
+    /// Randomly seeded, since producers and modules choose the keys. No result depends on the order
+    /// of the hashes.
     hasher: RandomState,
+    /// The ID of each slot, by the hash of its key.
     ids: HashTable<u32>,
     slots: Slab<Slot>,
-    /// The last slot that was found: a write usually follows a read.
+    /// The slot that was found last. It is checked first, since a write usually follows a read.
     last: SlotId,
-    /// The memory of the slots now, and after the last eviction.
+    /// The memory of all slots, in bytes.
     memory: usize,
+    /// The memory of the slots that remained after the last eviction, in bytes.
     memory_retained: usize,
-    /// The keys that runs have deleted since the last eviction.
+    /// The number of keys that runs have deleted since slots were last removed.
     deleted: usize,
-    /// One for each key that the attempt has changed.
+    /// The undo log, with one item for each key that the attempt has changed.
     undo: Vec<Undo>,
+    /// The old values that the undo log refers to, one after the other.
     undo_values: Vec<u8>,
-    /// The cost of the attempt's changes, and how much they add to the size of the state.
+    /// The size of the attempt's changes, in bytes.
     pub(super) call_bytes: u64,
+    /// By how many bytes the attempt's changes grow the state; negative if they shrink it.
     pub(super) call_growth: i64,
-    /// One for each key that the run has kept a change of.
+    /// The dirty list, with one item for each key of which the run has kept a change.
     dirty: Vec<Dirty>,
-    /// The positions in `dirty` of entries that may be filed under an earlier time than theirs.
+    /// The positions in `dirty` of the keys that may be filed under an earlier time than their due
+    /// time.
     postponed: Vec<usize>,
-    /// The changed keys of the run and the attempt. Only a run that scans builds it.
+    /// The keys that the run and the attempt have changed, in order. `None` until the run first
+    /// scans.
     sorted: Option<BTreeMap<InlineKey, SlotId>>,
-    /// The number of commits that were taken, and of those that are known to be durable.
+    /// The number of commits that were taken from the table.
     commits: u64,
+    /// How many of those `commits` are known to be durable.
     durable: u64,
 }
 
+/// One key of a [`Table`], with its latest value.
 struct Slot {
     /// The key, followed by the value.
     bytes: SmallVec<[u8; 56]>,
+    /// The length of the key within `bytes`.
     key_bytes: u32,
     hash: u64,
-    /// The number of the last commit with the key; 0 if there is none.
+    /// The number of the last commit that changed the key; 0 if there is none.
     commit: u64,
-    /// Its positions in the undo log and in the dirty list.
+    /// The key's position in the undo log, if the attempt has changed it.
     undo: Option<u32>,
+    /// The key's position in the dirty list, if the run has kept a change of it.
     dirty: Option<u32>,
     has_value: bool,
-    /// Whether it had a value before the run.
+    /// Whether the key had a value before the run.
     existed: bool,
 }
 
+/// An item of the undo log: the value and the due time that a key had before the attempt.
 struct Undo {
     slot: SlotId,
     before: Before,
@@ -76,18 +98,21 @@ struct Undo {
 
 /// The value of a key before the attempt.
 enum Before {
+    /// The key had no value.
     Absent,
-    /// Its place in `undo_values`.
+    /// The value is saved in this range of the table's `undo_values`.
     Saved(Range<usize>),
-    /// It must be read again. One attempt can delete more values than fit in memory.
+    /// The value is not saved, and must be read again from the durable state. One attempt can
+    /// delete more values than fit in memory.
     Durable,
 }
 
+/// An item of the dirty list: a key of which the run has kept a change.
 struct Dirty {
     slot: SlotId,
-    /// The due time before the run.
+    /// The key's due time before the run, which is the one in the index.
     indexed: Option<DueTime>,
-    /// The due time that [`DueEntries`] knows.
+    /// The due time under which the key is currently filed in [`DueEntries`].
     filed: Option<DueTime>,
 }
 
@@ -108,11 +133,14 @@ impl Slot {
         StateChange { key: self.key(), value: self.value(), existed: self.existed }
     }
 
-    /// Whether the run or the attempt has changed it. A key that was set and deleted leaves no trace.
+    /// Whether the run or the attempt has changed the key. A new key that was set and deleted again
+    /// counts as unchanged.
     fn is_changed(&self) -> bool {
         (self.undo.is_some() || self.dirty.is_some()) && (self.has_value || self.existed)
     }
 
+    /// Whether the key's value equals the durable one, given the number of commits that are
+    /// durable.
     fn is_durable(&self, durable_commits: u64) -> bool {
         self.undo.is_none() && self.dirty.is_none() && self.commit <= durable_commits
     }
@@ -121,13 +149,16 @@ impl Slot {
         SLOT_BYTES + if self.bytes.spilled() { self.bytes.capacity() } else { 0 }
     }
 
+    /// Replaces the key's value, and adjusts the table's total `memory` for it.
     fn replace(&mut self, value: Option<&[u8]>, memory: &mut usize) {
         self.has_value = value.is_some();
-        let (at, value) = (self.key_bytes as usize, value.unwrap_or_default());
+        let at = self.key_bytes as usize;
+        let value = value.unwrap_or_default();
         let length = at + value.len();
         if length == self.bytes.len() {
             return self.bytes[at..].copy_from_slice(value);
         }
+
         *memory -= self.memory();
         self.bytes.truncate(at);
         if !(length..=2 * length).contains(&self.bytes.capacity()) {
@@ -140,7 +171,8 @@ impl Slot {
 
 /// Finding and evicting keys.
 impl Table {
-    /// The slot of a key, or else its hash.
+    /// Returns the slot of a key. If the key is not in the table, fails with its hash, for
+    /// [`insert`](Self::insert).
     pub(super) fn find(&mut self, key: &[u8]) -> Result<SlotId, u64> {
         if self.slots.get(self.last).is_none_or(|slot| slot.key() != key) {
             let mut hasher = self.hasher.build_hasher();
@@ -152,7 +184,7 @@ impl Table {
         Ok(self.last)
     }
 
-    /// Adds a key that was not found, with its durable value.
+    /// Adds a key that [`find`](Self::find) did not find, with its hash and its durable value.
     pub(super) fn insert(&mut self, hash: u64, key: &[u8], value: Option<&[u8]>) -> SlotId {
         let mut slot = Slot {
             bytes: SmallVec::from_slice(key),
@@ -179,7 +211,7 @@ impl Table {
         self.slots.len()
     }
 
-    /// In bytes, including what evicted keys have left allocated.
+    /// Returns the table's memory in bytes, including what evicted keys have left allocated.
     pub(super) fn memory(&self) -> usize {
         self.memory
             + (self.slots.capacity() - self.slots.len()) * SLOT_BYTES
@@ -190,14 +222,16 @@ impl Table {
     pub(super) fn set_pending(&mut self, pending: usize) {
         self.durable = self.commits.saturating_sub(pending as u64);
         self.make_room();
-        // Windows leave keys that are never used again. A table without them fits a processor's cache.
+        // Windows leave deleted keys that are never used again. A table without them fits in a
+        // processor's cache.
         if self.deleted > self.slots.capacity() / 4 {
             let durable = self.durable;
             self.retain(|slot| slot.has_value || !slot.is_durable(durable));
         }
     }
 
-    /// Evicts keys if the table has grown by its limit.
+    /// Evicts the keys with durable values if the table has grown by [`STATE_TABLE_BYTES`] since
+    /// the last eviction.
     pub(super) fn make_room(&mut self) {
         if self.memory > self.memory_retained + STATE_TABLE_BYTES {
             self.evict();
@@ -214,7 +248,8 @@ impl Table {
     fn retain(&mut self, is_retained: impl Fn(&Slot) -> bool) {
         self.slots.retain(|_, slot| is_retained(slot));
         self.ids.clear();
-        (self.memory, self.deleted) = (0, 0);
+        self.memory = 0;
+        self.deleted = 0;
         for (id, slot) in &self.slots {
             self.ids.insert_unique(slot.hash, id as u32, |id| self.slots[*id as usize].hash);
             self.memory += slot.memory();
@@ -236,7 +271,7 @@ impl Table {
         !self.undo.is_empty()
     }
 
-    /// Sets or deletes a key.
+    /// Sets the value of a slot, or deletes it for `None`, as a change of the attempt.
     pub(super) fn set(&mut self, id: SlotId, value: Option<&[u8]>) {
         let slot = &mut self.slots[id];
         let was_changed = slot.is_changed();
@@ -258,10 +293,13 @@ impl Table {
             self.undo.push(Undo { slot: id, before, due: slot.due() });
             *slot.undo.insert(self.undo.len() as u32 - 1)
         };
+
         let size =
             |value: Option<&[u8]>| value.map_or(0, |value| cost(slot.key(), value).cast_signed());
         self.call_growth += size(value) - size(slot.value());
         slot.replace(value, &mut self.memory);
+
+        // Deleting a key that had no value before the attempt leaves nothing to undo.
         if value.is_none() && matches!(self.undo[position as usize].before, Before::Absent) {
             slot.undo = None;
             self.undo.swap_remove(position as usize);
@@ -302,6 +340,7 @@ impl Table {
                 self.dirty.push(Dirty { slot: id, indexed: before, filed: before });
                 self.dirty.len() as u32 - 1
             }) as usize;
+
             let due = slot.due();
             if due == before {
                 continue;
@@ -318,9 +357,12 @@ impl Table {
 
     fn end_call(&mut self) {
         self.undo_values.clear();
-        (self.call_bytes, self.call_growth) = (0, 0);
+        self.call_bytes = 0;
+        self.call_growth = 0;
     }
 
+    /// Keeps `sorted` current after a change of a slot. `was_changed` is whether the slot counted
+    /// as changed before.
     fn update_sorted(&mut self, id: SlotId, was_changed: bool) {
         let Some(sorted) = &mut self.sorted else { return };
         let slot = &self.slots[id];
@@ -331,7 +373,8 @@ impl Table {
         };
     }
 
-    /// The changes of the run and the attempt in a range, in order, without those of the index.
+    /// Returns the changes of the run and the attempt within a range of keys, in order. The
+    /// resulting changes of the index are not included.
     pub(super) fn range<'a>(
         &'a mut self,
         range: KeyRange<'_>,
@@ -349,13 +392,13 @@ impl Table {
     }
 }
 
-/// The changes of a run. No attempt may have any.
+/// The changes of a run. These methods must not be called while an attempt has changes.
 impl Table {
     pub(super) fn has_run_changes(&self) -> bool {
         self.dirty.iter().any(|dirty| self.slots[dirty.slot].is_changed())
     }
 
-    /// Files the entries that were postponed under their due times.
+    /// Files all postponed keys under their actual due times.
     pub(super) fn file_postponed(&mut self, entries: &mut DueEntries) {
         for position in self.postponed.drain(..) {
             let Dirty { slot, filed, .. } = &mut self.dirty[position];
@@ -364,15 +407,18 @@ impl Table {
         }
     }
 
-    /// The entries that the run has filed under another time: the key, the old time and the new one.
+    /// Returns the keys that the run has filed under another due time than the index has, each with
+    /// the old and the new time.
     pub(super) fn moved(&self) -> impl Iterator<Item = (&[u8], Option<DueTime>, Option<DueTime>)> {
         let moved = self.dirty.iter().filter(|dirty| dirty.indexed != dirty.filed);
         moved.map(|dirty| (self.slots[dirty.slot].key(), dirty.indexed, dirty.filed))
     }
 
-    /// Takes the changes for a commit, including those of the index. No entry may be postponed.
+    /// Takes the run's changes for a commit, sorted by key and including the changes of the index.
+    /// No key may be postponed.
     pub(super) fn take(&mut self) -> StateChanges {
-        // Prefixes are sorted first, since the slots are scattered over more memory than a processor caches.
+        // Prefixes are sorted first, since the slots are scattered over more memory than a
+        // processor caches.
         let dirty = self.dirty.iter().filter(|dirty| self.slots[dirty.slot].is_changed());
         let key = |dirty: &Dirty| self.slots[dirty.slot].key();
         let mut order: Vec<_> = dirty.map(|dirty| (leading_bytes(key(dirty)), dirty)).collect();
@@ -380,9 +426,11 @@ impl Table {
         for tied in order.chunk_by_mut(|left, right| left.0 == right.0) {
             tied.sort_unstable_by(|left, right| compare_keys(key(left.1), key(right.1)));
         }
+
         let changes =
             order.iter().map(|(_, dirty)| (self.slots[dirty.slot].change(), dirty.indexed));
         let changes = StateChanges::with_index(changes);
+
         self.commits += u64::from(!changes.is_empty());
         for dirty in self.dirty.drain(..) {
             let slot = &mut self.slots[dirty.slot];
@@ -390,7 +438,8 @@ impl Table {
                 slot.commit = self.commits;
             }
             self.deleted += usize::from(!slot.has_value);
-            (slot.dirty, slot.existed) = (None, slot.has_value);
+            slot.dirty = None;
+            slot.existed = slot.has_value;
         }
         self.sorted = None;
         changes

@@ -1,7 +1,13 @@
-//! Wakes a lane when something that its watermark depends on has changed, and wakes the lanes that depend on it.
+//! Wakes a stream module's lane when something that its watermark depends on has changed, and wakes
+//! the lanes that depend on it.
 //!
-//! The watermark of an idle lane never rests, so it is committed only on demand: each lane of a pipeline tells its
-//! writers the next time that it or one of its own readers waits for.
+//! In a pipeline of stream modules, a lane's *writers* are the lanes that write its sources, and
+//! its *readers* are those that read its outputs. A reader can follow the *upstream* watermark of
+//! its writers.
+//!
+//! The watermark of an *idle* lane, which receives no records, advances continuously with the wall
+//! clock. So it is committed only on demand: each lane tells its writers the next watermark that it
+//! or one of its own readers *awaits*.
 
 use std::sync::Arc;
 
@@ -17,31 +23,35 @@ use super::upstream::{Upstream, is_followed, slowest_writer_among};
 use crate::lanes::call::LaneContext;
 use crate::limits::WATERMARK_DELAY;
 
-/// A lane's connections to other lanes. Only a stream module with event time has any.
+/// A lane's connections to its writers and readers. Only a stream module with event time has any.
 pub(in crate::lanes) struct Links {
     lane: LaneId,
-    /// The sources whose writers it follows.
+    /// The source topics whose writers the lane follows, each with its channels.
     sources: Vec<(TopicName, Arc<TopicSignals>)>,
+    /// The lane's output topics, each with its channels.
     outputs: Vec<(TopicName, Arc<TopicSignals>)>,
-    /// What it has told the writers of its sources.
+    /// The awaited watermark that the lane last reported to its writers.
     awaited: Option<Timestamp>,
-    /// What it has told the readers of its outputs.
+    /// The idle watermark that the lane last reported to its readers; `None` if it is not idle.
     idle: Option<IdleWatermark>,
 }
 
-/// The changes that may affect the watermark of a lane.
+/// The channels that signal a change which may affect a lane's watermark.
 #[derive(Default)]
 pub(in crate::lanes) struct Changes(Vec<Box<dyn Watched>>);
 
 /// How the upstream watermark of a lane continues without new records.
 pub(in crate::lanes) enum Outlook {
-    /// All writers are idle.
+    /// All writers are idle, so the upstream watermark advances with the wall clock like this.
     Idle(IdleWatermark),
-    /// The lowest watermark of the writers that are not idle.
+    /// The upstream watermark stops at this time, which is the lowest watermark of the writers that
+    /// are not idle.
     UpTo(Timestamp),
 }
 
 impl Links {
+    /// Connects a lane to its writers and readers. Also returns the channels on which the lane must
+    /// watch for changes.
     pub(in crate::lanes) fn new(
         db: &Database,
         lane: LaneId,
@@ -54,16 +64,19 @@ impl Links {
         let Some(spec) = spec.filter(|spec| !spec.event_time.is_none()) else {
             return (links, changes);
         };
+
         let signals = |topic: &TopicName| (topic.clone(), db.watermarks.of(topic));
         if let Some(settings) = db.views.catalog().settings(&context.spec().deployment) {
             links.outputs.extend(settings.outputs().map(signals));
         }
-        // A reset may have changed its watermark.
+        // A reset may have changed the lane's watermark.
         links.announce();
+
         let sources = &context.inputs[TIMERS + 1..];
         if let Some(activities) = &context.activities {
             changes.add(activities.subscribe());
-            // The records of an open transaction cannot be read, but keep a partition from being idle.
+            // The records of an open transaction cannot be read, but keep a partition from being
+            // idle.
             sources.iter().for_each(|input| changes.add(db.views.watch(input.source)));
         } else if spec.event_time == EventTime::Upstream {
             links.sources.extend(sources.iter().map(|input| &input.topic).dedup().map(signals));
@@ -71,20 +84,22 @@ impl Links {
         } else {
             return (links, changes);
         }
+
         links.outputs.iter().for_each(|(_, output)| changes.add(output.awaited.subscribe()));
-        // It defines the writers, and the readers in other shards.
+        // The catalog defines the writers, and the readers in other shards.
         if !links.sources.is_empty() || db.directory.shard_count() > 1 {
             changes.add(db.views.watch(PartitionId::CATALOG));
         }
         (links, changes)
     }
 
-    /// Wakes the readers of its outputs, after a commit has become durable.
+    /// Wakes the lane's readers, because its output watermark may have changed.
     pub(in crate::lanes) fn announce(&self) {
         self.outputs.iter().for_each(|(_, output)| output.announce());
     }
 
-    /// The next time that a reader waits for the lane's `watermark` to pass. Readers in other shards always wait.
+    /// Returns the earliest time at or after the lane's `watermark` that one of its readers awaits.
+    /// A reader in another shard always awaits `watermark` itself.
     pub(in crate::lanes) fn next_awaited(
         &self,
         db: &Database,
@@ -100,7 +115,7 @@ impl Links {
         times.min()
     }
 
-    /// Looks at the writers of its sources.
+    /// Determines how the lane's upstream watermark continues if no new records arrive.
     pub(in crate::lanes) fn outlook(&self, db: &Database) -> Outlook {
         let mut slowest_idle = None;
         let mut slowest_busy = None;
@@ -121,10 +136,14 @@ impl Links {
         }
     }
 
-    /// Asks idle writers of its sources to commit their watermarks once they pass a time.
+    /// Asks the lane's idle writers to commit their watermarks once these pass `awaited`. `None`
+    /// withdraws the request.
     pub(in crate::lanes) fn set_awaited(&mut self, awaited: Option<Timestamp>) {
         let before = std::mem::replace(&mut self.awaited, awaited);
-        for (_, source) in self.sources.iter().filter(|_| before != awaited) {
+        if before == awaited {
+            return;
+        }
+        for (_, source) in &self.sources {
             source.awaited.send_modify(|all| {
                 if let Some(before) = before {
                     all.remove(&(before, self.lane));
@@ -134,10 +153,14 @@ impl Links {
         }
     }
 
-    /// Tells its readers whether its output watermark would advance with the clock.
+    /// Tells the lane's readers how its output watermark advances with the wall clock, or with
+    /// `None` that it does not.
     pub(in crate::lanes) fn set_idle(&mut self, idle: Option<IdleWatermark>) {
         let before = std::mem::replace(&mut self.idle, idle);
-        for (_, output) in self.outputs.iter().filter(|_| before != idle) {
+        if before == idle {
+            return;
+        }
+        for (_, output) in &self.outputs {
             output.writers.send_modify(|all| {
                 all.remove(&self.lane);
                 all.extend(idle.map(|idle| (self.lane, idle)));
@@ -159,12 +182,14 @@ impl Changes {
         self.0.push(Box::new(watched));
     }
 
-    /// Forgets the changes so far. Call it before looking at what they affect, so that none is missed.
+    /// Forgets the changes so far. Call this before reading the values that they affect, so that no
+    /// change is missed.
     pub(in crate::lanes) fn clear(&mut self) {
         self.0.iter_mut().for_each(|watched| watched.clear());
     }
 
-    /// Waits for a change, but at least for [`WATERMARK_DELAY`].
+    /// Waits for a change, but at least for [`WATERMARK_DELAY`]. Never returns if there is nothing
+    /// to watch.
     pub(in crate::lanes) async fn wait(&mut self) {
         if self.0.is_empty() {
             return std::future::pending().await;
@@ -186,7 +211,7 @@ impl<T: Send + Sync> Watched for watch::Receiver<T> {
     }
 
     fn wait(&mut self) -> BoxFuture<'_, ()> {
-        // Only that of a deleted source closes, which halts the lane.
+        // Only the channel of a deleted source closes, which halts the lane.
         Box::pin(async { drop(self.changed().await) })
     }
 }

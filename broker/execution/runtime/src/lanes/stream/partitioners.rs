@@ -1,26 +1,37 @@
 //! Detects producers that partition keys differently, which would give a key state in two lanes.
 //!
-//! Each key rules out the partitioners that would have sent it to another lane. While one remains, all
-//! keys so far agree with it, so none is in two lanes. A key that rules out the last one is *misplaced*.
+//! A *partitioner* is a hash function by which a Kafka client chooses a key's partition. Each key
+//! rules out the partitioners that would have sent it to another lane. While one partitioner
+//! remains, all keys so far agree with it, so none is in two lanes. A key that would rule out the
+//! last one is *misplaced*.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use logmill_model::Partitioner;
 
-/// The partitioners that a deployment's keys have ruled out, as a bit for each.
+/// The partitioners that the keys of a deployment have ruled out.
 #[derive(Debug)]
 pub struct Partitioners {
+    /// The number of the deployment's lanes.
     lanes: u32,
+    /// One bit for each partitioner that is ruled out.
     excluded: AtomicU8,
 }
 
-/// A key in a lane that contradicts the earlier keys of its deployment.
+/// The side that wins when two shards have together ruled out all partitioners.
+#[derive(Clone, Copy)]
+pub(crate) enum Precedence {
+    Own,
+    Other,
+}
+
+/// The error for a key whose lane contradicts the partitioning of the deployment's earlier keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.describe())]
 pub struct MisplacedKey {
-    /// A partitioner that agrees with the earlier keys.
+    /// A partitioner that agrees with the earlier keys; `None` if they have not ruled out any.
     expected: Option<Partitioner>,
-    /// A partitioner that agrees with this key.
+    /// A partitioner that agrees with this key; `None` if no known one does.
     found: Option<Partitioner>,
 }
 
@@ -29,24 +40,34 @@ impl Partitioners {
         Self { lanes, excluded: AtomicU8::new(excluded) }
     }
 
-    /// See [`StreamProgress::excluded_partitioners`](logmill_state::internal::StreamProgress).
+    /// Returns the partitioners that are ruled out, as one bit for each. A lane stores this in its
+    /// cursor.
     pub(crate) fn excluded(&self) -> u8 {
         self.excluded.load(Ordering::Relaxed)
     }
 
-    /// Adds what other lanes have ruled out. If that contradicts this, the other lanes win only if they
-    /// `take_precedence`; the keys of the losers are misplaced from then on.
-    pub(crate) fn merge(&self, other: u8, take_precedence: bool) {
-        let merge =
-            |own: u8| match Partitioner::ALL.into_iter().any(|one| (own | other) & bit(one) == 0) {
-                true => Some(own | other),
-                false => take_precedence.then_some(other),
-            };
-        // An error means that it is unchanged.
+    /// Adds the partitioners that `other` shards have ruled out. If none would remain, `precedence`
+    /// decides which side is kept. The keys of the other side are misplaced from then on.
+    pub(crate) fn merge(&self, other: u8, precedence: Precedence) {
+        let merge = |own: u8| {
+            let both = own | other;
+            if Partitioner::ALL.into_iter().any(|partitioner| both & bit(partitioner) == 0) {
+                return Some(both);
+            }
+            match precedence {
+                Precedence::Own => None,
+                Precedence::Other => Some(other),
+            }
+        };
+        // An error means that the value is unchanged.
         let _ = self.excluded.fetch_update(Ordering::Relaxed, Ordering::Relaxed, merge);
     }
 
-    /// Checks a key of a source's partition, and learns from it unless it is misplaced.
+    /// Checks a key that was found in this `partition` of a source, and rules out the partitioners
+    /// that disagree with it.
+    ///
+    /// # Errors
+    /// Fails, and rules out nothing, if no partitioner would remain.
     pub fn check(&self, key: &[u8], partition: u32) -> Result<(), MisplacedKey> {
         let fits = |partitioner: &Partitioner| {
             partitioner.partition(key, self.lanes) == partition % self.lanes
@@ -58,15 +79,14 @@ impl Partitioners {
             let after =
                 remaining().filter(|one| !fits(one)).fold(excluded, |all, one| all | bit(one));
             if remaining().all(|one| after & bit(one) != 0) {
-                let expected = remaining().next().filter(|_| excluded != 0);
-                return Err(MisplacedKey {
-                    expected,
-                    found: Partitioner::ALL.into_iter().find(fits),
-                });
+                let expected = if excluded == 0 { None } else { remaining().next() };
+                let found = Partitioner::ALL.into_iter().find(fits);
+                return Err(MisplacedKey { expected, found });
             }
             if after == excluded {
                 return Ok(());
             }
+
             match self.excluded.compare_exchange(
                 excluded,
                 after,
@@ -74,7 +94,7 @@ impl Partitioners {
                 Ordering::Relaxed,
             ) {
                 Ok(_) => return Ok(()),
-                // Another lane has ruled one out, which can happen only once for each.
+                // Another lane has ruled out a partitioner, which can happen only once for each.
                 Err(current) => excluded = current,
             }
         }
@@ -87,9 +107,10 @@ fn bit(partitioner: Partitioner) -> u8 {
 
 impl MisplacedKey {
     fn describe(&self) -> String {
-        let found = self
-            .found
-            .map_or_else(|| "by no known hash".to_owned(), |hash| format!("as by {hash}"));
+        let found = match self.found {
+            Some(hash) => format!("as by {hash}"),
+            None => "by no known hash".to_owned(),
+        };
         let Some(expected) = self.expected else {
             return format!("its key is partitioned {found}; let its producer partition by key");
         };

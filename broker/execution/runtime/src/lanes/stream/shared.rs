@@ -1,4 +1,9 @@
-//! Exchanges what the lanes of a spread stream module share in memory, through the shard of lane 0.
+//! Synchronizes the in-memory state that the lanes of a stream module share, when they run in
+//! several shards.
+//!
+//! The shard of lane 0 is the *first* shard. Every other shard periodically sends it a report about
+//! its own lanes, and receives a report about all lanes in return. A report says which lanes are
+//! idle, and which [partitioners](super::partitioners) their keys have ruled out.
 
 use std::sync::Arc;
 
@@ -7,11 +12,12 @@ use logmill_model::{DeploymentName, ShardId};
 use logmill_state::database::Database;
 use logmill_state::database::peers::{LaneReport, PeerRequest};
 
-use super::partitioners::Partitioners;
+use super::partitioners::{Partitioners, Precedence};
 use super::watermarks::LaneActivities;
 use crate::limits::LANE_REPORT_EVERY;
 
-/// The activity of all lanes of a deployment, and the partitioners that their keys have ruled out.
+/// The state that all lanes of a stream module share: which of them are idle, and which
+/// partitioners their keys have ruled out.
 #[derive(Clone)]
 pub struct SharedByLanes {
     pub(crate) activities: Option<Arc<LaneActivities>>,
@@ -26,22 +32,26 @@ impl SharedByLanes {
         }
     }
 
-    fn merge(&self, report: LaneReport, is_from_first: bool) {
+    /// Adds another shard's report to this state. `precedence` decides whose partitioners win if
+    /// they contradict each other.
+    fn merge(&self, report: LaneReport, precedence: Precedence) {
         if let Some(activities) = &self.activities {
             activities.update(report.activities.into_iter());
         }
         if let Some(partitioners) = &self.partitioners {
-            partitioners.merge(report.excluded_partitioners, is_from_first);
+            partitioners.merge(report.excluded_partitioners, precedence);
         }
     }
 
-    /// In the shard of lane 0: merges the report of another one, and returns that of all lanes.
+    /// Merges the report of another shard, and returns the report about all lanes. Called in the
+    /// first shard.
     pub fn exchange(&self, report: LaneReport) -> LaneReport {
-        self.merge(report, false);
+        self.merge(report, Precedence::Own);
         self.report()
     }
 
-    /// In another shard: reports the local lanes and learns about the others, forever.
+    /// Periodically exchanges reports with the first shard, which is `shards[0]`. Runs in every
+    /// other shard, and never returns.
     pub(crate) async fn follow(
         self,
         db: Arc<Database>,
@@ -55,7 +65,7 @@ impl SharedByLanes {
             match db.peers.call(shards[0], PeerRequest::lanes(name.clone(), report)).await {
                 Ok(mut all) => {
                     all.activities.retain(|(lane, _)| !is_local(*lane));
-                    self.merge(all, true);
+                    self.merge(all, Precedence::Other);
                 }
                 Err(error) => tracing::debug!(%error, "failed to exchange the activity of lanes"),
             }

@@ -1,8 +1,14 @@
 //! Holds the timers of a stream module while older records are in transit from other shards.
 //!
-//! **A timer fires only after its lane has read each record that any shard committed for it before the due time.**
-//! Such a record is either still in a forwarding queue, about which its shard is asked, or it has arrived together
-//! with its [`Delay`]. Only the firing is held: records continue, and so does the clock by which they set timers.
+//! **A timer fires only after its lane has read each record that any shard committed for it before
+//! the due time.** Such a record is either still in that shard's forwarding queue, or it has
+//! arrived together with its [`Delay`]. In a *round*, this shard asks all others for the age of
+//! their oldest queued record. Only the firing is held: records continue, and so does the clock by
+//! which they set timers.
+//!
+//! An *entrance* is a topic in which forwarded records arrive: a source, or a relay that leads to
+//! one. A *relay* is a topic with a dedupe window and bindings, whose records may be forwarded a
+//! second time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,38 +24,42 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::limits::{TRANSIT_CHECK, TRANSIT_DEADLINE, TRANSIT_WAIT};
 
-/// Asks the other shards, for all local lanes of a deployment.
+/// Tracks the records that other shards have yet to forward, for all lanes of a deployment in this
+/// shard.
 pub(crate) struct Transit {
     db: Arc<Database>,
     sources: Vec<TopicName>,
+    /// The number of the deployment's lanes in all shards.
     lanes: u32,
     state: watch::Sender<State>,
 }
 
+/// The result of the last round, and the progress of the next one.
 #[derive(Default)]
 struct State {
     arrived: Arrived,
     /// When the last round was requested.
     requested: Option<Instant>,
-    /// Whether a shard has yet to respond to it.
+    /// Whether a shard has yet to respond in the round that was requested last.
     is_pending: bool,
-    /// The topics of the last round.
+    /// The entrances that the last round asked about.
     entrances: Vec<TopicId>,
 }
 
-/// The result of asking all shards.
+/// How far the records of other shards have arrived, according to the last round.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Arrived {
-    /// All records that they committed before this local time are in their partitions.
+    /// All records that other shards committed before this local time are in their partitions.
     pub(crate) before: Timestamp,
-    /// The shard that has the oldest record in transit, or that does not respond.
+    /// The shard that has the oldest record in transit, or that does not respond; `None` if there
+    /// is neither.
     pub(crate) slowest: Option<ShardId>,
-    /// Whether it does not respond.
+    /// Whether the shard `slowest` does not respond, so that `before` is out of date.
     pub(crate) is_stale: bool,
 }
 
 impl Arrived {
-    /// That of a standalone broker.
+    /// The value for a standalone broker, where no record is ever in transit.
     pub(crate) const ALL: Self =
         Self { before: Timestamp(u64::MAX), slowest: None, is_stale: false };
 }
@@ -74,13 +84,15 @@ impl Transit {
             let is_due =
                 !state.is_pending && state.requested.is_none_or(|at| at.elapsed() >= TRANSIT_CHECK);
             if is_due {
-                (state.is_pending, state.requested) = (true, Some(Instant::now()));
+                state.is_pending = true;
+                state.requested = Some(Instant::now());
             }
             is_due
         });
     }
 
-    /// Waits for the pending round. A shard that is down thus delays records once, for [`TRANSIT_WAIT`].
+    /// Waits for the pending round, but at most until [`TRANSIT_WAIT`] after it was requested. A
+    /// shard that is down thus delays records only once.
     pub(crate) async fn wait_for_round(&self) {
         let mut state = self.state.subscribe();
         let Some(requested) = state.borrow().requested else { return };
@@ -89,13 +101,13 @@ impl Transit {
         let _ = timeout_at(requested + TRANSIT_WAIT, done).await;
     }
 
-    /// Waits until more has arrived than is `known`.
+    /// Waits until a round shows that later records have arrived than is `known`.
     pub(crate) async fn wait_for_more(&self, known: Arrived) {
         // This cannot fail, since `self` has the sender.
         let _ = self.state.subscribe().wait_for(|state| state.arrived.before > known.before).await;
     }
 
-    /// The delays of the records that have arrived for a lane.
+    /// Returns how long the forwarded records for the lane with this index took to arrive.
     pub(crate) fn delays(&self, lane: u32) -> Vec<Delay> {
         let catalog = self.db.views.catalog();
         let mut partitions = Vec::new();
@@ -107,7 +119,7 @@ impl Transit {
         self.db.directory.forwarding_delays(partitions)
     }
 
-    /// Runs the requested rounds, forever.
+    /// Executes the requested rounds, and repeats one until all shards respond. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut requests = self.state.subscribe();
         while requests.wait_for(|state| state.is_pending).await.is_ok() {
@@ -126,7 +138,8 @@ impl Transit {
         }
     }
 
-    /// Asks the shards that can commit records for the deployment. Also returns the topics in which those arrive.
+    /// Asks all shards that can commit records for the deployment about their records in transit.
+    /// Also returns the entrances. Fails with the ID of a shard that did not respond.
     async fn round(&self) -> Result<(Arrived, Vec<TopicId>), ShardId> {
         let (topics, mut shards, has_relay) = self.db.definitions.with_catalog(|all| {
             let entrances = all.entrances(&self.sources);
@@ -139,23 +152,26 @@ impl Transit {
                 entrances.iter().any(|name| all.is_relay(name)),
             )
         });
-        // It has all topics, and the cron entries.
+        // The controller has all topics, and the cron entries.
         shards.insert(ShardId::CONTROLLER);
-        // Through a relay, a record may return to this shard, or move on to one that has already responded.
+        // Through a relay, a record may return to this shard, or move on to one that has already
+        // responded.
         shards.retain(|shard| has_relay || *shard != self.db.directory.shard);
         let asked = self.db.clock.now();
         let mut ages = Vec::new();
-        for _ in 0..=u8::from(has_relay) {
+        let passes = if has_relay { 2 } else { 1 };
+        for _ in 0..passes {
             ages.extend(try_join_all(shards.iter().map(|shard| self.ask(*shard, &topics))).await?);
         }
+
         let (age_ms, slowest) = ages.into_iter().filter(|(ms, _)| *ms > 0).max().unzip();
-        Ok((
-            Arrived { before: asked.minus_ms(age_ms.unwrap_or(0)), slowest, is_stale: false },
-            topics,
-        ))
+        let before = asked.minus_ms(age_ms.unwrap_or(0));
+        Ok((Arrived { before, slowest, is_stale: false }, topics))
     }
 
-    /// The age of a shard's oldest record for this one. As a duration, it needs no common clock.
+    /// Asks a shard for the age of its oldest record in transit to `topics` in this shard, in
+    /// milliseconds. As a duration, the age needs no common clock. Returns the shard's ID with the
+    /// age, or alone if it does not respond.
     async fn ask(&self, shard: ShardId, topics: &[TopicId]) -> Result<(u64, ShardId), ShardId> {
         let request = self
             .db

@@ -1,12 +1,17 @@
 //! Passes watermarks from stream modules to those that read their outputs.
 //!
-//! Each commit of a lane has its output watermark, in the same commit as the outputs before it. So a reader
-//! that notes the writers' lowest watermark, and then the end of its partition, has reached that watermark
-//! once it has read up to that end.
-//! A reader that is behind needs the watermarks of the past. So each output batch is [stamped](stamp) with the watermark
-//! of its topic, whether the topic has a reader or not, and a reader has reached that of its next batch.
+//! The *writers* of a topic are the deployments that have it as an output, and its *upstream
+//! watermark* is the lowest output watermark among their lanes.
 //!
-//! Another shard sends the watermark of its lanes after the outputs before it have arrived.
+//! A lane commits its output watermark together with the outputs that precede it. So a reader that
+//! notes the upstream watermark, and then the end of its partition, has reached that watermark once
+//! it has read up to that end.
+//!
+//! A reader that is behind needs the watermarks of the past. So each output batch is
+//! [stamped](stamp) with the upstream watermark of its topic, whether or not the topic has a
+//! reader. A reader has reached the watermark of its next batch.
+//!
+//! Another shard sends the watermark of its lanes after the outputs that precede it have arrived.
 
 use std::collections::HashMap;
 
@@ -19,21 +24,26 @@ use logmill_state::database::Database;
 use logmill_state::database::peers::OutputWatermark;
 pub use logmill_state::database::peers::Upstream;
 
-/// Maps the durable output watermark of a local lane to the one that counts, if any does.
+/// Given a local lane and its durable output watermark, returns the watermark to use for that lane,
+/// or `None` to ignore the lane.
 type Counted<'a> = &'a dyn Fn(LaneId, Timestamp) -> Option<Timestamp>;
 
-/// Sets the watermarks of a commit's appends to local partitions.
+/// Stamps each append to a local partition of an ordinary topic with the upstream watermark of that
+/// topic.
 ///
-/// `own` is the proposing lane, with its output watermark as of its previous commit. That may not be durable yet, but
-/// this commit is conditional on it.
+/// `own` is the proposing lane, with its output watermark as of its previous commit. That commit
+/// may not be durable yet, but this one is conditional on it.
 pub fn stamp(db: &Database, appends: &mut [Append], own: Option<(LaneId, Timestamp)>) {
     let catalog = db.views.catalog();
-    let counted =
-        |lane, durable| Some(own.filter(|(own, _)| *own == lane).map_or(durable, |(_, at)| at));
+    let counted = |lane, durable| match own {
+        Some((own_lane, watermark)) if own_lane == lane => Some(watermark),
+        _ => Some(durable),
+    };
     let find = |topic| match slowest_writer_among(db, catalog.topic_name(topic)?, &counted) {
         Upstream::At(watermark, _) => Some(watermark.at),
         Upstream::WithoutEventTime(_) | Upstream::NoWriter => None,
     };
+
     let mut by_topic = HashMap::new();
     for append in appends {
         let topic = append.partition.topic;
@@ -43,12 +53,14 @@ pub fn stamp(db: &Database, appends: &mut [Append], own: Option<(LaneId, Timesta
     }
 }
 
-/// Finds the deployment that holds the upstream watermark of a topic, in any shard.
+/// Returns the upstream watermark of a topic over all shards, with the deployment that holds it
+/// back.
 pub fn slowest_writer(db: &Database, topic: &TopicName) -> Upstream {
     slowest_writer_among(db, topic, &|_, durable| Some(durable))
 }
 
-/// Like [`slowest_writer`], but only some of the local lanes count.
+/// Returns the upstream watermark of a topic as [`slowest_writer`] does, but lets `counted` replace
+/// or ignore the watermark of each local lane.
 pub(super) fn slowest_writer_among(
     db: &Database,
     topic: &TopicName,
@@ -89,7 +101,8 @@ fn writers<'a>(
     writers.map(|(name, _)| name)
 }
 
-/// The watermark of two sets of writers together.
+/// Combines the upstream watermarks of two sets of writers. The lower watermark wins, and a writer
+/// without event time wins over any watermark.
 pub fn slower(one: Upstream, other: Upstream) -> Upstream {
     match (one, other) {
         (Upstream::At(one, first), Upstream::At(other, second)) => {
@@ -103,7 +116,8 @@ pub fn slower(one: Upstream, other: Upstream) -> Upstream {
     }
 }
 
-/// Like [`slowest_writer`], for the lanes of this shard.
+/// Returns the upstream watermark of a topic among the lanes of this shard, with the deployment
+/// that holds it back.
 pub fn slowest_local_writer(db: &Database, topic: &TopicName) -> Upstream {
     slowest_local_among(db, topic, &|_, durable| Some(durable))
 }
@@ -119,10 +133,12 @@ fn slowest_local_among(db: &Database, topic: &TopicName, counted: Counted<'_>) -
         if !record.shards.contains(&db.directory.shard) {
             continue;
         }
+
         let stream = version.settings.stream().filter(|stream| !stream.event_time.is_none());
         let Some(timers) = stream.and_then(|stream| catalog.topic(&stream.timers)) else {
             return Upstream::WithoutEventTime(name.clone());
         };
+
         let lanes =
             timers.local_partitions().map(|source| LaneId { deployment: record.id, source });
         for lane in lanes {
@@ -138,7 +154,7 @@ fn slowest_local_among(db: &Database, topic: &TopicName, counted: Counted<'_>) -
     slowest
 }
 
-/// The outputs of this shard's stream modules with event time.
+/// Returns the output topics of the stream modules that run in `shard` and use event time.
 pub fn timed_outputs(catalog: &Catalog, shard: ShardId) -> impl Iterator<Item = &TopicName> {
     catalog
         .deployments_in(DeploymentSet::Modules)

@@ -1,8 +1,13 @@
-//! Computes the watermark of a lane from those of its partitions. Pure.
+//! Computes the watermark of a lane from the watermarks of its *inputs*, which are the partitions
+//! that it reads. Performs no IO.
 //!
-//! A partition's watermark is its highest event time minus the grace, or that of its upstream writers. The
-//! lane's is the lowest among the partitions that are not idle. A lane whose partitions are all idle
-//! follows the slowest busy lane. If all lanes are idle, the highest watermark advances with the clock.
+//! An input's watermark is its highest event time minus the grace period, or the *upstream*
+//! watermark of the modules that write it. An input is *idle* once it has had no records for the
+//! deployment's idle time, and *busy* otherwise. The lane's watermark is the lowest among its busy
+//! inputs.
+//!
+//! A lane whose inputs are all idle follows the slowest busy lane. If all lanes are idle, the
+//! highest watermark advances with the wall clock.
 
 use logmill_model::{Clocks, Envelope, Offset, StreamSpec, TimeDomain, Timestamp};
 use logmill_state::database::peers::{Activity, OutputWatermark};
@@ -18,42 +23,54 @@ pub(crate) fn is_in_future(event_ts: Timestamp, append_ts: Timestamp) -> bool {
     event_ts > append_ts.plus_ms(EVENT_TIME_AHEAD_MS)
 }
 
-/// What a lane has observed about the times of its inputs.
+/// A lane's observations about the event times and the idleness of its inputs.
 #[derive(Debug, Clone)]
 pub struct Watermarks {
     has_event_time: bool,
+    /// By how many milliseconds an input's watermark trails its highest event time.
     grace_ms: u64,
-    /// 0 for never.
+    /// The time without records after which an input is idle, in milliseconds; 0 if inputs never
+    /// become idle.
     idle_ms: u64,
-    /// By input. The value for the timers is unused.
+    /// The observations for each input, by index. The one for the timers partition is unused.
     inputs: Vec<InputTime>,
     /// The watermark that the lane follows while all its partitions are idle.
     pub followed: Option<Followed>,
 }
 
+/// A lane's last observation of one input.
 #[derive(Debug, Clone)]
 struct InputTime {
-    /// The end of the partition at `observed_ts`.
+    /// The end offset of the partition at `observed_ts`.
     end: Offset,
     observed_ts: Timestamp,
     /// When the lane last read a record that can advance the watermark, or when it started.
     active_ts: Timestamp,
-    /// The watermark of its writers at `observed_ts`.
+    /// The watermark of the modules that write the partition, at `observed_ts`. `None` unless the
+    /// lane follows it.
     upstream: Option<OutputWatermark>,
-    /// An upstream watermark, with the offset up to which the lane must read first.
-    mark: Option<(Offset, Timestamp)>,
+    /// An upstream watermark that the input reaches once the lane has read far enough.
+    pending: Option<PendingWatermark>,
 }
 
-/// The watermark of an idle lane.
+/// An upstream watermark that applies to an input once the lane has read it up to `offset`.
+#[derive(Debug, Clone, Copy)]
+struct PendingWatermark {
+    offset: Offset,
+    watermark: Timestamp,
+}
+
+/// The watermark that a lane adopts while all its inputs are idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Followed {
-    /// That of the slowest busy lane.
+    /// The watermark of the slowest busy lane.
     Busy(Timestamp),
-    /// All lanes are idle, so it advances with the clock.
+    /// All lanes are idle, so the watermark advances with the wall clock. The fields are its
+    /// current value and the rule by which it advances.
     Clock(Timestamp, IdleWatermark),
 }
 
-/// The activity of a deployment's lanes, by index.
+/// Whether each lane of a deployment is busy or idle, by lane index.
 #[derive(Debug)]
 pub struct LaneActivities(watch::Sender<Vec<Activity>>);
 
@@ -65,7 +82,7 @@ impl Watermarks {
             observed_ts: now,
             active_ts: now,
             upstream: None,
-            mark: None,
+            pending: None,
         };
         Self {
             has_event_time: !spec.event_time.is_none(),
@@ -76,7 +93,8 @@ impl Watermarks {
         }
     }
 
-    /// Notes the end of an input. `upstream` must have been read before `end`.
+    /// Notes the `end` offset and the `upstream` watermark of an input at time `now`. `upstream`
+    /// must have been read before `end`.
     pub fn observe(
         &mut self,
         input: usize,
@@ -89,17 +107,26 @@ impl Watermarks {
         time.end = end;
         time.observed_ts = now;
         time.upstream = upstream;
-        // A mark is kept until it is reached, since a busy lane may never be at the end.
+
+        let Some(upstream) = upstream else {
+            time.pending = None;
+            return;
+        };
+        // A pending watermark is kept until it is reached, since a busy lane may never be at the
+        // end.
         let next = delivery.cursor().next;
-        time.mark = upstream.map(|upstream| match time.mark {
-            Some((offset, at)) if at == upstream.at || (next < offset && offset < end) => {
-                (offset, at.min(upstream.at))
+        time.pending = Some(match time.pending {
+            Some(PendingWatermark { offset, watermark })
+                if watermark == upstream.at || (next < offset && offset < end) =>
+            {
+                PendingWatermark { offset, watermark: watermark.min(upstream.at) }
             }
-            _ => (end, upstream.at),
+            _ => PendingWatermark { offset: end, watermark: upstream.at },
         });
     }
 
-    /// The upstream watermark before a batch of an input, if that accounts for all present writers.
+    /// Returns the upstream watermark that a batch of an input carries. Returns `None` if it
+    /// carries none, or was appended before one of the present writers started.
     pub(crate) fn before_batch(&self, input: usize, envelope: &Envelope) -> Option<Timestamp> {
         let upstream =
             self.inputs[input].upstream.filter(|upstream| upstream.since <= envelope.append_ts)?;
@@ -119,25 +146,31 @@ impl Watermarks {
             && active_ts.ms_until(observed_ts) >= self.idle_ms
     }
 
-    /// The upstream watermark that an input has reached, if it may be above its cursor's.
+    /// Returns the pending upstream watermark of an input, if the lane has read far enough for it
+    /// to apply.
     pub(crate) fn reached(&self, input: usize, delivery: &Delivery) -> Option<Timestamp> {
-        let (offset, watermark) = self.inputs[input].mark?;
+        let PendingWatermark { offset, watermark } = self.inputs[input].pending?;
         (offset <= delivery.cursor().next).then_some(watermark)
     }
 
-    /// When each source becomes idle, unless it is active before.
+    /// Returns the time at which each source partition becomes idle if it receives no further
+    /// record.
     pub fn idle_times(&self) -> impl Iterator<Item = Timestamp> {
         self.inputs[TIMERS + 1..].iter().map(|input| input.active_ts.plus_ms(self.idle_ms))
     }
 
-    /// When the next input becomes idle, if nothing is appended.
+    /// Returns when the next input becomes idle if nothing is appended; `None` if no input is about
+    /// to.
     pub(crate) fn next_idle_time(&self, inputs: &[impl AsRef<Delivery>]) -> Option<Timestamp> {
+        if !self.has_event_time || self.idle_ms == 0 {
+            return None;
+        }
         let is_quiet = |input: usize| {
             let delivery = inputs[input].as_ref();
             delivery.cursor().next >= self.inputs[input].end && !self.is_idle(input, delivery)
         };
         let quiet = (TIMERS + 1..).zip(self.idle_times()).filter(|(input, _)| is_quiet(*input));
-        quiet.map(|(_, time)| time).min().filter(|_| self.has_event_time && self.idle_ms > 0)
+        quiet.map(|(_, time)| time).min()
     }
 
     /// The watermark of one input; `None` before its first record.
@@ -146,7 +179,8 @@ impl Watermarks {
         highest.map(|highest| highest.minus_ms(self.grace_ms))
     }
 
-    /// The lowest watermark among the inputs that are not idle, and its input.
+    /// Returns the lowest watermark among the busy inputs, with the index of that input; `None` if
+    /// all are idle.
     pub(crate) fn lowest(&self, inputs: &[impl AsRef<Delivery>]) -> Option<(Timestamp, usize)> {
         let busy = (TIMERS + 1..inputs.len())
             .filter(|input| !self.is_idle(*input, inputs[*input].as_ref()));
@@ -163,7 +197,8 @@ impl Watermarks {
         }
     }
 
-    /// The `clocks` with the watermark advanced. Without event time, it is the processing time.
+    /// Returns the `clocks` with the watermark advanced as far as the inputs allow. Without event
+    /// time, the watermark is the processing time.
     pub fn advance(&self, inputs: &[impl AsRef<Delivery>], clocks: Clocks) -> Clocks {
         let target = if self.has_event_time {
             self.target(inputs)
@@ -173,7 +208,8 @@ impl Watermarks {
         Clocks { watermark: clocks.watermark.max(target), ..clocks }
     }
 
-    /// The activity of a lane with this `watermark`.
+    /// Returns whether the lane is busy or idle, for the other lanes. `watermark` is its current
+    /// watermark.
     pub fn activity(&self, inputs: &[impl AsRef<Delivery>], watermark: Timestamp) -> Activity {
         if let Some((lowest, _)) = self.lowest(inputs) {
             return Activity::Busy(lowest.max(watermark));
@@ -188,17 +224,18 @@ impl Watermarks {
 }
 
 impl LaneActivities {
-    /// A lane counts as busy until it reports otherwise.
+    /// Creates the activities of this many lanes. A lane counts as busy until it reports otherwise.
     pub fn new(lanes: u32) -> Self {
         Self(watch::Sender::new(vec![Activity::Busy(Timestamp::ZERO); lanes as usize]))
     }
 
-    /// The last activity of each lane.
+    /// Returns the index and the last reported activity of each lane.
     pub fn all(&self) -> Vec<(u32, Activity)> {
         (0..).zip(self.0.borrow().iter().copied()).collect()
     }
 
-    /// Records the activities of lanes.
+    /// Records the activities of some lanes, each given with its index, and notifies the
+    /// subscribers if any has changed.
     pub fn update(&self, activities: impl Iterator<Item = (u32, Activity)>) {
         self.0.send_if_modified(|lanes| {
             let mut is_modified = false;
@@ -211,15 +248,17 @@ impl LaneActivities {
         });
     }
 
-    /// Changes with the activity of any lane.
+    /// Returns a channel that signals each change of any lane's activity.
     pub(super) fn subscribe(&self) -> watch::Receiver<Vec<Activity>> {
         self.0.subscribe()
     }
 
-    /// Records the activity of a lane. If it is idle, returns the watermark to follow.
+    /// Records the activity of a lane. If the lane is idle, returns the watermark that it should
+    /// follow, if there is one.
     pub fn report(&self, lane: u32, activity: Activity, now: Timestamp) -> Option<Followed> {
         self.update([(lane, activity)].into_iter());
         let Activity::Idle { mut since, mut highest } = activity else { return None };
+
         let mut slowest = None::<Timestamp>;
         for other in self.0.borrow().iter() {
             match *other {
@@ -232,12 +271,12 @@ impl LaneActivities {
                 }
             }
         }
-        let by_clock = highest.map(|highest| {
-            Followed::Clock(
-                highest.plus_ms(since.ms_until(now)),
-                IdleWatermark::new(highest, since),
-            )
-        });
-        slowest.map(Followed::Busy).or(by_clock)
+
+        if let Some(slowest) = slowest {
+            return Some(Followed::Busy(slowest));
+        }
+        let highest = highest?;
+        let current = highest.plus_ms(since.ms_until(now));
+        Some(Followed::Clock(current, IdleWatermark::new(highest, since)))
     }
 }

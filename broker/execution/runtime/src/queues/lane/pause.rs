@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::Error;
 use crate::lanes::driver::LaneDriver;
-use crate::lanes::source::corruption;
+use crate::lanes::source::{corruption, dead_letter_corruption};
 use crate::lanes::status::SharedStatus;
 use crate::limits::LANE_RETRY_WAIT;
 use crate::rules::wait::WaitReason;
@@ -39,8 +39,11 @@ impl ErrorPause {
     /// Pauses the lane because reading the record at `offset` failed. Reports the lane as halted if
     /// the record is corrupt.
     pub(super) fn begin_after_read(&mut self, driver: &LaneDriver, offset: Offset, error: &Error) {
-        let is_redriven = driver.dead_letter_of(offset).is_some();
-        let Some((why, lost)) = corruption(error, offset, is_redriven) else {
+        let corrupt = match driver.dead_letter_of(offset) {
+            Some(_) => dead_letter_corruption(error, offset),
+            None => corruption(error, offset),
+        };
+        let Some((why, lost)) = corrupt else {
             return self.begin(&driver.status, error.into());
         };
         self.until = Some(Instant::now() + LANE_RETRY_WAIT);

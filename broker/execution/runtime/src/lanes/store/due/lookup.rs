@@ -1,4 +1,9 @@
-//! Reads the due entries from a lane's state.
+//! Reads the due entries of a stream module from its lane's state.
+//!
+//! An *entry* is a named value in the state of a record key, and is *due* once its clock has passed
+//! its due time. The state has an *index* of entries by due time, whose beginning is kept in memory
+//! in one *window* per clock. A due entry is *held*, and so left out of its window, while a parked
+//! record blocks its key. The [parent module](super) has the details.
 
 use bytes::Bytes;
 use logmill_model::{Clocks, Due, TimeDomain, Timer};
@@ -8,13 +13,18 @@ use super::{DueEntry, IndexKey, WindowEnd, earliest_due, record_key, size, to_ti
 use crate::lanes::store::state::{ReadError, StateBuffer};
 use crate::limits::{DUE_HELD_BYTES, DUE_WINDOW_BYTES};
 
-/// The index keys that one scan adds to a window.
+/// The maximum number of index keys that one scan adds to a window.
 const REFILL_MAX: usize = 1024;
 
-/// These methods are used between calls, so they see only settled changes.
+/// These methods are used between invocations of the module, so they see only the changes that were
+/// kept.
 impl StateBuffer {
-    /// The first entry that is due by these clocks. Entries for whose record key `key_hash` returns a value
-    /// are held instead. `None` also if too many are held.
+    /// Returns the first entry that is due by these clocks and is not blocked. `key_hash` returns
+    /// the hash of a record key that is blocked, and the entries of such keys are held instead.
+    /// Returns `None` if no entry is due, or if too many are held.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
     pub fn next_due(
         &mut self,
         clocks: Clocks,
@@ -37,8 +47,12 @@ impl StateBuffer {
         Ok(None)
     }
 
-    /// The first entry of one key hash that is due by its clocks. The due entries before it are held too, under
-    /// the `key_hash_of` their record key, until they are [released](super::DueEntries::release).
+    /// Returns the first entry of the keys with this `key_hash` that is due by their `clocks`.
+    /// Holds all due entries up to that one, each under the `key_hash_of` its record key, until
+    /// they are [released](super::DueEntries::release).
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
     pub fn next_due_of(
         &mut self,
         key_hash: u64,
@@ -53,6 +67,7 @@ impl StateBuffer {
                 break;
             }
         }
+
         // An entry that was already held may precede it.
         while let Some(index) = self.due.held.first_due(key_hash, clocks).cloned() {
             if let Some(entry) = self.load(&index)? {
@@ -63,8 +78,13 @@ impl StateBuffer {
         Ok(None)
     }
 
-    /// As [`next_due_of`](Self::next_due_of), for the entries of one record key up to the timer `until`. For a replay,
-    /// in which any number of entries of other keys may be overdue.
+    /// Returns the first entry of one record `key` that is due by its `clocks`, and is not later
+    /// than the timer `until`. Unlike [`next_due_of`](Self::next_due_of), this holds only a bounded
+    /// number of other entries. A replay needs that, since any number of entries of other keys may
+    /// be overdue in it.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
     pub fn next_due_of_key(
         &mut self,
         key: &[u8],
@@ -75,11 +95,13 @@ impl StateBuffer {
         if self.due.held.keys.is_empty() && !self.due.has_due(clocks) && !self.due.needs_refill() {
             return Ok(None);
         }
+
         let prefix = StateKey::entry(key, "");
         let until = until.map(|timer| (timer.at, StateKey::entry(key, &timer.entry.name)));
         let is_reached = |index: &IndexKey| {
             until.as_ref().is_none_or(|(at, entry)| (index.at, &index.entry[..]) <= (*at, entry))
         };
+
         loop {
             let mut first = None;
             while let Some(index) = self.first_due(clocks)?.filter(is_reached) {
@@ -88,6 +110,8 @@ impl StateBuffer {
                     break;
                 }
                 if self.due.held.bytes >= DUE_HELD_BYTES {
+                    // Too many entries are held, so this searches the key's own entries instead of
+                    // the index.
                     self.visit_entries(key, |entry, stored| {
                         let index =
                             stored.due.map(|due| IndexKey::new((due.domain, due.at), entry));
@@ -97,6 +121,7 @@ impl StateBuffer {
                 }
                 self.due.hold(key_hash_of(&record_key(&index)), index);
             }
+
             let key_hash = key_hash_of(key);
             let held = self.due.held.first_due(key_hash, clocks);
             let first = earliest_due([first.as_ref(), held], clocks).cloned();
@@ -109,7 +134,7 @@ impl StateBuffer {
         }
     }
 
-    /// Passes each entry of a record key to `visit`, with its encoded key.
+    /// Passes each entry of a record key to `visit`, together with its state key.
     pub(in crate::lanes::store) fn visit_entries(
         &mut self,
         key: &[u8],
@@ -126,7 +151,8 @@ impl StateBuffer {
         Ok(())
     }
 
-    /// The first index key that is due and not held.
+    /// Returns the first index key that is due by these clocks and is not held. Refills the windows
+    /// if necessary.
     fn first_due(&mut self, clocks: Clocks) -> Result<Option<IndexKey>, ReadError> {
         self.begin();
         let has_passed = |domain: TimeDomain| {
@@ -135,17 +161,20 @@ impl StateBuffer {
         if self.due.needs_refill() || TimeDomain::ALL.into_iter().any(has_passed) {
             self.file_postponed();
         }
+
         for domain in TimeDomain::ALL {
             while self.due.window(domain).needs_refill() {
                 self.refill(domain)?;
             }
         }
-        Ok(earliest_due(self.due.windows.each_ref().map(|window| window.keys.first()), clocks)
-            .cloned())
+
+        let firsts = self.due.windows.each_ref().map(|window| window.keys.first());
+        Ok(earliest_due(firsts, clocks).cloned())
     }
 
-    /// Discards the changes that were not kept, and makes the times of [`DueEntries`](super::DueEntries) exact. Until then,
-    /// they may be too early.
+    /// Discards the changes that were not kept, and makes the times in
+    /// [`DueEntries`](super::DueEntries) exact. Until then, an entry whose due time has moved later
+    /// may be listed under its earlier time.
     pub fn file_postponed(&mut self) {
         self.begin();
         self.table.file_postponed(&mut self.due);
@@ -158,27 +187,31 @@ impl StateBuffer {
             WindowEnd::Including(last) => Some(last.clone()),
             WindowEnd::Unread | WindowEnd::Complete => None,
         };
-        let (prefix, encoded) =
-            (StateKey::index_prefix(domain), after.as_ref().map(IndexKey::encode));
+        let prefix = StateKey::index_prefix(domain);
+        let encoded = after.as_ref().map(IndexKey::encode);
         let page = self.page(&prefix, encoded.as_deref(), REFILL_MAX, DUE_WINDOW_BYTES / 4)?;
+
         let window = self.due.window(domain);
         window.keys = page.entries().filter_map(|(key, _)| IndexKey::decode(key)).collect();
         window.bytes = window.keys.iter().map(size).sum();
         window.end = window.keys.last().cloned().map_or(WindowEnd::Complete, WindowEnd::Including);
+
         for (entry, from, to) in self.table.moved() {
             // The entries before this part are removed or held.
-            let is_new = |due: &DueTime| {
-                due.0 == domain
-                    && after.as_ref().is_none_or(|last| (due.1, entry) > (last.at, &last.entry[..]))
+            let is_new = |&(due_domain, at): &DueTime| {
+                due_domain == domain
+                    && after.as_ref().is_none_or(|last| (at, entry) > (last.at, &last.entry[..]))
             };
             self.due.refile(entry, from.filter(is_new), to.filter(is_new));
         }
         Ok(())
     }
 
-    /// Reads the entry of an index key; `None` if it no longer has that due time.
+    /// Reads the entry of an index key. Returns `None` if the entry is gone, or no longer has that
+    /// due time.
     fn load(&mut self, index: &IndexKey) -> Result<Option<DueEntry>, ReadError> {
-        let (domain, at, entry_key) = (index.domain, index.at, &index.entry[..]);
+        let IndexKey { domain, at, .. } = *index;
+        let entry_key = &index.entry[..];
         let Some(value) = self.get(entry_key)? else { return Ok(None) };
         let stored = StoredEntry::decode(&value)?;
         Ok(match stored.due {
@@ -190,14 +223,22 @@ impl StateBuffer {
         })
     }
 
-    /// The timer that an entry is, if it is one.
+    /// Reads the timer with this `name` of a record key. Returns `None` if there is no such entry,
+    /// or if it is not a timer.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
     pub fn timer(&mut self, key: &[u8], name: &str) -> Result<Option<Timer>, ReadError> {
         let entry_key = StateKey::entry(key, name);
         let Some(value) = self.get(&entry_key)? else { return Ok(None) };
         Ok(to_timer(&entry_key, StoredEntry::decode(&value)?))
     }
 
-    /// Sets or deletes a key outside any call. Returns the size of the change in bytes.
+    /// Sets or deletes a state key between two invocations, and keeps that change at once. Returns
+    /// its size in bytes.
+    ///
+    /// # Errors
+    /// Fails if the key's previous value cannot be read.
     pub fn change_now(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<usize, ReadError> {
         self.begin();
         self.change(key, value)?;
