@@ -16,13 +16,13 @@
 pub mod blocker;
 pub mod breaker;
 pub mod call;
-pub(crate) mod calls;
 mod claim_wait;
 pub mod claims;
 mod clocks;
 mod commits;
 pub mod deployment_store;
 pub mod driver;
+pub(crate) mod http_calls;
 pub(crate) mod pipeline;
 mod poison;
 mod read;
@@ -61,9 +61,9 @@ use crate::rules::wait::WaitReason;
 use crate::{Error, StateError};
 use blocker::Blocker;
 use call::LaneContext;
-use calls::LaneCalls;
 use commits::{InFlightCommit, UnsentCommit};
 use driver::{Event, LaneDriver, Redriven};
+use http_calls::LaneHttpCalls;
 use pipeline::CommitPipeline;
 use poison::PoisonCheck;
 use read::{Batches, ReadAhead};
@@ -91,7 +91,7 @@ pub(crate) struct Lane {
     arrived: Arrived,
     context: Arc<LaneContext>,
     store: LaneStore,
-    calls: LaneCalls,
+    http_calls: LaneHttpCalls,
     /// The priority with which the next run waits for a worker thread.
     urgency: Urgency,
     /// Whether the last invocation lost its module instance, so that the next run must start a new
@@ -158,7 +158,7 @@ impl Lane {
             observed_ts: Timestamp::ZERO,
             arrived: if context.transit.is_some() { Arrived::default() } else { Arrived::ALL },
             store: LaneStore::new(db, &context.deployment_store, *id),
-            calls: LaneCalls::new(&context.deployment_store.calls, id.source),
+            http_calls: LaneHttpCalls::new(&context.deployment_store.calls, id.source),
             urgency: Urgency::Live,
             must_replace_instance: false,
             read_ahead: HashMap::new(),
@@ -191,7 +191,7 @@ impl Lane {
         self.drivers.iter_mut().for_each(LaneDriver::reload);
         self.store.reload();
         // The reloaded records no longer know that their HTTP calls have results.
-        self.calls.inbox.announce();
+        self.http_calls.inbox.announce();
     }
 
     /// Runs until the lane is stopped, committing handled records before it returns.
@@ -272,7 +272,7 @@ impl Lane {
         (self.accepts_new() && self.sources().any(|(_, driver)| driver.has_unread()))
             || self.next_due() == Some(Duration::ZERO)
             || self.has_stream_work()
-            || self.calls.next_deletion() == Some(Duration::ZERO)
+            || self.http_calls.next_deletion() == Some(Duration::ZERO)
     }
 
     /// Returns the time until the next parked record is due; `None` if none is waiting to become
@@ -383,10 +383,10 @@ impl Lane {
         }
 
         let room = self.drivers.iter().find_map(LaneDriver::next_room_check);
-        let timers = [self.next_due(), self.next_check(), room, self.calls.next_deletion()];
+        let timers = [self.next_due(), self.next_check(), room, self.http_calls.next_deletion()];
         let timer = timers.into_iter().flatten().min();
 
-        let inbox = Arc::clone(&self.calls.inbox);
+        let inbox = Arc::clone(&self.http_calls.inbox);
         let arrivals = self.wait_for_arrivals();
         let tables = self.wait_for_tables();
         let mut changes = std::mem::take(&mut self.changes);
@@ -549,7 +549,7 @@ impl Lane {
             Some(Blocker::Claim(wait)) => Break(Interrupt::WaitForClaim(wait)),
             // The lane frees HTTP call histories as their records finish or their dead letters are
             // closed.
-            Some(why @ Blocker::StateFull { .. }) if self.has_made_calls() => {
+            Some(why @ Blocker::StateFull { .. }) if self.has_made_http_calls() => {
                 Break(Interrupt::Wait(why.to_string().into()))
             }
             Some(
@@ -598,7 +598,7 @@ impl Lane {
             stream,
             failed: self.failed.take(),
             suspects: self.poison.ranges.clone(),
-            obsolete_histories: self.calls.take_obsolete(),
+            obsolete_histories: self.http_calls.take_obsolete(),
             order: RunOrder::default(),
             disk_level: self.db.committer.disk_level(),
             db: Arc::clone(&self.db),

@@ -30,7 +30,7 @@ use tokio::sync::Semaphore;
 
 use super::blocker::Blocker;
 use super::breaker::CircuitBreaker;
-use super::calls::CallsLoader;
+use super::http_calls::HttpCallsLoader;
 use super::spec::LaneSpec;
 use super::store::{Buffered, CallClaims, CallRules, ClaimCheck, RunEnd};
 use super::stream::transit::Transit;
@@ -94,7 +94,7 @@ pub(crate) struct LaneContext {
     /// The idle instances of the module, shared by the lanes of the version.
     pub(crate) instances: Arc<IdleInstances<Box<dyn Handler>>>,
     pub(crate) deployment_store: Arc<DeploymentStore>,
-    pub(crate) calls_loader: Arc<CallsLoader>,
+    pub(crate) calls_loader: Arc<HttpCallsLoader>,
     /// Whether each lane of the deployment is idle or busy. `None` unless this is a stream module
     /// whose partitions can become idle.
     pub(crate) activities: Option<Arc<LaneActivities>>,
@@ -321,11 +321,11 @@ impl Consumer {
     pub fn set_clocks(&self, call: &mut Call, clocks: Clocks) {
         let Some(context) = &self.stream else { return };
         if call.at.input == TIMERS {
-            let stream = context.stored_timer_call(&call.record.to_record(), clocks);
+            let stream = context.stored_timer_invocation(&call.record.to_record(), clocks);
             call.hops = stream.hops;
             call.stream = Some(stream);
         } else {
-            call.stream = Some(context.record_call(&call.record, call.hops, clocks));
+            call.stream = Some(context.record_invocation(&call.record, call.hops, clocks));
         }
     }
 
@@ -341,10 +341,10 @@ impl Consumer {
         let at = InputOffset { input: TIMERS, offset };
         let record = timer.encode();
         let hops = timer.hops;
-        let stream = self
-            .stream
-            .as_ref()
-            .map(|context| StreamCall { is_firing: true, ..context.timer_call(timer, clocks) });
+        let stream = self.stream.as_ref().map(|context| StreamCall {
+            is_firing: true,
+            ..context.timer_invocation(timer, clocks)
+        });
         Call {
             at,
             hops,

@@ -196,13 +196,20 @@ pub struct HeldKeys {
     /// The number of `keys` that belong to the run. The rest belong to the current invocation.
     kept: usize,
     /// The size of the current invocation's keys, in bytes.
-    call_bytes: usize,
+    invocation_bytes: usize,
 }
 
 impl HeldKeys {
     /// Creates an empty set of keys for the lane whose first partition is `lane`.
     pub fn none(claims: Arc<Claims>, lane: PartitionId) -> Self {
-        Self { claims, lane, keys: Vec::new(), to_reserve: Vec::new(), kept: 0, call_bytes: 0 }
+        Self {
+            claims,
+            lane,
+            keys: Vec::new(),
+            to_reserve: Vec::new(),
+            kept: 0,
+            invocation_bytes: 0,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -210,8 +217,8 @@ impl HeldKeys {
     }
 
     /// Returns the size of the current invocation's keys, in bytes.
-    pub fn call_bytes(&self) -> usize {
-        self.call_bytes
+    pub fn invocation_bytes(&self) -> usize {
+        self.invocation_bytes
     }
 
     /// Claims a key for a record, and holds it if it was free. Returns the key's fingerprint and
@@ -225,7 +232,7 @@ impl HeldKeys {
         let fingerprint = Fingerprint::from_key(key);
         let lookup = self.try_claim_fingerprint(fingerprint, record, now);
         if lookup == ClaimLookup::First {
-            self.call_bytes += key.len();
+            self.invocation_bytes += key.len();
         }
         (fingerprint, lookup)
     }
@@ -240,7 +247,7 @@ impl HeldKeys {
     ) -> ClaimLookup {
         let lookup = self.claims.try_claim(fingerprint, Claimant { lane: self.lane, record }, now);
         if lookup == ClaimLookup::First {
-            self.call_bytes += HELD_OVERHEAD_BYTES;
+            self.invocation_bytes += HELD_OVERHEAD_BYTES;
             self.keys.push(StoredKey { fingerprint, record, time: StoredKey::TIME_OF_ENTRY });
         }
         lookup
@@ -248,26 +255,26 @@ impl HeldKeys {
 
     /// Takes the current invocation's keys out of the commit, but keeps holding them until they are
     /// reserved. Returns their fingerprints.
-    pub(super) fn reserve_call(&mut self) -> Vec<Fingerprint> {
+    pub(super) fn reserve_invocation_keys(&mut self) -> Vec<Fingerprint> {
         let keys = self.keys.split_off(self.kept);
         self.to_reserve.extend(&keys);
-        self.call_bytes = 0;
+        self.invocation_bytes = 0;
         keys.iter().map(|key| key.fingerprint).collect()
     }
 
     /// Adds the current invocation's keys to the run's commit. Returns their size in bytes.
     pub fn keep(&mut self) -> usize {
         self.kept = self.keys.len();
-        std::mem::take(&mut self.call_bytes)
+        std::mem::take(&mut self.invocation_bytes)
     }
 
     /// Releases the current invocation's keys.
-    pub fn release_call(&mut self) {
+    pub fn release_invocation_keys(&mut self) {
         if self.keys.len() > self.kept {
             self.claims.release(&self.keys[self.kept..]);
             self.keys.truncate(self.kept);
         }
-        self.call_bytes = 0;
+        self.invocation_bytes = 0;
     }
 
     /// Encodes the records of `_claims` that make the keys durable.

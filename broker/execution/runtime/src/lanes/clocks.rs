@@ -212,7 +212,7 @@ impl Lane {
     /// Whether the lane may handle new records and timers: it has room to park them, and not too
     /// many records wait for HTTP calls.
     pub(super) fn accepts_new(&self) -> bool {
-        self.drivers.has_room() && !self.calls.is_saturated
+        self.drivers.has_room() && !self.http_calls.is_saturated
     }
 
     /// Returns the earliest due time that is measured by the wall clock: of a processing-time

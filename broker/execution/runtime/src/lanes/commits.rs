@@ -242,7 +242,7 @@ impl Lane {
         }
         self.store.state.set_revision(revision);
 
-        self.apply_call_updates(result.calls);
+        self.apply_http_call_updates(result.http_calls);
         drop(claims);
 
         self.records_max = self.records_max.saturating_mul(2).min(self.context.run_records);

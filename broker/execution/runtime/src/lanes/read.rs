@@ -209,7 +209,7 @@ impl Lane {
         let mut batches = self.read_due(due).await?;
         // Settling due records may make room. A redriven record also needs the new ones for its
         // clocks.
-        if !self.calls.is_saturated && (self.drivers.has_room() || batches.has_due()) {
+        if !self.http_calls.is_saturated && (self.drivers.has_room() || batches.has_due()) {
             batches.new = Some(self.read_new().await?);
         }
         // Tables are read last, so that a record finds the rows that were written before it.

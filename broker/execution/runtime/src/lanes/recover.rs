@@ -24,7 +24,7 @@ impl Lane {
                 None => return Break(()),
                 Some(Ok(())) => {
                     self.publish_revision();
-                    self.calls.inbox.announce();
+                    self.http_calls.inbox.announce();
                     return Continue(());
                 }
                 // An accepted loss takes effect only after a restart.

@@ -12,7 +12,7 @@
 mod batch;
 mod blocker;
 mod budget;
-mod calls;
+mod http_calls;
 mod order;
 mod records;
 mod stream;
@@ -42,7 +42,7 @@ use super::breaker::FailureStreak;
 use super::call::{Call, CallOutcome, LaneContext, borrow};
 use super::read::Batches;
 use super::store::{ReadError, RunStore, WriteSet};
-use super::traced::{TracedAttempt, continue_call, continued_request};
+use super::traced::{TracedAttempt, continue_http_call, continued_request};
 use crate::calls::history::list_calls;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::limits::BROKEN_RECORDS_MAX;
@@ -50,7 +50,7 @@ use crate::modules::handler::Handler;
 use crate::modules::outputs::{BatchAccumulator, Writes};
 
 pub(super) use budget::RunBudget;
-pub(super) use calls::CallUpdate;
+pub(super) use http_calls::HttpCallUpdate;
 pub(super) use order::RunOrder;
 pub use records::OpenBatch;
 pub(super) use stream::{Observation, StreamRun};
@@ -113,7 +113,7 @@ pub(super) struct RunResult {
     /// The changes of the module's state, and the claims.
     pub(super) write_set: WriteSet,
     /// The updates to apply after the commit, one for each handled record that has HTTP calls.
-    pub(super) calls: Vec<CallUpdate>,
+    pub(super) http_calls: Vec<HttpCallUpdate>,
     /// Whether a record with HTTP calls has given up idempotency keys that were reserved for it.
     pub(super) frees_claims: bool,
     /// The error that occurred if the state failed while the run changed an HTTP call history.
@@ -211,7 +211,7 @@ impl Run {
 
         let mut attempt = Attempt::default();
         while self.begin_next(&mut attempt) {
-            self = self.call_batch(std::mem::take(&mut attempt));
+            self = self.invoke_batch(std::mem::take(&mut attempt));
         }
 
         self.finish_stream();
@@ -226,7 +226,7 @@ impl Run {
     /// Returns `false` at the end of the run.
     fn begin_next(&mut self, attempt: &mut Attempt) -> bool {
         loop {
-            if let Err(blocker) = self.next_call(&mut attempt.call) {
+            if let Err(blocker) = self.next_invocation(&mut attempt.call) {
                 self.end_before(blocker);
             }
             let Some(call) = &attempt.call else { return false };
@@ -336,7 +336,7 @@ impl Run {
         self.result.failures.count(decision);
         self.result.last = Some(call.at);
         self.budget.bytes += match self.store.calls.open() {
-            Some(_) => self.settle_with_calls(call, decision),
+            Some(_) => self.settle_with_http_calls(call, decision),
             None => self.store.settle(decision, self.result.decisions.as_mut()),
         };
 
@@ -376,7 +376,7 @@ impl Run {
             (CallOutcome::Expired, _) => Decision::Expired,
             (CallOutcome::Waiting(_), _) => {
                 if let Some(request) = self.store.calls.new_request() {
-                    continue_call(request, &call.record.to_record(), traced);
+                    continue_http_call(request, &call.record.to_record(), traced);
                 }
                 Decision::Waiting
             }

@@ -11,9 +11,9 @@
 //! That call is *pinned* once it may have had an effect.
 
 mod backend;
-mod calls;
 mod claims;
 mod due;
+mod http_calls;
 mod read_ahead;
 mod rearmed;
 mod state;
@@ -40,9 +40,9 @@ use claims::ClaimBuffer;
 use read_ahead::UsedNames;
 use table::Table;
 
-pub use calls::{AwaitedCall, CallRules, CallScope, RunEnd};
 pub use claims::{CALL_FULL, ClaimCheck, ClaimWait};
 pub use due::{DueEntries, DueEntry, to_timer};
+pub use http_calls::{AwaitedCall, CallRules, CallScope, RunEnd};
 pub use state::{ReadError, StateAhead, StateBuffer};
 
 /// The claims of idempotency keys as a module invocation sees them. Lanes and replays implement
@@ -309,7 +309,7 @@ impl RunStore {
         match decision {
             Decision::Waiting | Decision::Retried(_) => {
                 if self.calls.awaited().is_some_and(|call| !call.stored.is_safe) {
-                    self.claims.reserve_call(&mut keys);
+                    self.claims.reserve_invocation_keys(&mut keys);
                 }
                 ReservedClaims { reserved: keys, ..ReservedClaims::default() }
             }

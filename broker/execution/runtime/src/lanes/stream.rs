@@ -90,13 +90,13 @@ impl StreamContext {
 
     /// Describes an invocation for a record of a source, and extracts its event time.
     #[inline]
-    pub(crate) fn record_call(
+    pub(crate) fn record_invocation(
         &self,
         record: &EncodedRecord,
         hops: u8,
         clocks: Clocks,
     ) -> StreamCall {
-        let call = self.call(hops, clocks);
+        let call = self.invocation(hops, clocks);
         match self.spec.event_time.extract(record) {
             Ok(Some(event_ts)) => StreamCall { event_ts, has_own_time: true, ..call },
             Ok(None) if self.spec.event_time.is_none() => {
@@ -110,8 +110,8 @@ impl StreamContext {
 
     /// Describes an invocation for a timer. Its event time is its due time, or the watermark if it
     /// is a processing-time timer.
-    pub(crate) fn timer_call(&self, timer: Timer, clocks: Clocks) -> StreamCall {
-        let call = self.call(timer.hops, clocks);
+    pub(crate) fn timer_invocation(&self, timer: Timer, clocks: Clocks) -> StreamCall {
+        let call = self.invocation(timer.hops, clocks);
         let event_ts = if timer.domain == TimeDomain::Event {
             timer.at
         } else {
@@ -122,15 +122,15 @@ impl StreamContext {
 
     /// Describes an invocation for a timer that is read back from its record in the timers topic,
     /// because an earlier attempt did not finish it.
-    pub(crate) fn stored_timer_call(&self, record: &Record, clocks: Clocks) -> StreamCall {
+    pub(crate) fn stored_timer_invocation(&self, record: &Record, clocks: Clocks) -> StreamCall {
         match Timer::try_from(record) {
-            Ok(timer) => self.timer_call(timer, clocks),
-            Err(error) => self.call(0, clocks).rejected(error),
+            Ok(timer) => self.timer_invocation(timer, clocks),
+            Err(error) => self.invocation(0, clocks).rejected(error),
         }
     }
 
     /// Describes an invocation without a timer, whose event time is the watermark.
-    fn call(&self, hops: u8, clocks: Clocks) -> StreamCall {
+    fn invocation(&self, hops: u8, clocks: Clocks) -> StreamCall {
         StreamCall {
             hops,
             clocks,

@@ -331,7 +331,7 @@ impl Bench {
             instances: Arc::default(),
             deployment_store: Arc::clone(&self.deployment_store),
             activities: None,
-            calls_loader: Arc::new(calls::CallsLoader::new(vec![
+            calls_loader: Arc::new(http_calls::HttpCallsLoader::new(vec![
                 inputs.iter().map(|input| input.0.source).collect(),
             ])),
         };

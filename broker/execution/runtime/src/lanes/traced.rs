@@ -99,7 +99,7 @@ pub(super) fn continued_request(
 
 /// Adds the trace context of its `source` record to the request of an HTTP call, unless the module
 /// has set one itself.
-pub(super) fn continue_call(
+pub(super) fn continue_http_call(
     request: &mut HttpOutput,
     source: &Record,
     attempt: Option<&TracedAttempt>,

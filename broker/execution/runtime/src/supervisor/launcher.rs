@@ -24,9 +24,9 @@ use crate::calls::sweep::Sweep;
 use crate::lanes::Lane;
 use crate::lanes::breaker::CircuitBreaker;
 use crate::lanes::call::{Consumer, LaneContext};
-use crate::lanes::calls::CallsLoader;
 use crate::lanes::deployment_store::DeploymentStore;
 use crate::lanes::driver::{LaneChannels, LaneDriver};
+use crate::lanes::http_calls::HttpCallsLoader;
 use crate::lanes::spec::LaneSpec;
 use crate::lanes::status::SharedStatus;
 use crate::lanes::stream::StreamContext;
@@ -98,7 +98,7 @@ impl<'a> Launcher<'a> {
         let lanes = group_inputs(planned, stream);
         let partitions =
             lanes.iter().map(|inputs| inputs.iter().map(|input| input.id.source).collect());
-        let calls_loader = Arc::new(CallsLoader::new(partitions.collect()));
+        let calls_loader = Arc::new(HttpCallsLoader::new(partitions.collect()));
         self.start_sweep(consumer, &lanes, &calls_loader);
         let instances = Arc::default();
         for inputs in lanes {
@@ -135,7 +135,7 @@ impl<'a> Launcher<'a> {
         &self,
         consumer: &ConsumerSpec,
         lanes: &[Vec<PlannedLane>],
-        loader: &Arc<CallsLoader>,
+        loader: &Arc<HttpCallsLoader>,
     ) {
         let store = self.deployment.deployment_store(self.record.id);
         let homes = lanes.iter().map(|inputs| inputs[0].id.source);
@@ -172,7 +172,8 @@ impl<'a> Launcher<'a> {
         self.lanes.shared = Some(shared);
     }
 
-    /// Lets the lanes of a stream module ask other shards for their records in transit, if there are any shards.
+    /// Lets the lanes of a stream module ask other shards for their records in transit, if there
+    /// are any shards.
     fn start_transit(&self, stream: &StreamSpec) -> Option<Arc<Transit>> {
         let db = &self.supervisor.db;
         (db.directory.shard_count() > 1).then(|| {
@@ -183,7 +184,8 @@ impl<'a> Launcher<'a> {
         })
     }
 
-    /// Creates the context of a stream module, with what its lanes have learned about its producers.
+    /// Creates the context of a stream module, with what its lanes have learned about its
+    /// producers.
     fn stream_context(&self, spec: &StreamSpec, inputs: &[PlannedLane]) -> StreamContext {
         let progress = inputs.iter().filter_map(|input| input.cursor.record.stream.as_deref());
         let partitioners = Partitioners::new(spec.lanes, 0);
@@ -240,8 +242,9 @@ impl<'a> Launcher<'a> {
         Ok(())
     }
 
-    /// Starts the lane that sends the HTTP requests of a consumer's module, and the sender of its calls.
-    fn start_requests(&mut self, consumer: &ConsumerSpec, calls_loader: Arc<CallsLoader>) {
+    /// Starts the lane that sends the HTTP requests of a consumer's module, and the sender of its
+    /// calls.
+    fn start_requests(&mut self, consumer: &ConsumerSpec, calls_loader: Arc<HttpCallsLoader>) {
         let Supervisor { db, lane_services, .. } = self.supervisor;
         let Some((id, cursor)) = db.views.requests_lane(self.record.id) else { return };
         let Some(mut lane) = self.plan(id, cursor, &TopicName::requests()) else { return };
@@ -276,8 +279,9 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Starts the sender of a module's calls. It retries them as `lane` does the module's other requests.
-    fn start_calls(&mut self, lane: &PlannedLane, sender: &Sender, loader: Arc<CallsLoader>) {
+    /// Starts the sender of a module's calls. It retries them as `lane` does the module's other
+    /// requests.
+    fn start_calls(&mut self, lane: &PlannedLane, sender: &Sender, loader: Arc<HttpCallsLoader>) {
         let store = self.deployment.deployment_store(self.record.id);
         let calls = Arc::clone(&store.calls);
         let DeliveryPolicy { max_attempts, backoff, .. } = &lane.spec.policy;
@@ -378,7 +382,8 @@ impl<'a> Launcher<'a> {
         Some(LaneDriver::new(Arc::clone(db), *id, spec.clone(), cursor, channels))
     }
 
-    /// Spawns a task of a lane. If it panics, the state in `store` is discarded and the deployment restarts.
+    /// Spawns a task of a lane. If it panics, the state in `store` is discarded and the deployment
+    /// restarts.
     fn spawn(
         &mut self,
         lane: &PlannedLane,
@@ -393,7 +398,8 @@ impl<'a> Launcher<'a> {
         let before_poll = self.supervisor.lane_services.before_lane_poll.clone();
         let task = Box::pin(task);
         let task = async move {
-            // A local, so that a panic of the fail point drops it while unwinding, as its own would.
+            // A local, so that a panic of the fail point drops it while unwinding, as its own
+            // would.
             let mut task = task;
             let polled = poll_fn(|context| {
                 if let Some(before_poll) = &before_poll {
@@ -466,8 +472,8 @@ impl<'a> Launcher<'a> {
     }
 }
 
-/// Groups partitions into lanes. A stream module's lane has its timers partition, and then its share of
-/// the sources. Any other lane has one partition.
+/// Groups partitions into lanes. A stream module's lane has its timers partition, and then its
+/// share of the sources. Any other lane has one partition.
 fn group_inputs(planned: Vec<PlannedLane>, stream: Option<&StreamSpec>) -> Vec<Vec<PlannedLane>> {
     let Some(stream) = stream else {
         return planned.into_iter().map(|input| vec![input]).collect();

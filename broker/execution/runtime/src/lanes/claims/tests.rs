@@ -86,12 +86,12 @@ async fn keys_of_a_call_move_to_its_run_and_are_released_once() {
     let bench = Bench::open(100).await;
     let mut run = bench.lane(0);
     try_claim(&mut run, "k", 1, NOW);
-    let bytes = run.call_bytes();
+    let bytes = run.invocation_bytes();
     assert!(bytes > 0);
-    assert_eq!((run.keep(), run.call_bytes()), (bytes, 0));
+    assert_eq!((run.keep(), run.invocation_bytes()), (bytes, 0));
     try_claim(&mut run, "failed call", 2, NOW);
-    run.release_call();
-    assert_eq!((run.call_bytes(), run.keys.len()), (0, 1));
+    run.release_invocation_keys();
+    assert_eq!((run.invocation_bytes(), run.keys.len()), (0, 1));
     let mut other = bench.lane(1);
     assert_eq!(try_claim(&mut other, "k", 1, NOW), ClaimLookup::Held);
     assert_eq!(try_claim(&mut other, "failed call", 1, NOW), ClaimLookup::First);

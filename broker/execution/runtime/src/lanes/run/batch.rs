@@ -22,7 +22,7 @@ struct BatchRun {
 impl Run {
     /// Invokes the module for the `current` attempt and those that follow it, until the run ends or
     /// the instance must be replaced. Starts an instance if the run has none.
-    pub(super) fn call_batch(mut self, current: Attempt) -> Self {
+    pub(super) fn invoke_batch(mut self, current: Attempt) -> Self {
         let context = Arc::clone(&self.context);
         let mut handler = self.handler.take();
         let mut start_permit = None;

@@ -129,7 +129,7 @@ impl Run {
     /// Replaces `call` with the next invocation, or with `None` at the end of the run. It is
     /// replaced in place, because moving it would cost more than a small module does.
     #[inline]
-    pub(super) fn next_call(&mut self, call: &mut Option<Call>) -> Result<(), Blocker> {
+    pub(super) fn next_invocation(&mut self, call: &mut Option<Call>) -> Result<(), Blocker> {
         *call = None;
         while call.is_none() && !self.order.is_over {
             if self.order.is_past_due {
@@ -195,8 +195,8 @@ impl Run {
 
         self.order.due.pop_front();
         let call = match in_batch {
-            Some(in_batch) => self.call_from_batch(at, in_batch, &parked)?,
-            None => Some(self.call_from_history(at)?),
+            Some(in_batch) => self.invocation_from_batch(at, in_batch, &parked)?,
+            None => Some(self.invocation_from_history(at)?),
         };
         let Some(mut call) = call else {
             self.remove_missing(at);
@@ -214,7 +214,7 @@ impl Run {
 
     /// Builds the invocation for a parked record from the batch of its source or of its dead
     /// letter. Returns `None` if compaction has removed the record.
-    fn call_from_batch(
+    fn invocation_from_batch(
         &mut self,
         at: InputOffset,
         InBatch { batch, offset }: InBatch,
@@ -262,7 +262,7 @@ impl Run {
     /// invocation. A record that has to wait for its key is parked instead.
     #[inline]
     fn step_new(&mut self, next: &mut Option<Call>) -> Result<(), Blocker> {
-        if self.is_at_call_limit() {
+        if self.is_at_http_call_limit() {
             self.order.is_over = true;
             return Ok(());
         }

@@ -102,7 +102,9 @@ impl<C> Buffered<C> {
     fn checked<T>(&mut self, result: Result<T, ReadError>) -> Result<T, StateError> {
         match self.available(result) {
             Err(error) => Err(error),
-            Ok(_) if self.state.table.call_bytes > CALL_FULL.bytes_max => Err(CALL_FULL.into()),
+            Ok(_) if self.state.table.invocation_bytes > CALL_FULL.bytes_max => {
+                Err(CALL_FULL.into())
+            }
             Ok(_) if self.state.reads.count > STATE_CALL_DISK_READS_MAX => Err(fail(
                 FailureReason::StateLimit,
                 format!(
@@ -287,7 +289,7 @@ impl<C: CallClaims> StateBackend for Buffered<C> {
     }
 
     fn fetch(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
-        self.make_call(call)
+        self.make_http_call(call)
     }
 
     fn event_time(&self) -> Timestamp {

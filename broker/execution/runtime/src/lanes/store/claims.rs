@@ -86,21 +86,23 @@ impl ClaimBuffer {
 
     /// Releases the keys of the current invocation, and forgets the results of its claims.
     pub(super) fn release(&mut self) {
-        self.held.release_call();
+        self.held.release_invocation_keys();
         self.results.clear();
     }
 
     /// Releases the keys of the current invocation, but keeps the results of its claims for its
     /// decision.
     pub(super) fn release_keys(&mut self) {
-        self.held.release_call();
+        self.held.release_invocation_keys();
     }
 
     /// Adds the current invocation's keys to `reserved`. They stay held until the run is durable,
     /// but are not committed.
-    pub(super) fn reserve_call(&mut self, reserved: &mut Vec<Fingerprint>) {
+    pub(super) fn reserve_invocation_keys(&mut self, reserved: &mut Vec<Fingerprint>) {
         let known: HashSet<Fingerprint> = reserved.iter().copied().collect();
-        reserved.extend(self.held.reserve_call().into_iter().filter(|key| !known.contains(key)));
+        reserved.extend(
+            self.held.reserve_invocation_keys().into_iter().filter(|key| !known.contains(key)),
+        );
     }
 
     /// Adds the current invocation's keys, and those that are `reserved` for its record, to the
@@ -140,7 +142,7 @@ impl ClaimBuffer {
 
     /// Takes the keys of the run for its commit; `None` if there are none.
     pub(super) fn take(&mut self) -> Option<HeldKeys> {
-        self.held.release_call();
+        self.held.release_invocation_keys();
         let none = HeldKeys::none(Arc::clone(&self.claims), self.lane);
         let held = std::mem::replace(&mut self.held, none);
         (!held.is_empty()).then_some(held)
@@ -172,7 +174,7 @@ impl CallClaims for ClaimBuffer {
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let (fingerprint, lookup) = self.try_claim(&key);
         let claimant = match lookup {
-            ClaimLookup::First if self.held.call_bytes() > CLAIMS_CALL_BYTES_MAX => {
+            ClaimLookup::First if self.held.invocation_bytes() > CLAIMS_CALL_BYTES_MAX => {
                 return Err(CALL_FULL);
             }
             ClaimLookup::First | ClaimLookup::Own => None,

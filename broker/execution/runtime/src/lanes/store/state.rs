@@ -136,7 +136,7 @@ impl StateBuffer {
 
     /// Whether the current invocation has changed the state.
     pub(crate) fn is_changed(&self) -> bool {
-        self.table.has_call_changes()
+        self.table.has_invocation_changes()
     }
 
     /// Whether any changes have been kept since the run began.
@@ -164,11 +164,11 @@ impl StateBuffer {
     /// Whether the current invocation has grown the state, and beyond `bytes_max`. An invocation
     /// may always shrink the state.
     pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
-        self.table.call_growth > 0 && self.bytes_after_call() > bytes_max
+        self.table.invocation_growth > 0 && self.bytes_after_invocation() > bytes_max
     }
 
-    fn bytes_after_call(&self) -> u64 {
-        self.state_bytes.saturating_add_signed(self.table.call_growth)
+    fn bytes_after_invocation(&self) -> u64 {
+        self.state_bytes.saturating_add_signed(self.table.invocation_growth)
     }
 
     /// Returns the slot of a key in the table. Reads the key from the durable state if it is not
@@ -276,8 +276,8 @@ impl StateBuffer {
         if !self.is_changed() {
             return 0;
         }
-        let bytes = usize::try_from(self.table.call_bytes).unwrap_or(usize::MAX);
-        self.state_bytes = self.bytes_after_call();
+        let bytes = usize::try_from(self.table.invocation_bytes).unwrap_or(usize::MAX);
+        self.state_bytes = self.bytes_after_invocation();
         self.firing = None;
         self.table.keep(&mut self.due);
         bytes

@@ -1,9 +1,9 @@
 //! An in-memory table of the state keys that a lane is using, with their latest values. Performs no
 //! IO.
 //!
-//! An *attempt*, which is one invocation of the module, changes a value in place, and saves the old
+//! An *invocation* of the module changes a value in place, and saves the old
 //! one in the *undo log*. If its changes are *kept*, their keys join the *dirty list*, which
-//! becomes the commit of the *run*: the sequence of attempts on one thread. A key stays in the
+//! becomes the commit of the *run*: the sequence of invocations on one thread. A key stays in the
 //! table at least until its value is durable, so any key outside the table has the value of the
 //! durable state.
 //!
@@ -31,7 +31,7 @@ const SLOT_BYTES: usize = size_of::<Slot>() + 12;
 /// [`Table::undo`].
 pub(super) type SlotId = usize;
 
-/// A lane's cache of state keys, which also tracks the changes of the current attempt and of the
+/// A lane's cache of state keys, which also tracks the changes of the current invocation and of the
 /// current run.
 #[derive(Default)]
 pub(super) struct Table {
@@ -49,20 +49,20 @@ pub(super) struct Table {
     memory_retained: usize,
     /// The number of keys that runs have deleted since slots were last removed.
     deleted: usize,
-    /// The undo log, with one item for each key that the attempt has changed.
+    /// The undo log, with one item for each key that the invocation has changed.
     undo: Vec<Undo>,
     /// The old values that the undo log refers to, one after the other.
     undo_values: Vec<u8>,
-    /// The size of the attempt's changes, in bytes.
-    pub(super) call_bytes: u64,
-    /// By how many bytes the attempt's changes grow the state; negative if they shrink it.
-    pub(super) call_growth: i64,
+    /// The size of the invocation's changes, in bytes.
+    pub(super) invocation_bytes: u64,
+    /// By how many bytes the invocation's changes grow the state; negative if they shrink it.
+    pub(super) invocation_growth: i64,
     /// The dirty list, with one item for each key of which the run has kept a change.
     dirty: Vec<Dirty>,
     /// The positions in `dirty` of the keys that may be filed under an earlier time than their due
     /// time.
     postponed: Vec<usize>,
-    /// The keys that the run and the attempt have changed, in order. `None` until the run first
+    /// The keys that the run and the invocation have changed, in order. `None` until the run first
     /// scans.
     sorted: Option<BTreeMap<InlineKey, SlotId>>,
     /// The number of commits that were taken from the table.
@@ -80,7 +80,7 @@ struct Slot {
     hash: u64,
     /// The number of the last commit that changed the key; 0 if there is none.
     commit: u64,
-    /// The key's position in the undo log, if the attempt has changed it.
+    /// The key's position in the undo log, if the invocation has changed it.
     undo: Option<u32>,
     /// The key's position in the dirty list, if the run has kept a change of it.
     dirty: Option<u32>,
@@ -89,20 +89,20 @@ struct Slot {
     existed: bool,
 }
 
-/// An item of the undo log: the value and the due time that a key had before the attempt.
+/// An item of the undo log: the value and the due time that a key had before the invocation.
 struct Undo {
     slot: SlotId,
     before: Before,
     due: Option<DueTime>,
 }
 
-/// The value of a key before the attempt.
+/// The value of a key before the invocation.
 enum Before {
     /// The key had no value.
     Absent,
     /// The value is saved in this range of the table's `undo_values`.
     Saved(Range<usize>),
-    /// The value is not saved, and must be read again from the durable state. One attempt can
+    /// The value is not saved, and must be read again from the durable state. One invocation can
     /// delete more values than fit in memory.
     Durable,
 }
@@ -133,8 +133,8 @@ impl Slot {
         StateChange { key: self.key(), value: self.value(), existed: self.existed }
     }
 
-    /// Whether the run or the attempt has changed the key. A new key that was set and deleted again
-    /// counts as unchanged.
+    /// Whether the run or the invocation has changed the key. A new key that was set and deleted
+    /// again counts as unchanged.
     fn is_changed(&self) -> bool {
         (self.undo.is_some() || self.dirty.is_some()) && (self.has_value || self.existed)
     }
@@ -265,18 +265,18 @@ impl Table {
     }
 }
 
-/// The changes of an attempt.
+/// The changes of an invocation.
 impl Table {
-    pub(super) fn has_call_changes(&self) -> bool {
+    pub(super) fn has_invocation_changes(&self) -> bool {
         !self.undo.is_empty()
     }
 
-    /// Sets the value of a slot, or deletes it for `None`, as a change of the attempt.
+    /// Sets the value of a slot, or deletes it for `None`, as a change of the invocation.
     pub(super) fn set(&mut self, id: SlotId, value: Option<&[u8]>) {
         let slot = &mut self.slots[id];
         let was_changed = slot.is_changed();
         let position = if let Some(position) = slot.undo {
-            self.call_bytes -= slot.change().cost();
+            self.invocation_bytes -= slot.change().cost();
             position
         } else {
             let start = self.undo_values.len();
@@ -296,10 +296,10 @@ impl Table {
 
         let size =
             |value: Option<&[u8]>| value.map_or(0, |value| cost(slot.key(), value).cast_signed());
-        self.call_growth += size(value) - size(slot.value());
+        self.invocation_growth += size(value) - size(slot.value());
         slot.replace(value, &mut self.memory);
 
-        // Deleting a key that had no value before the attempt leaves nothing to undo.
+        // Deleting a key that had no value before the invocation leaves nothing to undo.
         if value.is_none() && matches!(self.undo[position as usize].before, Before::Absent) {
             slot.undo = None;
             self.undo.swap_remove(position as usize);
@@ -307,12 +307,12 @@ impl Table {
                 self.slots[moved.slot].undo = Some(position);
             }
         } else {
-            self.call_bytes += slot.change().cost();
+            self.invocation_bytes += slot.change().cost();
         }
         self.update_sorted(id, was_changed);
     }
 
-    /// Discards the changes of the attempt. The slot of its first change stays valid.
+    /// Discards the changes of the invocation. The slot of its first change stays valid.
     pub(super) fn undo(&mut self) {
         while let Some(Undo { slot: id, before, .. }) = self.undo.pop() {
             let slot = &mut self.slots[id];
@@ -328,10 +328,10 @@ impl Table {
                 self.remove(id);
             }
         }
-        self.end_call();
+        self.end_invocation();
     }
 
-    /// Adds the changes of the attempt to those of the run, and files their due times.
+    /// Adds the changes of the invocation to those of the run, and files their due times.
     pub(super) fn keep(&mut self, entries: &mut DueEntries) {
         while let Some(Undo { slot: id, due: before, .. }) = self.undo.pop() {
             let slot = &mut self.slots[id];
@@ -352,13 +352,13 @@ impl Table {
                 self.postponed.push(position);
             }
         }
-        self.end_call();
+        self.end_invocation();
     }
 
-    fn end_call(&mut self) {
+    fn end_invocation(&mut self) {
         self.undo_values.clear();
-        self.call_bytes = 0;
-        self.call_growth = 0;
+        self.invocation_bytes = 0;
+        self.invocation_growth = 0;
     }
 
     /// Keeps `sorted` current after a change of a slot. `was_changed` is whether the slot counted
@@ -373,7 +373,7 @@ impl Table {
         };
     }
 
-    /// Returns the changes of the run and the attempt within a range of keys, in order. The
+    /// Returns the changes of the run and the invocation within a range of keys, in order. The
     /// resulting changes of the index are not included.
     pub(super) fn range<'a>(
         &'a mut self,
@@ -392,7 +392,7 @@ impl Table {
     }
 }
 
-/// The changes of a run. These methods must not be called while an attempt has changes.
+/// The changes of a run. These methods must not be called while an invocation has changes.
 impl Table {
     pub(super) fn has_run_changes(&self) -> bool {
         self.dirty.iter().any(|dirty| self.slots[dirty.slot].is_changed())

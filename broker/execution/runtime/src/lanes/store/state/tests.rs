@@ -265,14 +265,15 @@ proptest! {
             }
             let bytes = |state: &BTreeMap<String, Bytes>| state.iter().map(|(key, value)| cost(key.as_bytes(), value)).sum::<u64>();
             prop_assert_eq!(lane.bytes(), bytes(&durable));
-            prop_assert_eq!((buffer.state_bytes, buffer.bytes_after_call()), (bytes(&run), bytes(&call)));
+            prop_assert_eq!((buffer.state_bytes, buffer.bytes_after_invocation()), (bytes(&run), bytes(&call)));
             let changed = touched.iter().filter(|key| run.contains_key(*key) || call.contains_key(*key));
             let costs = changed.map(|key| cost(key.as_bytes(), call.get(key).map_or(&[], |value| value)));
-            prop_assert_eq!(buffer.table.call_bytes, costs.sum::<u64>());
+            prop_assert_eq!(buffer.table.invocation_bytes, costs.sum::<u64>());
         }
     }
 
-    /// Due times move in both directions and between the clocks, while runs end and windows are lost.
+    /// Due times move in both directions and between the clocks, while runs end and windows are
+    /// lost.
     #[test]
     fn entries_are_due_in_order_however_their_times_have_moved(
         steps in prop::collection::vec((0..10_u8, 0..5_u8, prop::bool::weighted(0.8), 1..12_u64), 1..60),

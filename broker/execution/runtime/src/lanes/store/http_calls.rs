@@ -52,7 +52,7 @@ pub struct CallScope {
     record: Option<(RecordPosition, Timestamp)>,
     /// The invocation's progress through its calls; `None` unless the record has a history, or the
     /// invocation has made a call.
-    run: Option<Box<HandlerRun>>,
+    invocation: Option<Box<CallingInvocation>>,
     /// Whether the invocation has read state that all keys of the lane share.
     pub(super) has_read_lane_state: bool,
     /// The state keys of the table rows that the invocation has read since its last call.
@@ -64,7 +64,7 @@ pub struct CallScope {
 
 /// The progress of one invocation through the HTTP calls of its record.
 #[derive(Default)]
-struct HandlerRun {
+struct CallingInvocation {
     open: OpenHistory,
     /// The rows that were stored with the [upcoming](OpenHistory::upcoming) call; `None` until they
     /// are loaded.
@@ -123,38 +123,39 @@ impl CallScope {
         if !self.rows_read.is_empty() {
             self.rows_read.clear();
         }
-        self.run = history
-            .map(|open| Box::new(HandlerRun { open: open.clone(), ..HandlerRun::default() }));
+        self.invocation = history.map(|open| {
+            Box::new(CallingInvocation { open: open.clone(), ..CallingInvocation::default() })
+        });
     }
 
     /// Returns the record's history, if it has one or the invocation has made a call.
     #[inline]
     pub fn open(&self) -> Option<&OpenHistory> {
-        self.run.as_ref().map(|run| &run.open)
+        self.invocation.as_ref().map(|invocation| &invocation.open)
     }
 
     /// Returns the call that has returned `pending` to the handler, if one has.
     #[inline]
     pub fn awaited(&self) -> Option<&AwaitedCall> {
-        self.run.as_ref()?.awaited.as_ref()
+        self.invocation.as_ref()?.awaited.as_ref()
     }
 
     /// Returns the request of the call that has returned `pending`, unless a stored request is sent
     /// instead.
     pub(crate) fn new_request(&mut self) -> Option<&mut HttpOutput> {
-        self.run.as_mut()?.awaited.as_mut()?.request.as_mut()
+        self.invocation.as_mut()?.awaited.as_mut()?.request.as_mut()
     }
 
     /// Describes a pinned call that has got its recorded response although it has changed.
     pub fn changed(&self) -> Option<&str> {
-        self.run.as_ref()?.changed.as_deref()
+        self.invocation.as_ref()?.changed.as_deref()
     }
 
     /// Returns the failure of an invocation that would finish its record without having repeated a
     /// pinned call; `None` if it has repeated all.
     #[inline]
     pub(crate) fn find_omitted(&self) -> Option<Failure> {
-        let omitted = self.run.as_ref()?.open.omitted()?;
+        let omitted = self.invocation.as_ref()?.open.omitted()?;
         Some(call_changed(omitted, "the handler no longer makes it", KEEP_ADVICE))
     }
 
@@ -192,7 +193,7 @@ impl<C> Buffered<C> {
     /// Handles a handler's `http.fetch`. Returns the stored result if the call has one. Otherwise
     /// notes the call as the one to send, and returns `pending`. Fails the attempt if the call is
     /// invalid or conflicts with a pinned one.
-    pub(super) fn make_call(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
+    pub(super) fn make_http_call(&mut self, call: HttpCall) -> Result<CallProgress, StateError> {
         if self.calls.awaited().is_some() {
             return Ok(CallProgress::Pending);
         }
@@ -204,16 +205,16 @@ impl<C> Buffered<C> {
         }
 
         let accepts_changed = self.calls.accepts_changed;
-        let mut run = self.calls.run.take().unwrap_or_default();
-        let progress = match run.open.look_up(&call, accepts_changed) {
-            Ok(Lookup::Stored(index)) => self.reuse(&mut run, index, &call),
-            Ok(Lookup::Resend(index)) => self.resend(&mut run, index, call),
-            Ok(Lookup::New) => self.new_call(&mut run, call),
-            Err(rejected) => Err(self.explain(&run, &call, &rejected)),
+        let mut invocation = self.calls.invocation.take().unwrap_or_default();
+        let progress = match invocation.open.look_up(&call, accepts_changed) {
+            Ok(Lookup::Stored(index)) => self.reuse(&mut invocation, index, &call),
+            Ok(Lookup::Resend(index)) => self.resend(&mut invocation, index, call),
+            Ok(Lookup::New) => self.new_call(&mut invocation, call),
+            Err(rejected) => Err(self.explain(&invocation, &call, &rejected)),
         };
         // A first call that is rejected leaves no history.
-        if run.awaited.is_some() || run.open.is_stored() {
-            self.calls.run = Some(run);
+        if invocation.awaited.is_some() || invocation.open.is_stored() {
+            self.calls.invocation = Some(invocation);
         }
         progress
     }
@@ -221,27 +222,30 @@ impl<C> Buffered<C> {
     /// Returns the result of the call with this `index` in the history.
     fn reuse(
         &mut self,
-        run: &mut HandlerRun,
+        invocation: &mut CallingInvocation,
         index: usize,
         call: &HttpCall,
     ) -> Result<CallProgress, StateError> {
-        let history = run.open.history();
+        let history = invocation.open.history();
         let stored = &history.calls[index];
         let may_have_changed = self.calls.accepts_changed && !history.keeps_changed;
-        if may_have_changed && run.changed.is_none() && stored.digest != digest(&call.request) {
-            let how = self.describe_changed(&run.open, index, call)?;
-            run.changed = Some(describe_sent(stored, &how));
+        if may_have_changed
+            && invocation.changed.is_none()
+            && stored.digest != digest(&call.request)
+        {
+            let how = self.describe_changed(&invocation.open, index, call)?;
+            invocation.changed = Some(describe_sent(stored, &how));
         }
 
-        let result: CallResult = match (&stored.state, run.open.arrived()) {
+        let result: CallResult = match (&stored.state, invocation.open.arrived()) {
             (_, Some((name, result))) if name == stored.name => result.clone(),
             (CallState::Failed(failure), _) => Err(failure.clone()),
-            _ => Ok(self.read_part(&run.open, CallPart::Response(&stored.name))?),
+            _ => Ok(self.read_part(&invocation.open, CallPart::Response(&stored.name))?),
         };
-        run.stored_rows = None;
+        invocation.stored_rows = None;
         self.calls.rows_read.clear();
         let (_, now) = self.calls.record();
-        Ok(CallProgress::Answered { result, now: run.open.visible_time(now) })
+        Ok(CallProgress::Answered { result, now: invocation.open.visible_time(now) })
     }
 
     /// Notes the pinned call with this index as the call to send. It is sent with its old
@@ -249,18 +253,18 @@ impl<C> Buffered<C> {
     /// expired.
     fn resend(
         &self,
-        run: &mut HandlerRun,
+        invocation: &mut CallingInvocation,
         index: usize,
         call: HttpCall,
     ) -> Result<CallProgress, StateError> {
         let state = CallState::Awaited { is_resent: true };
-        let stored = StoredCall { state, ..run.open.history().calls[index].clone() };
+        let stored = StoredCall { state, ..invocation.open.history().calls[index].clone() };
         let mut request = None;
         if stored.digest == digest(&call.request) {
             self.validate(&call)?;
             request = Some(call.request);
         }
-        run.awaited = Some(AwaitedCall { stored, request, rows: Vec::new() });
+        invocation.awaited = Some(AwaitedCall { stored, request, rows: Vec::new() });
         Ok(CallProgress::Pending)
     }
 
@@ -290,12 +294,12 @@ impl<C> Buffered<C> {
     /// invocation is committed.
     fn new_call(
         &mut self,
-        run: &mut HandlerRun,
+        invocation: &mut CallingInvocation,
         call: HttpCall,
     ) -> Result<CallProgress, StateError> {
         let host = self.validate(&call)?;
         let HttpCall { name, request, is_safe } = call;
-        let rows = self.rows_before_call(run, &name)?;
+        let rows = self.rows_before_call(invocation, &name)?;
 
         let mut line = request.line_without_query();
         line.truncate(line.floor_char_boundary(CALL_LINE_BYTES_MAX));
@@ -308,21 +312,25 @@ impl<C> Buffered<C> {
             digest: digest(&request),
             request_bytes: u32::try_from(request.body.len()).unwrap_or(u32::MAX),
             generation: 0,
-            now: run.open.visible_time(now),
+            now: invocation.open.visible_time(now),
             has_rows: !rows.is_empty(),
             state: CallState::Awaited { is_resent: false },
         };
-        run.awaited = Some(AwaitedCall { stored, request: Some(request), rows });
+        invocation.awaited = Some(AwaitedCall { stored, request: Some(request), rows });
         Ok(CallProgress::Pending)
     }
 
     /// Returns the table rows that the invocation has seen since its last call, to be stored with
     /// the call `name`. Fails the attempt if they are too large.
-    fn rows_before_call(&mut self, run: &HandlerRun, name: &str) -> Result<StoredRows, StateError> {
+    fn rows_before_call(
+        &mut self,
+        invocation: &CallingInvocation,
+        name: &str,
+    ) -> Result<StoredRows, StateError> {
         let mut rows = StoredRows::new();
         let mut bytes = 0;
         for key in std::mem::take(&mut self.calls.rows_read) {
-            let value = match run.stored_rows.as_ref().and_then(|rows| rows.get(&key[..])) {
+            let value = match invocation.stored_rows.as_ref().and_then(|rows| rows.get(&key[..])) {
                 Some(stored) => stored.clone(),
                 None => {
                     let current = self.state.get(&key);
@@ -344,16 +352,18 @@ impl<C> Buffered<C> {
     /// Builds the error for a call that the history has rejected.
     fn explain(
         &mut self,
-        run: &HandlerRun,
+        invocation: &CallingInvocation,
         call: &HttpCall,
         rejected: &CallRejected,
     ) -> StateError {
-        let calls = &run.open.history().calls;
+        let calls = &invocation.open.history().calls;
         match *rejected {
-            CallRejected::Changed(index) => match self.describe_changed(&run.open, index, call) {
-                Ok(how) => call_changed(&calls[index], &how, KEEP_ADVICE).into(),
-                Err(error) => error,
-            },
+            CallRejected::Changed(index) => {
+                match self.describe_changed(&invocation.open, index, call) {
+                    Ok(how) => call_changed(&calls[index], &how, KEEP_ADVICE).into(),
+                    Err(error) => error,
+                }
+            }
             CallRejected::Omitted(index) => {
                 let how =
                     format!("the handler now makes the unsafe call {:?} without it", call.name);
@@ -384,28 +394,32 @@ impl<C> Buffered<C> {
             self.calls.rows_read.insert(key.to_vec());
         }
 
-        let Some(mut run) = self.calls.run.take() else { return Ok(false) };
-        let is_stored = self.load_rows(&mut run).map(|rows| rows.contains_key(key));
-        self.calls.run = Some(run);
+        let Some(mut invocation) = self.calls.invocation.take() else { return Ok(false) };
+        let is_stored = self.load_rows(&mut invocation).map(|rows| rows.contains_key(key));
+        self.calls.invocation = Some(invocation);
         is_stored
     }
 
     /// Returns the table rows that were stored with the invocation's upcoming call, and reads them
     /// on first use.
-    fn load_rows<'r>(&mut self, run: &'r mut HandlerRun) -> Result<&'r RowsByKey, StateError> {
-        if run.stored_rows.is_none()
-            && let Some(upcoming) = run.open.upcoming().filter(|call| call.has_rows)
+    fn load_rows<'r>(
+        &mut self,
+        invocation: &'r mut CallingInvocation,
+    ) -> Result<&'r RowsByKey, StateError> {
+        if invocation.stored_rows.is_none()
+            && let Some(upcoming) = invocation.open.upcoming().filter(|call| call.has_rows)
         {
-            let rows: StoredRows = self.read_part(&run.open, CallPart::Rows(&upcoming.name))?;
-            run.stored_rows = Some(rows.into_iter().collect());
+            let rows: StoredRows =
+                self.read_part(&invocation.open, CallPart::Rows(&upcoming.name))?;
+            invocation.stored_rows = Some(rows.into_iter().collect());
         }
-        Ok(run.stored_rows.get_or_insert_default())
+        Ok(invocation.stored_rows.get_or_insert_default())
     }
 
     /// Returns the value that a table row had when an earlier invocation looked it up; `None` if it
     /// had none.
     pub(super) fn stored_row(&self, key: &[u8]) -> Option<&[u8]> {
-        self.calls.run.as_ref()?.stored_rows.as_ref()?.get(key)?.as_deref()
+        self.calls.invocation.as_ref()?.stored_rows.as_ref()?.get(key)?.as_deref()
     }
 
     /// Reads and decodes a part of the current record's history: from a recording in a replay, and
@@ -432,8 +446,8 @@ impl<C> Buffered<C> {
     /// Fails if the state cannot be read. Some of the changes may then have been kept.
     pub fn store_history(&mut self, end: RunEnd) -> Result<(CallHistory, usize), ReadError> {
         let (record, _) = self.calls.record();
-        let HandlerRun { open, awaited, .. } =
-            self.calls.run.as_deref().expect("the run has calls");
+        let CallingInvocation { open, awaited, .. } =
+            self.calls.invocation.as_deref().expect("the run has calls");
         let mut after = match awaited {
             Some(awaited) => open.after_call(awaited.stored.clone()),
             None => open.after_attempt(end.stage),

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::Lane;
 use super::deployment_store::DeploymentStore;
-use super::run::CallUpdate;
+use super::run::HttpCallUpdate;
 use crate::StateError;
 use crate::calls::pending::{LaneInbox, OutgoingCall, PendingCalls};
 use crate::calls::sweep::ObsoleteHistory;
@@ -32,7 +32,7 @@ use crate::limits::{
 /// once each time that they start. No lane may run before that, since a record of any lane may have
 /// reserved the key of another lane's record.
 #[derive(Default)]
-pub(crate) struct CallsLoader {
+pub(crate) struct HttpCallsLoader {
     /// The partitions that each lane reads. A lane's first partition identifies its state.
     lanes: Vec<Vec<PartitionId>>,
     /// Held while one lane loads the calls for all.
@@ -40,7 +40,7 @@ pub(crate) struct CallsLoader {
     is_loaded: watch::Sender<bool>,
 }
 
-impl CallsLoader {
+impl HttpCallsLoader {
     pub(crate) fn new(lanes: Vec<Vec<PartitionId>>) -> Self {
         Self { lanes, ..Self::default() }
     }
@@ -104,7 +104,7 @@ fn records_with_calls(
 }
 
 /// The state about HTTP calls that a lane keeps between its runs.
-pub(super) struct LaneCalls {
+pub(super) struct LaneHttpCalls {
     /// Receives the results of the lane's HTTP calls.
     pub(super) inbox: Arc<LaneInbox>,
     /// The obsolete histories that have yet to be deleted.
@@ -116,7 +116,7 @@ pub(super) struct LaneCalls {
     pub(super) is_saturated: bool,
 }
 
-impl LaneCalls {
+impl LaneHttpCalls {
     pub(super) fn new(calls: &PendingCalls, lane: PartitionId) -> Self {
         let inbox = calls.inbox(lane);
         Self { inbox, obsolete: VecDeque::new(), delete_at: None, is_saturated: false }
@@ -151,14 +151,18 @@ impl LaneCalls {
 ///
 /// Histories count as state. So that waiting records do not fill the state, a lane makes one HTTP
 /// call at a time once three quarters of its limit are used.
-pub(super) fn is_at_call_limit(calling: usize, state_bytes: u64, state_bytes_max: u64) -> bool {
+pub(super) fn is_at_http_call_limit(
+    calling: usize,
+    state_bytes: u64,
+    state_bytes_max: u64,
+) -> bool {
     let is_state_scarce = state_bytes > state_bytes_max / 4 * 3;
     calling >= CALLING_RECORDS_MAX || (calling > 0 && is_state_scarce)
 }
 
 impl Lane {
     /// Whether the lane has ever made an HTTP call, so that its state may contain histories.
-    pub(super) fn has_made_calls(&self) -> bool {
+    pub(super) fn has_made_http_calls(&self) -> bool {
         self.drivers.iter().any(|driver| driver.delivery.cursor().counts.calls > 0)
     }
 
@@ -168,33 +172,33 @@ impl Lane {
         let calling = self.drivers.calling_records();
         // Between the two limits nothing changes, so that each read of the source serves many
         // records.
-        if is_at_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes) {
-            self.calls.is_saturated = true;
+        if is_at_http_call_limit(calling, self.store.state.bytes(), self.context.max_state_bytes) {
+            self.http_calls.is_saturated = true;
         } else if calling <= CALLING_RECORDS_RESUME {
-            self.calls.is_saturated = false;
+            self.http_calls.is_saturated = false;
         }
 
-        if !self.calls.inbox.take_news() {
+        if !self.http_calls.inbox.take_news() {
             return;
         }
-        for (record, ticket) in self.calls.inbox.answered() {
+        for (record, ticket) in self.http_calls.inbox.answered() {
             let mut drivers = self.drivers.iter_mut();
             if let Some(driver) = drivers.find(|driver| driver.id.source == record.partition) {
                 driver.delivery.answer_call(record.offset, ticket);
             }
         }
-        let obsolete = self.calls.inbox.take_obsolete();
-        self.calls.add_obsolete(obsolete);
+        let obsolete = self.http_calls.inbox.take_obsolete();
+        self.http_calls.add_obsolete(obsolete);
     }
 
     /// Applies the HTTP call updates of a commit that has become durable. This must happen before
     /// the commit's idempotency keys are released, or another lane could claim a key that is about
     /// to be reserved.
-    pub(super) fn apply_call_updates(&mut self, updates: Vec<CallUpdate>) {
-        for CallUpdate { record, next, reserved, released, obsolete } in updates {
+    pub(super) fn apply_http_call_updates(&mut self, updates: Vec<HttpCallUpdate>) {
+        for HttpCallUpdate { record, next, reserved, released, obsolete } in updates {
             self.store.claims.update_reserved(record, &reserved, &released);
             self.context.deployment_store.calls.replace(record, next);
-            self.calls.add_obsolete(obsolete);
+            self.http_calls.add_obsolete(obsolete);
         }
     }
 }

@@ -20,12 +20,12 @@ use crate::calls::history::OpenHistory;
 use crate::calls::pending::OutgoingCall;
 use crate::calls::sweep::ObsoleteHistory;
 use crate::lanes::call::Call;
-use crate::lanes::calls::is_at_call_limit;
+use crate::lanes::http_calls::is_at_http_call_limit;
 use crate::lanes::store::ReadError;
 
 /// The changes outside the lane's state that follow from one invocation with HTTP calls, once its
 /// commit is durable.
-pub(in crate::lanes) struct CallUpdate {
+pub(in crate::lanes) struct HttpCallUpdate {
     pub(in crate::lanes) record: RecordPosition,
     /// The HTTP call to send next; `None` if the record waits for none.
     pub(in crate::lanes) next: Option<OutgoingCall>,
@@ -40,7 +40,7 @@ pub(in crate::lanes) struct CallUpdate {
 impl Run {
     /// Builds the invocation for a parked record from the copy of the record in its HTTP call
     /// history.
-    pub(super) fn call_from_history(&mut self, at: InputOffset) -> Result<Call, ReadError> {
+    pub(super) fn invocation_from_history(&mut self, at: InputOffset) -> Result<Call, ReadError> {
         let position = self.context.position(at);
         let StoredInput { record, append_ts, hops } =
             CallPart::Input.read(position, |key| self.store.state.get(key))?;
@@ -94,7 +94,7 @@ impl Run {
 
     /// Settles the state changes and claims of an invocation whose record has HTTP calls, and
     /// stores its history. Returns the size of the changes in bytes.
-    pub(super) fn settle_with_calls(&mut self, call: &Call, decision: Decision) -> usize {
+    pub(super) fn settle_with_http_calls(&mut self, call: &Call, decision: Decision) -> usize {
         let record = self.context.position(call.at);
         let claims = self.store.settle_reserved_claims(decision);
         let bytes = claims.bytes + self.store.settle(decision, self.result.decisions.as_mut());
@@ -124,7 +124,7 @@ impl Run {
         // The next record may be a resend of this one, which must find the keys free.
         self.result.frees_claims |= claims.are_given_up;
         self.order.is_over |= claims.are_given_up;
-        self.result.calls.push(CallUpdate {
+        self.result.http_calls.push(HttpCallUpdate {
             record,
             next: OutgoingCall::new(lane, &state, record, &history, call.now),
             reserved: claims.reserved,
@@ -136,9 +136,9 @@ impl Run {
 
     /// Whether so many records wait for HTTP calls that no new record or timer may be handled.
     #[inline]
-    pub(super) fn is_at_call_limit(&self) -> bool {
+    pub(super) fn is_at_http_call_limit(&self) -> bool {
         self.order.has_parked
-            && is_at_call_limit(
+            && is_at_http_call_limit(
                 self.deliveries.calling_records(),
                 self.store.state.bytes(),
                 self.context.max_state_bytes,
