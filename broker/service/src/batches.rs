@@ -1,137 +1,301 @@
-//! Packs records into batches by partition, and finds the position of each record in the acks of those.
+//! Packs records into batches by partition, and finds each record's position in the acks of those
+//! batches.
+//!
+//! The *input* is the list of records in the order in which the client sent them. Packing reorders
+//! the records by partition, so each record's index in the input is kept, and results are reported
+//! in that order. *Routers* and *bindings* copy a topic's records to other topics; a *route-only*
+//! topic stores nothing itself. A *forwarding queue* holds records on their way to another shard.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use logmill_engine::{Ack, Produce};
-use logmill_model::{BatchPacker, Offset, Record, RecordBatch, Timestamp, partition_of_key};
+use logmill_engine::{Ack, Produce, ProduceRequest};
+use logmill_model::{
+    BatchPacker, Offset, Record, RecordBatch, ShardId, Timestamp, partition_of_key,
+};
+use logmill_wire::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
 
-/// The partition, bytes, checksum and [indexes](Produce::indexes) of each batch for another shard, and whether it
-/// [is moved](Produce::is_moved).
-pub(crate) type SentBatches = Vec<(u32, Bytes, u32, Vec<usize>, bool)>;
-
-/// Validated records, in batches by partition.
+/// Validated records, packed into batches by partition, for [`TopicWriter::write`](crate::TopicWriter::write).
 #[derive(Default)]
 pub struct Batches {
-    pub(crate) batches: Vec<Produce>,
+    pub(crate) request: ProduceRequest,
     /// The index of each record in the input, in the order of the batches.
-    pub(crate) indexes: Vec<usize>,
+    input_indexes: Vec<usize>,
 }
 
 impl Batches {
-    /// Assigns records to `partition`, or else by key. Records without a key share a partition that
-    /// rotates between requests.
+    /// Assigns records to `partition`, or, if that is `None`, to one of the topic's `partitions` by
+    /// key. Records without a key then share one partition, which rotates between requests.
     ///
     /// # Errors
-    /// Record too large, batch too large, reserved header.
+    /// A record or batch is too large, or a record has a reserved header.
     pub fn new(records: &[Record], partition: Option<u32>, partitions: u32) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let keyless = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
-        let mut builders = BTreeMap::<u32, (BatchPacker, Vec<usize>)>::new();
+        let keyless_partition = NEXT.fetch_add(1, Ordering::Relaxed) % partitions.max(1);
+
+        let mut packers = BTreeMap::<u32, (BatchPacker, Vec<usize>)>::new();
         for (index, record) in records.iter().enumerate() {
-            let by_key =
-                || record.key.as_ref().map_or(keyless, |key| partition_of_key(key, partitions));
-            let (builder, indexes) = builders.entry(partition.unwrap_or_else(by_key)).or_default();
-            builder.push(record)?;
+            let partition = match (partition, &record.key) {
+                (Some(partition), _) => partition,
+                (None, Some(key)) => partition_of_key(key, partitions),
+                (None, None) => keyless_partition,
+            };
+            let (packer, indexes) = packers.entry(partition).or_default();
+            packer.push(record)?;
             indexes.push(index);
         }
-        let mut all = Self { batches: Vec::new(), indexes: Vec::new() };
-        for (partition, (builder, indexes)) in builders {
-            for batch in builder.finish() {
-                batch.plain().map_or(Ok(()), |records| records.check_produced())?;
-                all.batches.push(Produce::new(partition, batch));
+
+        let mut batches = Self::default();
+        for (partition, (packer, indexes)) in packers {
+            for batch in packer.finish() {
+                if let Some(records) = batch.plain() {
+                    records.check_produced()?;
+                }
+                batches.request.batches.push(Produce::new(partition, batch));
             }
-            all.indexes.extend(indexes);
+            batches.input_indexes.extend(indexes);
         }
-        Ok(all)
+        Ok(batches)
     }
 
-    /// Makes the records skip bindings and routers. Only for records that were received before their writer
-    /// reported a [sole destination](crate::TopicWriter::sole_destination).
+    /// Makes the records skip bindings and routers. Use it only for records that were received
+    /// before their writer reported a [sole destination](crate::TopicWriter::sole_destination).
     pub fn set_direct(&mut self) {
-        for produce in &mut self.batches {
-            produce.is_direct = true;
-        }
+        self.request.is_direct = true;
     }
 
-    /// Makes a full queue [miss](Stored::has_overflowed) the records, instead of failing them all. Only for a caller
-    /// that splits them when a topic is full.
+    /// Makes a full queue [miss](Stored::has_overflowed) the records, instead of failing the whole
+    /// write. The write can still fail because a topic is full, and the caller must then split it.
     pub fn skip_full_queues(&mut self) {
-        for produce in &mut self.batches {
-            produce.skips_full_queues = true;
-        }
+        self.request.skips_full_queues = true;
     }
 
-    /// Rejects the records with end moved, unless the partition of the first one ends at this offset.
+    /// Makes the write fail with `EndMoved` unless the partition of the first batch ends at `end`.
     pub fn expect_end(&mut self, end: Offset) {
-        if let Some(first) = self.batches.first_mut() {
+        if let Some(first) = self.request.batches.first_mut() {
             first.expected_end = Some(end);
         }
     }
 
-    /// Exempts the records from the size limit of their topic. Only for records that the broker has read from
-    /// another topic.
+    /// Exempts the records from the size limit of their topic. Use it only for records that the
+    /// broker has read from another topic.
     pub fn set_moved(&mut self) {
-        for produce in &mut self.batches {
-            produce.is_moved = true;
-        }
+        self.request.is_moved = true;
     }
 
-    /// Makes routers and bindings handle the records in the order of the input, rather than batch by batch.
-    pub(crate) fn keep_input_order(&mut self) {
-        let mut indexes = self.indexes.iter().copied();
-        for Produce { batch, indexes: own, .. } in &mut self.batches {
-            *own = indexes.by_ref().take(batch.record_count() as usize).collect();
-        }
-    }
-
-    /// The batches.
+    /// Iterates over the encoded batches, ordered by partition.
     pub fn iter(&self) -> impl Iterator<Item = &RecordBatch> {
-        self.batches.iter().map(|produce| &produce.batch)
+        self.request.batches.iter().map(|produce| &produce.batch)
+    }
+
+    /// Makes routers and bindings handle the records in the order of the input, rather than batch
+    /// by batch.
+    pub(crate) fn keep_input_order(&mut self) {
+        let mut input_indexes = self.input_indexes.iter().copied();
+        for Produce { batch, indexes, .. } in &mut self.request.batches {
+            *indexes = input_indexes.by_ref().take(batch.record_count() as usize).collect();
+        }
+    }
+
+    /// Groups the batches by the shard of their partition. Every group keeps the request's options.
+    pub(crate) fn split_by(mut self, shard_of: impl Fn(u32) -> ShardId) -> BTreeMap<ShardId, Self> {
+        let batches = std::mem::take(&mut self.request.batches);
+        let empty_part = || Self { request: self.request.clone(), input_indexes: Vec::new() };
+        let mut input_indexes = self.input_indexes.iter().copied();
+
+        let mut parts = BTreeMap::new();
+        for produce in batches {
+            let part = parts.entry(shard_of(produce.partition)).or_insert_with(empty_part);
+            let record_count = produce.batch.record_count() as usize;
+            part.input_indexes.extend(input_indexes.by_ref().take(record_count));
+            part.request.batches.push(produce);
+        }
+        parts
+    }
+
+    /// The indexes of the records in the input, ascending.
+    pub(crate) fn sorted_indexes(&self) -> Vec<usize> {
+        let mut indexes = self.input_indexes.clone();
+        indexes.sort_unstable();
+        indexes
+    }
+
+    /// Returns the request for the engine, and the layout with which to interpret its acks.
+    pub(crate) fn into_request(self) -> (ProduceRequest, BatchLayout) {
+        let layout = BatchLayout::new(&self.request, self.input_indexes);
+        (self.request, layout)
     }
 }
 
-/// The position of a durable record.
+/// Describes which records are in which batch of a request, so that the acks of the batches can be
+/// turned into positions of records after the engine has consumed the request.
+pub(crate) struct BatchLayout {
+    batches: Vec<BatchSize>,
+    /// The index of each record in the input, in the order of the batches. Empty for a request from
+    /// another broker, which restores the order itself.
+    input_indexes: Vec<usize>,
+}
+
+/// The partition of a batch, and the number of its records.
+struct BatchSize {
+    partition: u32,
+    records: u32,
+}
+
+impl BatchLayout {
+    pub(crate) fn new(request: &ProduceRequest, input_indexes: Vec<usize>) -> Self {
+        let size = |produce: &Produce| BatchSize {
+            partition: produce.partition,
+            records: produce.batch.record_count(),
+        };
+        Self { batches: request.batches.iter().map(size).collect(), input_indexes }
+    }
+
+    /// Returns the position of each record in the order of the batches, given one ack per batch.
+    pub(crate) fn positions(&self, acks: &[Ack]) -> Vec<Published> {
+        let mut published = Vec::new();
+        for (ack, &BatchSize { partition, records }) in acks.iter().zip(&self.batches) {
+            let duplicates: BTreeMap<_, _> =
+                ack.duplicates.iter().map(|duplicate| (duplicate.index, duplicate)).collect();
+
+            // A duplicate is not stored, so it takes no offset.
+            let mut offset = ack.base_offset;
+            for in_batch in 0..records {
+                if let Some(original) = duplicates.get(&in_batch) {
+                    published.push(Published {
+                        partition: original.partition,
+                        offset: original.offset,
+                        append_ts: None,
+                        is_unrouted: false,
+                        has_overflowed: false,
+                    });
+                } else {
+                    published.push(Published {
+                        partition,
+                        offset,
+                        append_ts: Some(ack.append_ts),
+                        is_unrouted: ack.unrouted.binary_search(&in_batch).is_ok(),
+                        has_overflowed: ack.overflowed.binary_search(&in_batch).is_ok(),
+                    });
+                    offset = offset.next();
+                }
+            }
+        }
+        published
+    }
+
+    /// Reorders positions from the order of the batches to the order of the input.
+    pub(crate) fn in_input_order(&self, positions: Vec<Published>) -> Vec<Published> {
+        let mut indexed: Vec<_> = self.input_indexes.iter().copied().zip(positions).collect();
+        indexed.sort_by_key(|(index, _)| *index);
+        indexed.into_iter().map(|(_, position)| position).collect()
+    }
+}
+
+/// A produce request in the form in which it is sent to the owner of another shard.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct SentBatches {
+    batches: Vec<SentBatch>,
+    /// Whether the records are exempt from their topic's size limit: see [`Batches::set_moved`].
+    is_moved: bool,
+}
+
+/// One encoded batch of [`SentBatches`].
+#[derive(Clone, Serialize, Deserialize)]
+struct SentBatch {
+    partition: u32,
+    bytes: Bytes,
+    crc: u32,
+    /// The index of each record in the input, or empty if that order need not be kept.
+    indexes: Vec<usize>,
+}
+
+impl From<ProduceRequest> for SentBatches {
+    fn from(request: ProduceRequest) -> Self {
+        let encode = |Produce { partition, batch, indexes, .. }| SentBatch {
+            partition,
+            bytes: batch.bytes().clone(),
+            crc: batch.crc(),
+            indexes,
+        };
+        let batches = request.batches.into_iter().map(encode).collect();
+        Self { batches, is_moved: request.is_moved }
+    }
+}
+
+impl TryFrom<SentBatches> for ProduceRequest {
+    type Error = Fault;
+
+    fn try_from(sent: SentBatches) -> Result<Self> {
+        let mut request = Self { is_moved: sent.is_moved, ..Self::default() };
+        for SentBatch { partition, bytes, crc, indexes } in sent.batches {
+            let batch = RecordBatch::check(bytes, crc)?;
+            request.batches.push(Produce { indexes, ..Produce::new(partition, batch) });
+        }
+        Ok(request)
+    }
+}
+
+/// The position of a durable record. A duplicate has the position of its original.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Published {
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset in its partition.
     pub offset: Offset,
-    /// When it was appended; None for a duplicate, which has the position of the original.
+    /// When the record was appended, or `None` if it is a duplicate and was not stored again.
     pub append_ts: Option<Timestamp>,
-    /// Whether its topic is route-only, and it reached no storing topic: see [`Ack::unrouted`].
+    /// Whether the record was written to a route-only topic, and reached no topic that stores it:
+    /// see [`Ack::unrouted`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub is_unrouted: bool,
-    /// Whether a full queue has rejected it: see [`Ack::overflowed`].
+    /// Whether a full queue has rejected the record: see [`Ack::overflowed`].
     #[serde(default, skip_serializing_if = "logmill_model::is_default")]
     pub has_overflowed: bool,
 }
 
-/// The outcome for durable records.
+/// The result of a write whose records are durable.
 #[derive(Debug, Clone)]
 pub enum Stored {
-    /// They are in one shard, at these positions, in the order of the input.
+    /// The records are in one shard, at these positions, in the order of the input.
     At(Vec<Published>),
-    /// They pass forwarding queues, so neither their offsets nor their duplicates are known.
+    /// The records were committed to forwarding queues, so it is not known which offsets they get
+    /// or which of them are duplicates.
     Forwarded {
-        /// Their number.
+        /// The number of records.
         records: usize,
-        /// Whether all are in their partitions. The others will arrive, and must not be sent again.
+        /// Whether all records have reached their partitions. If not, the rest will still arrive,
+        /// and must not be sent again.
         has_arrived: bool,
-        /// The ascending indexes in the input of those that reached no storing topic.
+        /// The ascending indexes in the input of the records that reached no topic that stores them.
         unrouted: Vec<usize>,
-        /// The same for those that a full queue has rejected.
+        /// The ascending indexes in the input of the records that a full queue has rejected.
         overflowed: Vec<usize>,
     },
 }
 
 impl Stored {
-    /// Whether the record at this index of the input reached no storing topic.
+    /// Summarizes records that were committed to forwarding queues, given in the order of the input.
+    pub(crate) fn forwarded(queued: &[Published], has_arrived: bool) -> Self {
+        let records = queued.len();
+        let unrouted = (0..records).filter(|index| queued[*index].is_unrouted).collect();
+        let overflowed = (0..records).filter(|index| queued[*index].has_overflowed).collect();
+        Self::Forwarded { records, has_arrived, unrouted, overflowed }
+    }
+
+    /// The positions of the records, or `None` if the records were forwarded.
+    pub(crate) fn into_positions(self) -> Option<Vec<Published>> {
+        match self {
+            Self::At(published) => Some(published),
+            Self::Forwarded { .. } => None,
+        }
+    }
+
+    /// Whether the record at this index of the input reached no topic that stores it.
     #[must_use]
     pub fn is_unrouted(&self, index: usize) -> bool {
         match self {
@@ -140,7 +304,8 @@ impl Stored {
         }
     }
 
-    /// Whether a full queue has rejected the record at this index of the input. Other queues may have it.
+    /// Whether a full queue has rejected the record at this index of the input. Other queues may
+    /// have received the record.
     #[must_use]
     pub fn has_overflowed(&self, index: usize) -> bool {
         match self {
@@ -148,52 +313,6 @@ impl Stored {
             Self::Forwarded { overflowed, .. } => overflowed.binary_search(&index).is_ok(),
         }
     }
-}
-
-/// The partition and record count of each batch.
-pub(crate) fn sizes_of(batches: &[Produce]) -> Vec<(u32, u32)> {
-    batches.iter().map(|produce| (produce.partition, produce.batch.record_count())).collect()
-}
-
-/// The positions of the records of acknowledged batches.
-pub(crate) fn positions(acks: &[Ack], sizes: &[(u32, u32)]) -> Vec<Published> {
-    let mut published = Vec::new();
-    for (ack, &(partition, records)) in acks.iter().zip(sizes) {
-        let duplicates: BTreeMap<_, _> =
-            ack.duplicates.iter().map(|duplicate| (duplicate.index, duplicate)).collect();
-        let mut offset = ack.base_offset;
-        for in_batch in 0..records {
-            if let Some(original) = duplicates.get(&in_batch) {
-                published.push(Published {
-                    partition: original.partition,
-                    offset: original.offset,
-                    append_ts: None,
-                    is_unrouted: false,
-                    has_overflowed: false,
-                });
-            } else {
-                let append_ts = Some(ack.append_ts);
-                let is_unrouted = ack.unrouted.binary_search(&in_batch).is_ok();
-                let has_overflowed = ack.overflowed.binary_search(&in_batch).is_ok();
-                published.push(Published {
-                    partition,
-                    offset,
-                    append_ts,
-                    is_unrouted,
-                    has_overflowed,
-                });
-                offset = offset.next();
-            }
-        }
-    }
-    published
-}
-
-/// Sorts items by their indexes.
-pub(crate) fn in_input_order<T>(indexes: Vec<usize>, items: Vec<T>) -> (Vec<usize>, Vec<T>) {
-    let mut pairs: Vec<_> = indexes.into_iter().zip(items).collect();
-    pairs.sort_by_key(|(index, _)| *index);
-    pairs.into_iter().unzip()
 }
 
 #[cfg(test)]
@@ -205,10 +324,10 @@ mod tests {
         let keys = ["a", "b", "c", "d", "e", "f"];
         let records = keys.map(|key| Record { key: Some(key.into()), ..Record::default() });
         let mut batches = Batches::new(&records, None, 4).unwrap();
-        assert!(batches.batches.iter().all(|produce| produce.indexes.is_empty()));
+        assert!(batches.request.batches.iter().all(|produce| produce.indexes.is_empty()));
         batches.keep_input_order();
-        assert!(batches.batches.len() > 1);
-        for Produce { partition, indexes, .. } in &batches.batches {
+        assert!(batches.request.batches.len() > 1);
+        for Produce { partition, indexes, .. } in &batches.request.batches {
             let is_own = |index: &usize| partition_of_key(keys[*index].as_bytes(), 4) == *partition;
             assert_eq!(*indexes, (0..keys.len()).filter(is_own).collect::<Vec<_>>());
         }
@@ -226,7 +345,9 @@ mod tests {
             unrouted: vec![0, 2],
             overflowed: Vec::new(),
         };
-        let published = positions(&[ack], &[(0, 3)]);
+        let batch = BatchSize { partition: 0, records: 3 };
+        let layout = BatchLayout { batches: vec![batch], input_indexes: Vec::new() };
+        let published = layout.positions(&[ack]);
         let unrouted: Vec<bool> = published.iter().map(|record| record.is_unrouted).collect();
         assert_eq!(unrouted, [true, false, true]);
     }

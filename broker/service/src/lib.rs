@@ -55,12 +55,12 @@ pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
 pub use handles::topology::Topology;
 pub use handles::transaction::Transaction;
-pub use handles::writer::{Storing, TopicWriter};
+pub use handles::writer::{Storing, TopicWriter, WriteOrder};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
     CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,
-    LinkCredential, MemberError, PartitionChunk, Polled, Produce, QueueDeclaration, QueueState,
-    QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
+    LinkCredential, MemberError, PartitionChunk, Polled, Produce, ProduceRequest, QueueDeclaration,
+    QueueState, QueuedRecord, RemoveIf, RetryPosition, SecretsKey, SessionRole, TransactionRecord,
     TransactionResult, TransactionState, Unavailable, clock, spawn_logged,
 };
 pub use logmill_engine::{BoxError, WebhookDelivery, WebhookFormat, WebhookFormatFactory};

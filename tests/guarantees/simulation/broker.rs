@@ -18,7 +18,9 @@ use logmill_engine::clock::Clock;
 use logmill_engine::{Budgets, HttpClient, Options, SecretsKey, StateBudget};
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{BudgetKind, ModuleDigest, Record, ShardId, TopicName};
-use logmill_service::{Batches, Caller, Fault, Handler, Service, Stored, hash_token, ops};
+use logmill_service::{
+    Batches, Caller, Fault, Handler, Service, Stored, WriteOrder, hash_token, ops,
+};
 use logmill_sns::SubscriberFormatFactory;
 use logmill_sqs::{NotificationRenderer, parse_queue_policy};
 use logmill_wire::Protocol;
@@ -221,7 +223,7 @@ impl Broker {
             }
         };
         tokio::select! {
-            stored = Box::pin(writer.store(batches)) => stored,
+            stored = async { writer.write(batches, WriteOrder::Relaxed).await?.await } => stored,
             () = hurry, if self.network.is_some() => panic!("a produce request got no response"),
         }
     }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::clock::Clock;
-use logmill_engine::{Ack, Engine, Error, JointCommit, Options, Principal, Produce};
+use logmill_engine::{
+    Ack, Engine, Error, JointCommit, Options, Principal, Produce, ProduceRequest,
+};
 use logmill_log::faulty::FaultyStorage;
 use logmill_log::{JournalStore, Settings};
 use logmill_model::limits::COMMIT_BYTES_MAX;
@@ -158,12 +160,9 @@ async fn the_copies_of_a_transactional_batch_must_fit_its_commit() {
     let partitions = [TopicPartition { topic: topic(), partition: 0 }];
     transactions.add_partitions(&id, producer, &partitions).await.unwrap();
     let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
-    let produce = Produce {
-        producer: Some(stamp),
-        transaction: Some(id),
-        ..Produce::new(0, batch("a", PADDING_BYTES))
-    };
-    let rejected = async { engine.topics().produce_all(&topic(), vec![produce]).await?.await };
+    let produce = Produce { producer: Some(stamp), ..Produce::new(0, batch("a", PADDING_BYTES)) };
+    let request = ProduceRequest { transaction: Some(id), ..vec![produce].into() };
+    let rejected = async { engine.topics().produce_all(&topic(), request).await?.await };
     let error = Box::pin(rejected).await.unwrap_err().to_string();
     assert!(error.contains("a batch of a transaction may have"), "{error}");
     assert_eq!(end(&engine, &topic()), 0);
@@ -253,7 +252,8 @@ async fn a_joint_commit_stops_collecting_once_its_copies_exceed_one_commit() {
     let mut rejection = None;
     for _ in 0..=COMMIT_BYTES_MAX / (COPIES * PADDING_BYTES) {
         let batches = vec![Produce::new(0, batch("a", PADDING_BYTES))];
-        rejection = Box::pin(engine.topics().produce_in(&mut joint, &source, batches)).await.err();
+        rejection =
+            Box::pin(engine.topics().produce_in(&mut joint, &source, batches.into())).await.err();
     }
     let rejection = format!("{:?}", rejection.expect("the last part does not fit"));
     assert!(rejection.contains("TooLarge"), "{rejection}");

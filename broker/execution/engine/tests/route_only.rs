@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use logmill_engine::clock::Clock;
 use logmill_engine::{
-    Ack, CatalogError, Engine, Error, Isolation, Options, Principal, Produce, QueueDeclaration,
-    RuntimeError, ScanQuota, TransactionResult,
+    Ack, CatalogError, Engine, Error, Isolation, Options, Principal, Produce, ProduceRequest,
+    QueueDeclaration, RuntimeError, ScanQuota, TransactionResult,
 };
 use logmill_log::faulty::FaultyStorage;
 use logmill_model::{
@@ -96,7 +96,11 @@ fn stamped(identity: ProducerIdentity, keys: &[&str]) -> Produce {
 }
 
 async fn send(engine: &Engine, to: &str, produce: Produce) -> Result<Ack, Error> {
-    Ok(engine.topics().produce_all(&name(to), vec![produce]).await?.await?.remove(0))
+    send_request(engine, to, vec![produce].into()).await
+}
+
+async fn send_request(engine: &Engine, to: &str, request: ProduceRequest) -> Result<Ack, Error> {
+    Ok(engine.topics().produce_all(&name(to), request).await?.await?.remove(0))
 }
 
 /// The keys of a topic's committed records, separated by spaces.
@@ -161,8 +165,11 @@ async fn a_direct_batch_skips_later_bindings_unless_its_topic_is_route_only() {
         assert_eq!(engine.topics().only_stores(&name(source)), only_stores, "{source}");
         bind(&engine, source, "#", "copies", None).await;
         assert!(!engine.topics().only_stores(&name(source)), "{source}");
-        let direct = Produce { is_direct: true, ..batch(&[source]) };
-        assert!(send(&engine, source, direct).await.unwrap().unrouted.is_empty(), "{source}");
+        let direct = ProduceRequest { is_direct: true, ..vec![batch(&[source])].into() };
+        assert!(
+            send_request(&engine, source, direct).await.unwrap().unrouted.is_empty(),
+            "{source}"
+        );
     }
     assert_eq!(keys(&engine, "stored").await, "stored");
     assert_eq!(keys(&engine, "copies").await, "t");
@@ -267,8 +274,9 @@ async fn the_copies_of_a_transaction_share_its_result() {
         let partitions = [TopicPartition { topic: topic(), partition: 0 }];
         transactions.add_partitions(&id, producer, &partitions).await.unwrap();
         for is_retry in [false, true] {
-            let produce = Produce { transaction: Some(id.clone()), ..stamped(producer, &[key]) };
-            assert_eq!(send(&engine, "t", produce).await.unwrap().is_duplicate, is_retry);
+            let batches = vec![stamped(producer, &[key])];
+            let request = ProduceRequest { transaction: Some(id.clone()), ..batches.into() };
+            assert_eq!(send_request(&engine, "t", request).await.unwrap().is_duplicate, is_retry);
         }
         assert_eq!(keys(&engine, "copies").await, "");
         transactions.end(&id, producer, result).await.unwrap();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use logmill_model::{BatchBuilder, Record, Right, Timestamp};
-use logmill_service::{Batches, Caller, Stored};
+use logmill_service::{Batches, Caller, Stored, WriteOrder};
 
 use crate::error::{Error, Result};
 use crate::limits::{ATTRIBUTES_MAX, COMMIT_BYTES, MESSAGES_MAX};
@@ -45,7 +45,7 @@ pub(crate) async fn publish(caller: &Caller, request: Bytes) -> Result<api::Publ
             bytes <= COMMIT_BYTES
         });
         let (part, later) = rest.split_at(fitting.count().max(1));
-        commits.push(writer.submit(Batches::new(part, Some(0), 1)?).await?);
+        commits.push(writer.write(Batches::new(part, Some(0), 1)?, WriteOrder::Strict).await?);
         rest = later;
     }
     let mut message_ids = Vec::with_capacity(records.len());

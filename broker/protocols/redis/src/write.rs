@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logmill_model::{Offset, Right, Timestamp};
-use logmill_service::{AtomicWrite, Batches, Discard, ErrorCode, Fault, Stored, Storing};
+use logmill_service::{
+    AtomicWrite, Batches, Discard, ErrorCode, Fault, Stored, Storing, WriteOrder,
+};
 use tokio::time::sleep;
 
 use crate::command::{Add, NewId, Threshold, Trim};
@@ -114,7 +116,7 @@ async fn submit<'a>(cx: &Context<'_>, adds: &'a [&'a Add]) -> Result<Submitted<'
             return Ok(Submitted { adds, plans, storing: None });
         };
         tries += 1;
-        match cx.caller.writer(&stream.topic)?.submit(batches).await {
+        match cx.caller.writer(&stream.topic)?.write(batches, WriteOrder::Strict).await {
             Err(fault) if fault.code == ErrorCode::EndMoved && tries < APPEND_TRIES_MAX => {
                 sleep(Duration::from_millis(tries.into())).await;
             }

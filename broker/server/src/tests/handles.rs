@@ -101,7 +101,7 @@ impl Fixture {
 
     async fn produce(&self, values: &[&str]) {
         let writer = self.producer.writer(&topic()).unwrap();
-        let appended = Box::pin(writer.append(vec![Produce::new(0, batch(values))])).await;
+        let appended = Box::pin(writer.append(vec![Produce::new(0, batch(values))].into())).await;
         Box::pin(appended.unwrap()).await.unwrap();
     }
 
@@ -131,7 +131,7 @@ async fn a_revoked_token_is_denied_on_its_open_handles() {
 
     let denied = Some(ErrorCode::Unauthenticated);
     assert_eq!(fixture.reads().await, [denied; 4]);
-    assert_eq!(writer.append(Vec::new()).await.err().map(|fault| fault.code), denied);
+    assert_eq!(writer.append(Vec::new().into()).await.err().map(|fault| fault.code), denied);
     assert!(writer.try_append_together(&[Produce::new(0, batch(&["a"]))]).await.is_none());
 }
 

@@ -16,6 +16,7 @@ use crate::Result;
 use crate::batches::{Batches, Published};
 use crate::caller::Caller;
 use crate::handles::scan::Scan;
+use crate::handles::writer::WriteOrder;
 use crate::limits::{CHUNK_BYTES_MIN, HTTP_RESPONSE_BYTES_MAX, LISTING_WAIT};
 use crate::service::Service;
 
@@ -157,7 +158,7 @@ impl Caller {
     /// Appends a record, and returns its position once it is durable.
     ///
     /// # Errors
-    /// As [`call`](Self::call) and [`TopicWriter::publish`](crate::TopicWriter::publish).
+    /// As [`call`](Self::call) and [`TopicWriter::write`](crate::TopicWriter::write).
     pub async fn produce_record(&self, topic: &TopicName, record: Record) -> Result<RecordSource> {
         self.call_owner(ForwardedRequest::produce(topic.clone(), record)).await
     }
@@ -170,7 +171,9 @@ impl Caller {
         let writer = self.writer(topic)?;
         let partitions = writer.partitions(None).await?;
         let batches = Batches::new(std::slice::from_ref(record), None, partitions)?;
-        let Published { partition, offset, .. } = writer.publish(batches).await?[0];
+        let stored = writer.write(batches, WriteOrder::Relaxed).await?.await?;
+        let positions = stored.into_positions().expect("one record does not span shards");
+        let Published { partition, offset, .. } = positions[0];
         Ok(RecordSource { topic: topic.to_string(), partition, offset })
     }
 

@@ -40,7 +40,7 @@ impl AtomicWrite {
     /// As [`TopicWriter::append`].
     pub async fn append(&mut self, writer: &TopicWriter, batches: Batches) -> Result<Storing> {
         self.require_same_shard(&writer.cx)?;
-        writer.append_in(&mut self.joint, batches).await
+        writer.write_in(&mut self.joint, batches).await
     }
 
     /// Adds the discard of these records.

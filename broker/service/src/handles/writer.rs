@@ -1,17 +1,29 @@
-//! Produces records.
+//! Writes records to a topic.
 //!
-//! No commit spans shards. Records for one other shard are sent to its owner. Records for several shards are
-//! committed here, through the forwarding queues, so that all of them are stored or none.
+//! Every write is a [`ProduceRequest`], and takes the same three steps:
+//!
+//! 1. **Admit:** wait for the token's quota, and charge it.
+//! 2. **Propose:** pass the request to a shard, which fixes its position in the log or rejects it.
+//! 3. **Acknowledge:** wait until the commit is durable.
+//!
+//! The last step is a separate future, so that a connection can pipeline its requests.
+//!
+//! A *shard* is a log with one owning broker, and no commit spans shards. A writer's *own shard* is
+//! the local shard on which it was opened. Records for one other shard are sent to that shard's
+//! owner. Records for several shards are committed to *forwarding queues* in the own shard, from
+//! which the other shards receive them, so that all of them are stored or none. A *spread* topic
+//! has partitions in several shards. *Routers* and *bindings* copy a topic's records to other
+//! topics in the commit that appends them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{
-    Ack, Discard, Error, Isolation, JointCommit, Produce, Producing, RoomPermit, StateError,
-    TransactionError,
+    Ack, Discard, Error, Isolation, JointCommit, Produce, ProduceRequest, Producing, RoomPermit,
+    StateError, TransactionError,
 };
 use logmill_model::internal::{ResourceName, TopicRecord};
 use logmill_model::{
@@ -22,11 +34,9 @@ use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::time::timeout;
 
 use super::reader::TopicReader;
-use crate::batches::{
-    Batches, Published, SentBatches, Stored, in_input_order, positions, sizes_of,
-};
+use crate::batches::{BatchLayout, Batches, Published, SentBatches, Stored};
 use crate::caller::{Caller, Context};
-use crate::forwarding::calls::{Call, ForwardedRequest};
+use crate::forwarding::calls::ForwardedRequest;
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
@@ -41,6 +51,63 @@ pub struct TopicWriter {
 
 /// A future that resolves when submitted records are durable. Their order in the log is already fixed.
 pub type Storing = BoxFuture<'static, Result<Stored>>;
+
+/// The order that [`TopicWriter::write`] preserves, beyond that of the records of one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteOrder {
+    /// Routers and bindings handle the records batch by batch. Records for one other shard are sent
+    /// straight to its owner, where they can overtake earlier writes that are still in a forwarding
+    /// queue.
+    Relaxed,
+    /// Each partition gets its copies and router outputs in the order of the input. That can take
+    /// more appends than a commit may have, so the caller must be able to split its records.
+    ///
+    /// The records of a spread topic are always committed in the writer's own shard, even if all are
+    /// for one other shard. Sent there directly, they could overtake the records in a forwarding
+    /// queue, and later copies could overtake theirs. They are still rejected if their partition is
+    /// full.
+    Strict,
+}
+
+/// The shard that commits a request.
+enum WriteRoute<'a> {
+    /// The writer's own shard, which proposes the request in this way.
+    Local(Proposal<'a>),
+    /// Another shard, which has all the partitions of the request.
+    Remote(ShardId),
+}
+
+/// The way in which a local shard commits a request.
+enum Proposal<'a> {
+    /// Straight to its partitions, which are all in that shard.
+    Direct,
+    /// Like `Direct`, but as a part of a commit that has other changes too, and is proposed later.
+    Joint(&'a mut JointCommit),
+    /// To the forwarding queues, for the partitions that are in other shards.
+    Forwarded {
+        /// The shards that have the partitions.
+        shards: BTreeSet<ShardId>,
+        /// Whether to check first that the partitions of the other shards are not full.
+        reserves_room: bool,
+    },
+}
+
+/// A request that was proposed to a local shard, and is not yet known to be durable.
+struct PendingWrite {
+    cx: Context,
+    topic: TopicName,
+    commit: Producing,
+    /// When the request was admitted.
+    received: Instant,
+}
+
+/// The result of a durable request.
+struct Acknowledged {
+    /// One ack for each batch of the request.
+    acks: Vec<Ack>,
+    /// Whether the other shards have received the records that the commit forwards to them.
+    has_arrived: bool,
+}
 
 impl Caller {
     /// Opens a topic for producing. Over AMQP, which never creates a topic for a message, the unguessable name
@@ -76,59 +143,62 @@ impl Context {
             None => self.verify(),
         }
     }
+}
 
-    /// Waits until records are durable. Then waits for a limited time until other shards have received them, and their
-    /// copies for stream modules, which the producer's next record could otherwise overtake. Returns whether they have.
-    async fn acknowledge(
-        &self,
-        mut durable: Producing,
-        received: Instant,
-    ) -> Result<(Vec<Ack>, bool), Error> {
-        let acks = (&mut durable).await?;
-        if acks.iter().any(|ack| !ack.overflowed.is_empty()) {
-            Box::pin(self.engine().topics().route_overflowed(&mut durable)).await;
-        }
-        if durable.queued().is_empty() {
-            return Ok((acks, true));
-        }
-        let shards = self.engine().shards();
-        let awaited = durable.queued().iter().filter(|queued| {
-            !queued.is_derived || shards.is_worth_awaiting(queued.queue, limits::FORWARDED_WAIT)
-        });
-        let ends: Vec<_> = awaited.map(|queued| (queued.queue, queued.end)).collect();
-        let forwarded = Box::pin(self.shard.unless_stopping(shards.wait_until_forwarded(&ends)));
-        let waited =
-            timeout(limits::FORWARDED_WAIT.saturating_sub(received.elapsed()), forwarded).await;
-        Ok((acks, matches!(waited, Ok(Ok(())))))
+impl PendingWrite {
+    /// Waits as [`wait`](Self::wait) does, and counts the acks in the metrics.
+    async fn acknowledge(mut self) -> Result<Acknowledged> {
+        let acknowledged = self.wait().await?;
+        let protocol = self.cx.caller.peer().protocol;
+        metrics::acked(protocol, acknowledged.acks.len(), self.received.elapsed());
+        Ok(acknowledged)
     }
 
-    /// Waits for the acks of batches for this shard, and counts them.
-    async fn acks(
-        self,
-        topic: TopicName,
-        durable: Producing,
-        received: Instant,
-    ) -> Result<Vec<Ack>> {
-        let (acks, _) = self
-            .acknowledge(durable, received)
-            .await
-            .inspect_err(|error| self.log_rejected_transaction(&topic, error))
-            .map_err(|error| self.fault(error))?;
-        metrics::acked(self.caller.peer().protocol, acks.len(), received.elapsed());
-        Ok(acks)
+    /// Waits until the records are durable, and then for a limited time until other shards have
+    /// received them.
+    async fn wait(&mut self) -> Result<Acknowledged> {
+        let acks = match (&mut self.commit).await {
+            Ok(acks) => acks,
+            Err(error) => {
+                self.log_rejected_transaction(&error);
+                return Err(self.cx.fault(error));
+            }
+        };
+        if acks.iter().any(|ack| !ack.overflowed.is_empty()) {
+            Box::pin(self.cx.engine().topics().route_overflowed(&mut self.commit)).await;
+        }
+        if self.commit.queued().is_empty() {
+            return Ok(Acknowledged { acks, has_arrived: true });
+        }
+
+        // Copies for stream modules are awaited too, since the producer's next record could
+        // otherwise overtake them.
+        let shards = self.cx.engine().shards();
+        let mut ends = Vec::new();
+        for queued in self.commit.queued() {
+            if !queued.is_derived || shards.is_worth_awaiting(queued.queue, limits::FORWARDED_WAIT)
+            {
+                ends.push((queued.queue, queued.end));
+            }
+        }
+        let forwarded = Box::pin(self.cx.shard.unless_stopping(shards.wait_until_forwarded(&ends)));
+        let time_left = limits::FORWARDED_WAIT.saturating_sub(self.received.elapsed());
+        let has_arrived = matches!(timeout(time_left, forwarded).await, Ok(Ok(())));
+        Ok(Acknowledged { acks, has_arrived })
     }
 
     /// Logs why a transaction cannot have a batch, because librdkafka does not show the error's text.
-    fn log_rejected_transaction(&self, topic: &TopicName, error: &Error) {
+    fn log_rejected_transaction(&self, error: &Error) {
         let Some(reason @ (TransactionError::Unsupported(_) | TransactionError::TooLarge)) =
             error.transaction_error()
         else {
             return;
         };
-        let principal = self.principal().name();
+        let Self { cx, topic, .. } = self;
+        let principal = cx.principal().name();
         let key =
-            (principal.to_owned(), self.caller.peer().protocol, "transaction.produce".to_owned());
-        if let Some(omitted) = self.service().denials.admit_at(key, self.shard.now()) {
+            (principal.to_owned(), cx.caller.peer().protocol, "transaction.produce".to_owned());
+        if let Some(omitted) = cx.service().denials.admit_at(key, cx.shard.now()) {
             tracing::warn!(%topic, principal, %reason, omitted, "rejected a transactional batch");
         }
     }
@@ -140,13 +210,6 @@ impl TopicWriter {
     #[must_use]
     pub fn for_queue(self, queue: DeploymentName) -> Self {
         Self { queue: Some(queue), ..self }
-    }
-
-    fn address(&self, mut batches: Vec<Produce>) -> Vec<Produce> {
-        for produce in &mut batches {
-            produce.queue.clone_from(&self.queue);
-        }
-        batches
     }
 
     /// The topic's partition count. Creates the topic if the broker does that on demand.
@@ -195,23 +258,29 @@ impl TopicWriter {
         self.cx.service().validator.check(batch, crc).await
     }
 
-    /// Appends validated batches for one local shard in one commit. When this returns, their order is fixed; the future
-    /// resolves when they are durable.
+    /// Appends batches that the client has assigned to partitions of one local shard, in one commit.
+    /// When this returns, their order in the log is fixed. The returned future resolves when they
+    /// are durable, with an ack for each batch.
     ///
     /// # Errors
     /// From either step: the topic is missing or full, a router or binding rejects a record, or a
     /// sequence or expected offset does not match.
     pub async fn append(
         &self,
-        batches: Vec<Produce>,
+        request: ProduceRequest,
     ) -> Result<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
-        Ok(self.propose(batches).await?.1)
+        let partition = request.batches.first().map_or(0, |first| first.partition);
+        let cx = self.cx.for_partition(&self.topic, partition);
+        let received = self.admit(&request).await?;
+        let pending = self.propose(cx, request, Proposal::Direct, received).await?;
+        Ok(async move { Ok(pending.acknowledge().await?.acks) })
     }
 
-    /// Like [`append`](Self::append), for the batches of several requests. The future fails only if their outcome is unknown.
+    /// Like [`append`](Self::append), but lets the batches of several independent requests share one
+    /// commit. The returned future fails only if the outcome of that commit is unknown.
     ///
-    /// Returns None, without any effect, unless each request would have succeeded on its own, without waiting for the quota.
-    /// Append them one by one then.
+    /// Returns `None`, without any effect, unless each request would have succeeded on its own and
+    /// without waiting for the token's quota. The caller then appends the requests one by one.
     pub async fn try_append_together(
         &self,
         batches: &[Produce],
@@ -224,155 +293,162 @@ impl TopicWriter {
         if is_throttled || self.queue.is_some() {
             return None;
         }
+
         let received = Instant::now();
-        let durable = cx.engine().topics().try_produce_together(&self.topic, batches).await?;
-        for Produce { batch, .. } in batches {
-            cx.caller.record_received(batch.record_count(), batch.bytes().len());
-        }
-        Some(cx.acks(self.topic.clone(), durable, received))
+        let commit = cx.engine().topics().try_produce_together(&self.topic, batches).await?;
+        self.charge(batches);
+        let pending = PendingWrite { cx, topic: self.topic.clone(), commit, received };
+        Some(async move { Ok(pending.acknowledge().await?.acks) })
     }
 
-    /// Like [`append`](Self::append), and returns whether the batches are sequenced.
-    async fn propose(
+    /// Stores records in the partitions of any shards: all of them or none. When this returns, their
+    /// order in the log is fixed, and the returned future resolves when they are durable. Records
+    /// that were sent to the owner of another shard are durable when this returns.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append); not owner or unknown if another shard does not respond; topic
+    /// full or unavailable while forwarding to one of the shards fails.
+    ///
+    /// **Only the first step rejects records**, so a caller can resubmit them before any later ones.
+    /// The returned future fails only if their outcome is unknown.
+    pub fn write(&self, mut batches: Batches, order: WriteOrder) -> BoxFuture<'_, Result<Storing>> {
+        Box::pin(async move {
+            if order == WriteOrder::Strict {
+                batches.keep_input_order();
+            }
+            let route = self.choose_route(&batches.request, order);
+            self.write_via(route, batches).await
+        })
+    }
+
+    /// Stores records in one commit per shard, and waits until they are durable. Returns for each
+    /// commit the ascending indexes of its records in the input, and their positions or its error.
+    pub async fn write_by_shard(
         &self,
-        batches: Vec<Produce>,
-    ) -> Result<(bool, impl Future<Output = Result<Vec<Ack>>> + Send + use<>)> {
-        let topic = self.topic.clone();
-        let partition = batches.first().map_or(0, |first| first.partition);
-        let cx = self.cx.for_partition(&topic, partition);
-        let received = self.admit(&batches).await?;
-        let durable = cx
-            .engine()
-            .topics()
-            .produce_all(&topic, self.address(batches))
-            .await
-            .map_err(|error| cx.fault(error))?;
-        Ok((durable.is_sequenced(), cx.acks(topic, durable, received)))
+        batches: Batches,
+    ) -> Vec<(Vec<usize>, Result<Vec<Published>>)> {
+        let mut writes = Vec::new();
+        for (shard, part) in batches.split_by(|partition| self.shard_of(partition)) {
+            writes.push(async move {
+                let indexes = part.sorted_indexes();
+                (indexes, self.write_to_shard(shard, part).await)
+            });
+        }
+        join_all(writes).await
     }
 
-    /// Like [`submit`](Self::submit), for partitions of this shard, as a part of a joint commit.
-    pub(super) async fn append_in(
+    /// Stores records whose partitions are all in `shard`, and returns their positions.
+    async fn write_to_shard(&self, shard: ShardId, batches: Batches) -> Result<Vec<Published>> {
+        let route = if shard == self.cx.shard.id() {
+            WriteRoute::Local(Proposal::Direct)
+        } else {
+            WriteRoute::Remote(shard)
+        };
+        let stored = self.write_via(route, batches).await?.await?;
+        Ok(stored.into_positions().expect("these routes pass no forwarding queue"))
+    }
+
+    /// Adds records for partitions of the writer's own shard to a joint commit, in
+    /// [strict order](WriteOrder::Strict).
+    pub(super) async fn write_in(
         &self,
         joint: &mut JointCommit,
         mut batches: Batches,
     ) -> Result<Storing> {
-        let Self { cx, topic, .. } = self;
         batches.keep_input_order();
-        let Batches { batches, indexes } = batches;
-        let sizes = sizes_of(&batches);
-        let received = self.admit(&batches).await?;
-        let durable = cx.engine().topics().produce_in(joint, topic, self.address(batches)).await;
-        let durable = durable.map_err(|error| cx.fault(error))?;
-        let acks = cx.clone().acks(topic.clone(), durable, received);
-        Ok(Box::pin(async move {
-            Ok(Stored::At(in_input_order(indexes, positions(&acks.await?, &sizes)).1))
-        }))
+        self.write_via(WriteRoute::Local(Proposal::Joint(joint)), batches).await
     }
 
-    /// Waits for the token's quota, and charges it. Returns when the batches count as received.
-    async fn admit(&self, batches: &[Produce]) -> Result<Instant> {
-        self.cx.ready_to_write().await?;
-        for Produce { batch, .. } in batches {
-            self.cx.caller.record_received(batch.record_count(), batch.bytes().len());
+    fn choose_route(&self, request: &ProduceRequest, order: WriteOrder) -> WriteRoute<'static> {
+        let shards: BTreeSet<_> =
+            request.batches.iter().map(|produce| self.shard_of(produce.partition)).collect();
+        let Some(&other) = shards.iter().find(|shard| **shard != self.cx.shard.id()) else {
+            return WriteRoute::Local(Proposal::Direct);
+        };
+
+        // The own shard can forward only the records of a topic whose definition it has.
+        if order == WriteOrder::Strict && self.record().is_some() {
+            WriteRoute::Local(Proposal::Forwarded { shards, reserves_room: true })
+        } else if shards.len() == 1 {
+            WriteRoute::Remote(other)
+        } else {
+            WriteRoute::Local(Proposal::Forwarded { shards, reserves_room: false })
         }
+    }
+
+    /// Admits and proposes records, and returns the future that acknowledges them.
+    async fn write_via(&self, route: WriteRoute<'_>, batches: Batches) -> Result<Storing> {
+        let (request, layout) = batches.into_request();
+        let received = self.admit(&request).await?;
+
+        let proposal = match route {
+            WriteRoute::Local(proposal) => proposal,
+            WriteRoute::Remote(shard) => {
+                let published = self.send_to_owner(shard, request, received).await?;
+                return Ok(already_stored(Stored::At(layout.in_input_order(published))));
+            }
+        };
+        let is_forwarded = matches!(proposal, Proposal::Forwarded { .. });
+        let pending = self.propose(self.cx.clone(), request, proposal, received).await?;
+        let is_sequenced = pending.commit.is_sequenced();
+
+        let storing: Storing = Box::pin(async move {
+            let Acknowledged { acks, has_arrived } = pending.acknowledge().await?;
+            let published = layout.in_input_order(layout.positions(&acks));
+            if is_forwarded {
+                Ok(Stored::forwarded(&published, has_arrived))
+            } else {
+                Ok(Stored::At(published))
+            }
+        });
+        if !is_sequenced {
+            // The records are rejected or duplicates, and a rejection belongs to the first step.
+            return Ok(already_stored(storing.await?));
+        }
+        Ok(storing)
+    }
+
+    /// Waits for the token's quota, and charges it. Returns when the request counts as received.
+    async fn admit(&self, request: &ProduceRequest) -> Result<Instant> {
+        self.cx.ready_to_write().await?;
+        self.charge(&request.batches);
         Ok(Instant::now())
     }
 
-    /// Appends records for one shard in one commit, and returns their positions in the order of the input.
-    ///
-    /// # Errors
-    /// As [`append`](Self::append); bad request if the records span shards; not owner or unknown if another
-    /// shard does not respond.
-    pub async fn publish(&self, Batches { batches, indexes }: Batches) -> Result<Vec<Published>> {
-        Ok(in_input_order(indexes, self.commit(batches).await?).1)
-    }
-
-    /// Appends all records or none, in any shards.
-    ///
-    /// # Errors
-    /// As [`publish`](Self::publish); topic full or unavailable while forwarding to one of the shards fails.
-    pub async fn store(&self, batches: Batches) -> Result<Stored> {
-        let shards = self.shards_of(&batches.batches);
-        if shards.len() <= 1 {
-            return self.publish(batches).await.map(Stored::At);
+    /// Counts received batches in the metrics, and charges them to the token's quota.
+    fn charge(&self, batches: &[Produce]) {
+        for Produce { batch, .. } in batches {
+            self.cx.caller.record_received(batch.record_count(), batch.bytes().len());
         }
-        let received = self.admit_across(&batches.batches, &shards).await?;
-        let (_, storing) = Box::pin(self.propose_across(batches, received)).await?;
-        storing.await
     }
 
-    /// Like [`store`](Self::store), in the two steps of [`append`](Self::append). Records for a topic that has no
-    /// partition in a local shard are durable after the first step.
-    ///
-    /// Each partition gets its copies and router outputs in the order of the input. That can take more appends than
-    /// a commit may have, so the caller must be able to split its records.
-    ///
-    /// The records of a spread topic are always committed here, even if all are for one other shard. Sent there
-    /// directly, they could overtake those in a forwarding queue, and later copies could overtake theirs. They are
-    /// rejected all the same if their partition is full.
-    ///
-    /// # Errors
-    /// As [`store`](Self::store). **Only the first step rejects records**, so a caller can resubmit them
-    /// before any later ones. The second step fails only if their outcome is unknown.
-    pub fn submit(&self, mut batches: Batches) -> BoxFuture<'_, Result<Storing>> {
-        Box::pin(async move {
-            batches.keep_input_order();
-            if self.record().is_none() {
-                let stored = Box::pin(self.store(batches)).await?;
-                return Ok(Box::pin(std::future::ready(Ok(stored))) as Storing);
-            }
-            let shards = self.shards_of(&batches.batches);
-            let (is_sequenced, storing) = if shards.iter().all(|shard| *shard == self.cx.shard.id())
-            {
-                let Batches { batches, indexes } = batches;
-                let sizes = sizes_of(&batches);
-                let (is_sequenced, durable) = self.propose(batches).await?;
-                let storing: Storing = Box::pin(async move {
-                    Ok(Stored::At(in_input_order(indexes, positions(&durable.await?, &sizes)).1))
-                });
-                (is_sequenced, storing)
-            } else {
-                let received = self.admit_across(&batches.batches, &shards).await?;
-                let _room = Box::pin(self.reserve_room(&batches.batches)).await?;
-                Box::pin(self.propose_across(batches, received)).await?
-            };
-            if is_sequenced {
-                return Ok(storing);
-            }
-            let duplicates = storing.await?;
-            Ok(Box::pin(std::future::ready(Ok(duplicates))))
-        })
-    }
-
-    /// Appends records in one commit per shard. For each commit, returns the ascending indexes of its records
-    /// in the input, and their positions or its error.
-    pub async fn publish_by_shard(
+    /// Passes an admitted request to the engine of the local shard of `cx`.
+    async fn propose(
         &self,
-        Batches { batches, indexes }: Batches,
-    ) -> Vec<(Vec<usize>, Result<Vec<Published>>)> {
-        let mut indexes = indexes.into_iter();
-        let mut parts = BTreeMap::<ShardId, Batches>::new();
-        for produce in batches {
-            let part = parts.entry(self.shard_of(produce.partition)).or_default();
-            part.indexes.extend(indexes.by_ref().take(produce.batch.record_count() as usize));
-            part.batches.push(produce);
-        }
-        let commits: Vec<_> = parts.into_values().map(|part| self.commit_part(part)).collect();
-        join_all(commits).await
-    }
+        cx: Context,
+        mut request: ProduceRequest,
+        proposal: Proposal<'_>,
+        received: Instant,
+    ) -> Result<PendingWrite> {
+        let topic = &self.topic;
+        let topics = cx.engine().topics();
+        request.queue.clone_from(&self.queue);
 
-    async fn commit_part(&self, part: Batches) -> (Vec<usize>, Result<Vec<Published>>) {
-        let Batches { batches, mut indexes } = part;
-        match self.commit(batches).await {
-            Ok(published) => {
-                let (indexes, published) = in_input_order(indexes, published);
-                (indexes, Ok(published))
+        let proposed = match proposal {
+            Proposal::Direct => topics.produce_all(topic, request).await,
+            Proposal::Joint(joint) => topics.produce_in(joint, topic, request).await,
+            Proposal::Forwarded { shards, reserves_room } => {
+                self.check_forwarding(&shards)?;
+                let _room = if reserves_room {
+                    Some(Box::pin(self.reserve_room(&request.batches)).await?)
+                } else {
+                    None
+                };
+                topics.produce_across(topic, request).await
             }
-            Err(fault) => {
-                indexes.sort_unstable();
-                (indexes, Err(fault))
-            }
-        }
+        };
+        let commit = proposed.map_err(|error| cx.fault(error))?;
+        Ok(PendingWrite { cx, topic: topic.clone(), commit, received })
     }
 
     fn shard_of(&self, partition: u32) -> ShardId {
@@ -385,75 +461,50 @@ impl TopicWriter {
         remote.unwrap_or_else(|| cx.shard.id())
     }
 
-    fn shards_of(&self, batches: &[Produce]) -> BTreeSet<ShardId> {
-        batches.iter().map(|produce| self.shard_of(produce.partition)).collect()
-    }
-
+    /// Sends an admitted request to the owner of another shard, and waits until it is durable.
     /// Returns the positions of the records in the order of the batches.
-    async fn commit(&self, batches: Vec<Produce>) -> Result<Vec<Published>> {
-        let shards = self.shards_of(&batches);
-        if shards.len() > 1 {
-            return Err(Fault::bad_request("the records span shards; send them separately"));
-        }
-        let received = self.admit(&batches).await?;
-        let count = batches.len();
-        let published = match shards.first().copied() {
-            Some(shard) if shard != self.cx.shard.id() => {
-                let sent = batches.into_iter().map(
-                    |Produce { partition, batch, indexes, is_moved, .. }| {
-                        (partition, batch.bytes().clone(), batch.crc(), indexes, is_moved)
-                    },
-                );
-                self.call(shard, ForwardedRequest::publish(self.topic.clone(), sent.collect()))
-                    .await?
-            }
-            _ => self.commit_here(batches).await?,
-        };
-        metrics::acked(self.cx.caller.peer().protocol, count, received.elapsed());
-        Ok(published)
-    }
-
-    /// Boxed, because a call may publish.
-    fn call(
+    ///
+    /// The future is boxed, because serving a forwarded call may write again.
+    fn send_to_owner(
         &self,
         shard: ShardId,
-        call: Call<Vec<Published>>,
+        request: ProduceRequest,
+        received: Instant,
     ) -> BoxFuture<'static, Result<Vec<Published>>> {
         let caller = self.cx.caller.clone();
-        Box::pin(async move { caller.call_shard(shard, &call).await })
+        let batch_count = request.batches.len();
+        let call = ForwardedRequest::publish(self.topic.clone(), SentBatches::from(request));
+        Box::pin(async move {
+            let published = caller.call_shard(shard, &call).await?;
+            metrics::acked(caller.peer().protocol, batch_count, received.elapsed());
+            Ok(published)
+        })
     }
 
-    /// Appends the batches that another shard has admitted.
+    /// Serves [`send_to_owner`](Self::send_to_owner). The sender has admitted the request, and counts
+    /// its acks.
     pub(crate) async fn publish_here(&self, sent: SentBatches) -> Result<Vec<Published>> {
-        let mut batches = Vec::new();
-        for (partition, bytes, crc, indexes, is_moved) in sent {
-            let batch = RecordBatch::check(bytes, crc)?;
-            batches.push(Produce { indexes, is_moved, ..Produce::new(partition, batch) });
+        let request = ProduceRequest::try_from(sent)?;
+        let layout = BatchLayout::new(&request, Vec::new());
+        let mut pending =
+            self.propose(self.cx.clone(), request, Proposal::Direct, Instant::now()).await?;
+        Ok(layout.positions(&pending.wait().await?.acks))
+    }
+
+    /// Fails while one of these shards accepts no records of the topic, since they would only pile
+    /// up in the forwarding queues.
+    fn check_forwarding(&self, shards: &BTreeSet<ShardId>) -> Result<()> {
+        let Self { cx, topic, .. } = self;
+        match cx.engine().shards().forwarding_failure(topic, shards) {
+            Some((shard, code, reason)) => Err(forwarding_fault(
+                topic,
+                shard,
+                code,
+                &reason,
+                cx.principal().is_administrator(),
+            )),
+            None => Ok(()),
         }
-        self.commit_here(batches).await
-    }
-
-    async fn commit_here(&self, batches: Vec<Produce>) -> Result<Vec<Published>> {
-        let Self { cx, topic, .. } = self;
-        let sizes = sizes_of(&batches);
-        let durable = cx.engine().topics().produce_all(topic, self.address(batches)).await;
-        let acks = cx.acknowledge(durable.map_err(|error| cx.fault(error))?, Instant::now()).await;
-        let (acks, _) = acks.map_err(|error| cx.fault(error))?;
-        Ok(positions(&acks, &sizes))
-    }
-
-    /// Like [`admit`](Self::admit), but fails while one of these shards accepts no records of the topic, which
-    /// would only pile up here.
-    async fn admit_across(
-        &self,
-        batches: &[Produce],
-        shards: &BTreeSet<ShardId>,
-    ) -> Result<Instant> {
-        let Self { cx, topic, .. } = self;
-        let received = self.admit(batches).await?;
-        let failed = cx.engine().shards().forwarding_failure(topic, shards);
-        let Some((shard, code, reason)) = failed else { return Ok(received) };
-        Err(forwarding_fault(topic, shard, code, &reason, cx.principal().is_administrator()))
     }
 
     /// Fails unless the partitions of other shards have room for the batches.
@@ -474,31 +525,6 @@ impl TopicWriter {
             }
             error => cx.fault(error),
         })
-    }
-
-    /// Like [`propose`](Self::propose), for admitted batches, through the forwarding queues. The future also waits
-    /// for a limited time until the other shards have received the records.
-    async fn propose_across(
-        &self,
-        Batches { batches, indexes }: Batches,
-        received: Instant,
-    ) -> Result<(bool, Storing)> {
-        let cx = self.cx.clone();
-        let topic = self.topic.clone();
-        let sizes = sizes_of(&batches);
-        let durable = cx.engine().topics().produce_across(&topic, batches).await;
-        let durable = durable.map_err(|error| cx.fault(error))?;
-        let is_sequenced = durable.is_sequenced();
-        let storing: Storing = Box::pin(async move {
-            let (acks, has_arrived) =
-                cx.acknowledge(durable, received).await.map_err(|error| cx.fault(error))?;
-            metrics::acked(cx.caller.peer().protocol, acks.len(), received.elapsed());
-            let (_, queued) = in_input_order(indexes, positions(&acks, &sizes));
-            let unrouted = (0..queued.len()).filter(|index| queued[*index].is_unrouted).collect();
-            let overflowed = (0..queued.len()).filter(|at| queued[*at].has_overflowed).collect();
-            Ok(Stored::Forwarded { records: queued.len(), has_arrived, unrouted, overflowed })
-        });
-        Ok((is_sequenced, storing))
     }
 
     /// Durably [discards](logmill_model::TopicPolicy::allow_discards) records. Returns for each selection how many of
@@ -616,6 +642,11 @@ impl TopicWriter {
             chunk => Ok(chunk?.batches.first().map(|stored| stored.envelope.append_ts)),
         }
     }
+}
+
+/// A [`Storing`] future for records that are durable already.
+fn already_stored(stored: Stored) -> Storing {
+    Box::pin(std::future::ready(Ok(stored)))
 }
 
 /// The fault for records that a shard does not accept. The reason is the text of that shard's fault, which may

@@ -150,8 +150,9 @@ impl Broker {
         for run in &self.shards {
             let writer = self.caller.writer(&barrier(run.served.id()))?;
             let batches = Batches::new(&[Record::default()], Some(0), 1)?;
-            let batches = batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
-            numbers.push(writer.append(batches).await?.await?[0].csn.0);
+            let batches: Vec<_> =
+                batches.iter().map(|batch| Produce::new(0, batch.clone())).collect();
+            numbers.push(writer.append(batches.into()).await?.await?[0].csn.0);
         }
         Ok(numbers)
     }

@@ -198,7 +198,7 @@ impl Driver {
                 self.broker
                     .caller
                     .writer(&self.model.layout.topic_name(topic))?
-                    .append(Vec::new())
+                    .append(Vec::new().into())
                     .await?
                     .await
             };

@@ -4,7 +4,7 @@ use logmill_model::{
     Backoff, DeploymentPatch, EventTime, Header, Offset, Order, OutputGrant, Record, StartPosition,
     TopicName, TopicPolicy, World,
 };
-use logmill_service::{Batches, ops};
+use logmill_service::{Batches, WriteOrder, ops};
 use logmill_wire::{DeployRequest, ImpactKind, Mode, ReplayRequest, ReplayState};
 
 use super::deployments::parsed;
@@ -236,7 +236,7 @@ impl Driver {
             let writer = self.broker.caller.writer(&topic(side))?;
             for partition in 0..count {
                 let batches = Batches::new(&records, Some(partition), count).unwrap();
-                writer.publish(batches).await?;
+                writer.write(batches, WriteOrder::Relaxed).await?.await?;
             }
         }
         Ok(())

@@ -317,7 +317,7 @@ impl<'a> Run<'a> {
             let writer = caller.writer(&topic(to))?;
             let partitions = writer.partitions(None).await?;
             let records = Vec::from_iter((0..KEYS).map(|key| record(key, script)));
-            let results = writer.publish_by_shard(Batches::new(&records, None, partitions)?).await;
+            let results = writer.write_by_shard(Batches::new(&records, None, partitions)?).await;
             results.into_iter().try_for_each(|(_, result)| result.map(drop))
         };
         self.cut_off_the_lanes();

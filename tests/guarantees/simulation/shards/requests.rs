@@ -122,7 +122,7 @@ impl Driver {
         let Some(engine) = self.engine(shard) else { return Ok(false) };
         let name = topic(to);
         let batches = vec![Produce::new(partition, RecordBatch::from_records(records).unwrap())];
-        let request = async { engine.topics().produce_across(&name, batches).await?.await };
+        let request = async { engine.topics().produce_across(&name, batches.into()).await?.await };
         self.attempt(Box::pin(request)).await
     }
 

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use logmill_engine::{
-    CommittedOffset, Engine, Error, Isolation, Principal, Produce, TransactionResult,
-    TransactionState, WaitReason,
+    CommittedOffset, Engine, Error, Isolation, Principal, Produce, ProduceRequest,
+    TransactionResult, TransactionState, WaitReason,
 };
 use logmill_model::{
     Backoff, DeploymentPatch, GroupName, Offset, Order, ProducerIdentity, ProducerStamp, Record,
@@ -93,9 +93,9 @@ fn batch(partition: u32, ids: &[String]) -> Produce {
     Produce::new(partition, RecordBatch::from_records(&records).unwrap())
 }
 
-async fn produce(engine: &Engine, batch: Produce) -> Result<(), Error> {
+async fn produce(engine: &Engine, request: ProduceRequest) -> Result<(), Error> {
     let name = topic("in");
-    Box::pin(engine.topics().produce_all(&name, vec![batch])).await?.await.map(drop)
+    Box::pin(engine.topics().produce_all(&name, request)).await?.await.map(drop)
 }
 
 fn state(first: &Engine, client: usize) -> Option<TransactionState> {
@@ -122,12 +122,13 @@ struct Producer {
 }
 
 impl Producer {
-    fn batch(&mut self, client: usize, partition: u32, ids: &[String]) -> Produce {
+    fn batch(&mut self, client: usize, partition: u32, ids: &[String]) -> ProduceRequest {
         let ProducerIdentity { id, epoch } = self.identity;
         let next = self.sequences.entry(partition).or_default();
         let producer = Some(ProducerStamp { id, epoch, first_sequence: *next });
         *next += ids.len() as u64;
-        Produce { producer, transaction: Some(id_of(client)), ..batch(partition, ids) }
+        let batches = vec![Produce { producer, ..batch(partition, ids) }];
+        ProduceRequest { transaction: Some(id_of(client)), ..batches.into() }
     }
 }
 
@@ -446,7 +447,7 @@ impl Run<'_> {
     /// Produces a record without a transaction. Returns whether it was acknowledged.
     async fn write_plain(&mut self, partition: u32) -> Checked<bool> {
         let index = self.model.begin(Fate::Unknown, self.driver.clock.now_ms());
-        let batch = batch(partition, &self.model.add_records(index, 1));
+        let batch = ProduceRequest::from(vec![batch(partition, &self.model.add_records(index, 1))]);
         let append = async |engine: &Engine| produce(engine, batch.clone()).await;
         let shard = self.shard_of(partition);
         match self.send(shard, &append).await? {

@@ -89,6 +89,6 @@ impl DueEntry {
         let topic = topics.db.topics.get(&entry.topic)?;
         let partition = topic.partition_for(record.key.as_deref()).unwrap_or(0);
         let produced = vec![Produce::new(partition, RecordBatch::from_records([&record])?)];
-        topics.produce_with(&entry.topic, produced, Source::Schedule(vec![change])).await
+        topics.produce_with(&entry.topic, produced.into(), Source::Schedule(vec![change])).await
     }
 }

@@ -113,7 +113,7 @@ impl Group {
             false => SchedulesRecord::Deleted(place.id).encode(),
         });
         others.push(deletion(completions)?);
-        let durable = topics.produce_with(&name, produced, Source::Schedule(others)).await?;
+        let durable = topics.produce_with(&name, produced.into(), Source::Schedule(others)).await?;
         Ok(Box::pin(async move { durable.await.map(drop) }))
     }
 

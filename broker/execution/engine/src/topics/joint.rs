@@ -7,7 +7,7 @@ use logmill_state::database::JointDiscards;
 
 use super::Topics;
 use super::produce::Source;
-use crate::{Error, Produce, Producing, StateError};
+use crate::{Error, ProduceRequest, Producing, StateError};
 
 impl Topics {
     /// Like [`produce_all`](Self::produce_all), but adds the batches and all that derives from them to a joint commit.
@@ -18,12 +18,12 @@ impl Topics {
         &self,
         joint: &mut JointCommit,
         topic: &TopicName,
-        batches: Vec<Produce>,
+        request: ProduceRequest,
     ) -> Result<Producing, Error> {
-        for produce in &batches {
+        for produce in &request.batches {
             self.db.topics.partition(topic, produce.partition)?;
         }
-        self.produce_to(Some(joint), topic, batches, Source::Client).await
+        self.produce_to(Some(joint), topic, request, Source::Client).await
     }
 
     /// Adds the discards of single records to a joint commit. Each partition must have passed

@@ -36,7 +36,7 @@ use overflow::QueueOverflow;
 use route::Route;
 use traced::TracedProduce;
 
-/// A batch to produce.
+/// A batch of records for one partition, as a part of a [`ProduceRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Produce {
     /// The partition to append to.
@@ -47,47 +47,49 @@ pub struct Produce {
     pub batch: RecordBatch,
     /// The registered producer, and the batch's position in the producer's sequence for this partition.
     pub producer: Option<ProducerStamp>,
-    /// The end offset that the partition must have, or else the batch is rejected.
+    /// The end offset that the partition must have, or else the request is rejected.
     pub expected_end: Option<Offset>,
-    /// The queue that the batch is addressed to. It must exist when the batch is sequenced, or else the batch is
-    /// rejected, also if the topic has outlived the queue. Not checked for a topic that is spread over shards,
-    /// whose replicas of the queue may lag.
-    pub queue: Option<DeploymentName>,
-    /// The transactional ID of the producer, if the batch is part of its open transaction. The same for
-    /// all batches of a commit.
-    pub transaction: Option<TransactionalId>,
-    /// The index of each record in the list that was split into the batches of this commit; empty in all of them if
-    /// the producer gave batches. Each partition gets its copies and router outputs in the order of that list.
+    /// The index of each record in the list of records that was split into the request's batches.
+    /// Each partition gets its copies and router outputs in the order of that list. Empty in all
+    /// batches of the request if routers and bindings may handle the records batch by batch.
     pub indexes: Vec<usize>,
-    /// Whether the batch was routed on receipt, when its topic [only stored](Topics::only_stores) records. It skips
-    /// the bindings and routers that were created since, unless the topic has become route-only and would lose
-    /// it. The same for all batches of a commit.
-    pub is_direct: bool,
-    /// Whether the broker moves the records from another topic, so that the
-    /// [size limit](logmill_model::TopicPolicy::max_record_bytes) of this one does not apply.
-    pub is_moved: bool,
-    /// Whether a full queue only [misses](Ack::overflowed) the records, as in RabbitMQ, and does not fail the commit.
-    /// The caller must split a batch that is still rejected. It has no effect if the topic has a router, or both
-    /// stores and copies its records. The same for all batches of a commit.
-    pub skips_full_queues: bool,
 }
 
 impl Produce {
     /// A batch without a registered producer, for any end of the partition.
     #[must_use]
     pub fn new(partition: u32, batch: RecordBatch) -> Self {
-        Self {
-            partition,
-            batch,
-            producer: None,
-            expected_end: None,
-            queue: None,
-            transaction: None,
-            indexes: Vec::new(),
-            is_direct: false,
-            is_moved: false,
-            skips_full_queues: false,
-        }
+        Self { partition, batch, producer: None, expected_end: None, indexes: Vec::new() }
+    }
+}
+
+/// Batches to append to one topic in one commit, with the options that apply to all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ProduceRequest {
+    /// The batches, in the order in which they are appended and acknowledged.
+    pub batches: Vec<Produce>,
+    /// The queue that the records are addressed to, if any. The request is rejected unless the
+    /// queue exists when the commit is sequenced, even if the topic has outlived the queue. Not
+    /// checked for a topic that is spread over shards, whose replicas of the queue may lag.
+    pub queue: Option<DeploymentName>,
+    /// The producer's transactional ID, if the batches are part of its open transaction.
+    pub transaction: Option<TransactionalId>,
+    /// Whether the records were routed on receipt, when their topic
+    /// [only stored](Topics::only_stores) records. They then skip the bindings and routers that
+    /// were created since, unless the topic has become route-only and would lose them.
+    pub is_direct: bool,
+    /// Whether the broker moves the records from another topic, so that the
+    /// [size limit](logmill_model::TopicPolicy::max_record_bytes) of this topic does not apply.
+    pub is_moved: bool,
+    /// Whether a full queue only [misses](Ack::overflowed) the records, as in RabbitMQ, instead of
+    /// failing the commit. The caller must split a request that is still rejected. Has no effect if
+    /// the topic has a router, or both stores and copies its records.
+    pub skips_full_queues: bool,
+}
+
+impl From<Vec<Produce>> for ProduceRequest {
+    fn from(batches: Vec<Produce>) -> Self {
+        Self { batches, ..Self::default() }
     }
 }
 
@@ -107,9 +109,9 @@ struct Draft {
     transaction: Option<ProducerIdentity>,
     /// The records that stay in memory for their idempotency keys.
     decompressed_bytes: usize,
-    /// See [`Produce::is_direct`].
+    /// See [`ProduceRequest::is_direct`].
     is_direct: bool,
-    /// See [`Produce::skips_full_queues`].
+    /// See [`ProduceRequest::skips_full_queues`].
     skips_full_queues: bool,
     routers: Vec<Router>,
     order: InputOrder,
@@ -167,16 +169,17 @@ impl Topics {
     /// [`CatalogError::UnknownTopic`], [`StateError::UnknownPartition`], [`RuntimeError::RouterNotReady`],
     /// [`RuntimeError::RouterRejected`], [`StateError::Invalid`] for a record that is too large for the topic, or that its
     /// dedupe window cannot check; from the future [`StateError::Rejected`], [`StateError::Unknown`], [`CatalogError::UnknownTopic`] if the topic
-    /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](Produce::queue) was.
+    /// was deleted meanwhile, and [`CatalogError::UnknownDeployment`] if the [queue](ProduceRequest::queue) was.
     pub async fn produce_all(
         &self,
         topic: &TopicName,
-        batches: Vec<Produce>,
+        request: impl Into<ProduceRequest>,
     ) -> Result<Producing, Error> {
-        for same in batches.chunk_by(|a, b| a.partition == b.partition) {
+        let request = request.into();
+        for same in request.batches.chunk_by(|a, b| a.partition == b.partition) {
             self.db.topics.partition(topic, same[0].partition)?;
         }
-        self.produce_with(topic, batches, Source::Client).await
+        self.produce_with(topic, request, Source::Client).await
     }
 
     /// Like [`produce_all`](Self::produce_all), for partitions of any shards. Batches for other shards go to
@@ -187,9 +190,9 @@ impl Topics {
     pub async fn produce_across(
         &self,
         topic: &TopicName,
-        batches: Vec<Produce>,
+        request: ProduceRequest,
     ) -> Result<Producing, Error> {
-        self.produce_with(topic, batches, Source::Client).await
+        self.produce_with(topic, request, Source::Client).await
     }
 
     /// Whether a topic of this shard stores its records, and is known to have no binding or router.
@@ -203,10 +206,10 @@ impl Topics {
     pub(crate) fn produce_with<'a>(
         &'a self,
         topic: &'a TopicName,
-        batches: Vec<Produce>,
+        request: ProduceRequest,
         source: Source,
     ) -> BoxFuture<'a, Result<Producing, Error>> {
-        self.produce_to(None, topic, batches, source)
+        self.produce_to(None, topic, request, source)
     }
 
     /// Builds the commit of produced batches, and proposes it or adds it to a `joint` one.
@@ -214,17 +217,17 @@ impl Topics {
         &'a self,
         joint: Option<&'a mut JointCommit>,
         topic: &'a TopicName,
-        batches: Vec<Produce>,
+        request: ProduceRequest,
         source: Source,
     ) -> BoxFuture<'a, Result<Producing, Error>> {
         Box::pin(async move {
             let db = &self.db;
-            let traced = TracedProduce::begin(self, topic, &batches).await?;
+            let traced = TracedProduce::begin(self, topic, &request.batches).await?;
             if !db.peers.is_current() {
                 Box::pin(db.peers.wait_until_current()).await?;
             }
             let table = self.supervisor.rules.table();
-            let mut draft = self.admit(&table, topic, &batches, &source).await?;
+            let mut draft = self.admit(&table, topic, &request, &source).await?;
             // The permits are held until the sequencer has reserved memory for the outputs and copies.
             let router = draft.routers.first().map(|first| Arc::clone(&first.active));
             let _routing = match &router {
@@ -233,8 +236,8 @@ impl Topics {
                 }
                 None => None,
             };
-            let originals = draft.skips_full_queues.then(|| QueueOverflow::new(&batches));
-            self.route(&mut draft, topic, batches).await?;
+            let originals = draft.skips_full_queues.then(|| QueueOverflow::new(&request.batches));
+            self.route(&mut draft, topic, request).await?;
             if let Source::Schedule(others) = source {
                 draft.commit.appends.extend(others);
             }
@@ -250,24 +253,24 @@ impl Topics {
         &self,
         table: &RoutingTable,
         topic: &TopicName,
-        batches: &[Produce],
+        request: &ProduceRequest,
         source: &Source,
     ) -> Result<Draft, Error> {
+        let batches = &request.batches;
         let catalog = &table.catalog;
-        let is_direct =
-            batches.iter().any(|produce| produce.is_direct) && !catalog.is_route_only(topic);
+        let is_direct = request.is_direct && !catalog.is_route_only(topic);
         let routers =
             if is_direct { Vec::new() } else { self.supervisor.routers_of(table, topic)? };
-        let skips_full_queues =
-            routers.is_empty() && batches.iter().any(|produce| produce.skips_full_queues);
+        let skips_full_queues = request.skips_full_queues && routers.is_empty();
         let count = batches.len();
         let mut draft = Draft { count, is_direct, skips_full_queues, routers, ..Draft::default() };
         for produce in batches {
-            draft.transaction = self.transaction_of(produce)?;
+            draft.transaction = self.transaction_of(request.transaction.as_ref(), produce)?;
         }
         if let (Source::Client, Some(record)) = (source, catalog.topic(topic)) {
-            for Produce { batch, is_moved, .. } in batches {
-                let max = if *is_moved { VALUE_BYTES_MAX } else { record.policy.value_bytes_max() };
+            let max =
+                if request.is_moved { VALUE_BYTES_MAX } else { record.policy.value_bytes_max() };
+            for Produce { batch, .. } in batches {
                 if batch.records_bytes() > max {
                     with_records(batch.clone(), move |records| records.check_values(max)).await?;
                 }
@@ -275,7 +278,7 @@ impl Topics {
         }
         let commit = &mut draft.commit;
         commit.appends.reserve(batches.len());
-        for Produce { partition, batch, producer, expected_end, queue, .. } in batches {
+        for Produce { partition, batch, producer, expected_end, .. } in batches {
             let partition = self.db.topics.partition_or_queue(topic, *partition)?;
             let transaction =
                 draft.transaction.map(|producer| (producer, TransactionRole::Records));
@@ -292,7 +295,7 @@ impl Topics {
             commit
                 .preconditions
                 .extend(expected_end.map(|end| Precondition::EndOffset { partition, end }));
-            if let Some(queue) = queue
+            if let Some(queue) = &request.queue
                 && catalog.topic(topic).is_some_and(|record| record.is_local())
             {
                 commit.preconditions.push(Precondition::Deployment(queue.clone()));
@@ -310,9 +313,9 @@ impl Topics {
         &self,
         draft: &mut Draft,
         topic: &TopicName,
-        mut batches: Vec<Produce>,
+        mut request: ProduceRequest,
     ) -> Result<(), Error> {
-        let indexes = batches.iter_mut().map(|produce| std::mem::take(&mut produce.indexes));
+        let indexes = request.batches.iter_mut().map(|batch| std::mem::take(&mut batch.indexes));
         draft.order = InputOrder(indexes.take_while(|indexes| !indexes.is_empty()).collect());
         let routers = std::mem::take(&mut draft.routers);
         let Some(payer) = routers.first().map(|first| first.deployment.clone()) else {
@@ -320,7 +323,7 @@ impl Topics {
         };
         let has_keys = draft.commit.appends.iter().any(|append| append.keys.is_some());
         let (db, topic, order) = (Arc::clone(&self.db), topic.clone(), draft.order.clone());
-        let route = move || Route::all(&db, &topic, &batches, &order, &routers, has_keys);
+        let route = move || Route::all(&db, &topic, &request, &order, &routers, has_keys);
         let mut routed = self.supervisor.workers.front_pool.run(Some(payer), route).await??;
         draft.delayed = std::mem::take(&mut routed.delayed_sources);
         routed.delayed_topics().try_for_each(|topic| self.db.delivery_meter.check_room(topic))?;
@@ -400,8 +403,12 @@ impl Topics {
 
     /// The producer of a transactional batch. The caller was authorized for the transactional ID, so the
     /// producer must be that of the ID. The sequencer checks the rest.
-    fn transaction_of(&self, produce: &Produce) -> Result<Option<ProducerIdentity>, Error> {
-        let Some(id) = &produce.transaction else {
+    fn transaction_of(
+        &self,
+        transaction: Option<&TransactionalId>,
+        produce: &Produce,
+    ) -> Result<Option<ProducerIdentity>, Error> {
+        let Some(id) = transaction else {
             // Otherwise any client could take a sequence or an epoch from a transactional producer.
             return match produce.producer.filter(|stamp| stamp.id & TRANSACTIONAL_PRODUCER != 0) {
                 Some(_) => Err(TransactionError::NotRegistered.into()),

@@ -6,7 +6,7 @@ use logmill_wire::Fault;
 
 use super::*;
 use crate::limits::IDLE_PARTICIPANTS_MAX;
-use crate::{Budgets, CatalogError, Engine, Options, Produce, StateError, Token};
+use crate::{Budgets, CatalogError, Engine, Options, Produce, ProduceRequest, StateError, Token};
 
 /// Produces one record in the transaction of a new producer, and aborts it.
 async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Result<(), Error> {
@@ -17,9 +17,9 @@ async fn produce_and_abort(engine: &Engine, id: &str, topic: &TopicName) -> Resu
     transactions.add_partitions(&id, producer, &partitions).await?;
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
     let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
-    let produce =
-        Produce { producer: Some(stamp), transaction: Some(id.clone()), ..Produce::new(0, batch) };
-    engine.topics().produce_all(topic, vec![produce]).await?.await?;
+    let produce = Produce { producer: Some(stamp), ..Produce::new(0, batch) };
+    let request = ProduceRequest { transaction: Some(id.clone()), ..vec![produce].into() };
+    engine.topics().produce_all(topic, request).await?.await?;
     transactions.end(&id, producer, TransactionResult::Abort).await
 }
 

@@ -1,7 +1,7 @@
 //! Queues, topics and bindings that clients declare and remove.
 
 use logmill_engine::{
-    Binding, BindingEnds, CatalogError, Command, Credit, Error, Principal, Produce,
+    Binding, BindingEnds, CatalogError, Command, Credit, Error, Principal, Produce, ProduceRequest,
     QueueDeclaration, QueueState, RemoveIf, ScanQuota, Session, SessionRole, WaitReason,
 };
 use logmill_model::{
@@ -106,8 +106,8 @@ async fn produce(bench: &Bench, to: &str, count: usize) {
 /// Produces a record that is addressed to the queue `jobs`.
 async fn send_to_queue(bench: &Bench) -> Result<(), Error> {
     let batch = RecordBatch::from_records(&[Record::default()]).unwrap();
-    let message = Produce { queue: Some(jobs()), ..Produce::new(0, batch) };
-    bench.engine.topics().produce_all(&topic("jobs"), vec![message]).await?.await.map(drop)
+    let message = ProduceRequest { queue: Some(jobs()), ..vec![Produce::new(0, batch)].into() };
+    bench.engine.topics().produce_all(&topic("jobs"), message).await?.await.map(drop)
 }
 
 /// Declares the queue `jobs`, and the queue `other`, which keeps its topic.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use logmill_engine::{
-    CatalogError, CommittedOffset, Committer, Error, HistoryError, Principal, Produce, ScanQuota,
-    StateError, Subscribe, TransactionError, TransactionResult, TransactionState, WaitReason,
+    CatalogError, CommittedOffset, Committer, Error, HistoryError, Principal, Produce,
+    ProduceRequest, ScanQuota, StateError, Subscribe, TransactionError, TransactionResult,
+    TransactionState, WaitReason,
 };
 use logmill_log::storage::Storage as _;
 use logmill_model::{
@@ -30,9 +31,9 @@ async fn begin(bench: &Bench, id: &str) -> (TransactionalId, ProducerIdentity) {
     transactions.add_partitions(&id, producer, &partitions).await.unwrap();
     let batch = RecordBatch::from_records(&[Record::default(), Record::default()]).unwrap();
     let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
-    let produce =
-        Produce { producer: Some(stamp), transaction: Some(id.clone()), ..Produce::new(0, batch) };
-    bench.engine.topics().produce_all(&topic(), vec![produce]).await.unwrap().await.unwrap();
+    let produce = Produce { producer: Some(stamp), ..Produce::new(0, batch) };
+    let request = ProduceRequest { transaction: Some(id.clone()), ..vec![produce].into() };
+    bench.engine.topics().produce_all(&topic(), request).await.unwrap().await.unwrap();
     (id, producer)
 }
 
@@ -180,8 +181,9 @@ async fn a_dead_letter_topic_rejects_transactions_and_reports_an_earlier_one() {
         let batch = RecordBatch::from_records([&Record::default()]).unwrap();
         let stamp = ProducerStamp { id: producer.id, epoch: producer.epoch, first_sequence: 2 };
         let transaction = Some(id.clone());
-        let produce = Produce { producer: Some(stamp), transaction, ..Produce::new(0, batch) };
-        engine.topics().produce_all(&topic(), vec![produce]).await.unwrap().await.map(drop)
+        let produce = Produce { producer: Some(stamp), ..Produce::new(0, batch) };
+        let request = ProduceRequest { transaction, ..vec![produce].into() };
+        engine.topics().produce_all(&topic(), request).await.unwrap().await.map(drop)
     };
     for name in &names {
         let error = produce().await.unwrap_err();

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{BatchBuilder, Record, TopicName};
-use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing};
+use logmill_service::{Batches, ErrorCode, Fault, MemoryPermit, Stored, Storing, WriteOrder};
 use tokio::time::{Instant, sleep};
 
 use super::{Connection, open_channel};
@@ -170,7 +170,7 @@ impl Group {
         if self.is_direct {
             batches.set_direct();
         }
-        self.destination.writer.submit(batches).await
+        self.destination.writer.write(batches, WriteOrder::Strict).await
     }
 
     async fn store(&self, part: (usize, usize)) -> Result<Stored, Fault> {

@@ -11,7 +11,7 @@ use logmill_model::limits::VALUE_BYTES_MAX;
 use logmill_model::{
     DeliverAt, Header, Offset, Pointer, Record, RecordBatch, RecordRef, Right, Timestamp,
 };
-use logmill_service::{Batches, Permission, Published, Stored, TopicWriter, ops};
+use logmill_service::{Batches, Permission, Published, Stored, TopicWriter, WriteOrder, ops};
 use logmill_wire::{ErrorCode, Fault, ScheduleRequest};
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -113,7 +113,7 @@ pub(super) async fn produce(
     memory.shrink(bytes);
     memory.grow(bytes, 0).await;
     let sent = if has_request_key { batches.iter().next().cloned() } else { None };
-    let stored = writer.store(batches).await?;
+    let stored = writer.write(batches, WriteOrder::Relaxed).await?.await?;
     if let (Some(sent), Stored::At(published)) = (sent, &stored) {
         Box::pin(reject_reused_key(&writer, &sent, published[0])).await?;
     }

@@ -143,14 +143,14 @@ async fn append(
         if let Some(next) = &mut next {
             next.first_sequence += u64::from(batch.record_count());
         }
-        Produce {
-            producer,
-            transaction: transaction.cloned(),
-            ..Produce::new(index(partition), batch)
-        }
+        Produce { producer, ..Produce::new(index(partition), batch) }
     };
-    let parts: Vec<Produce> = batches.into_iter().map(part).collect();
-    let durable = writer.append(parts).await.map_err(&failed)?;
+    let request = logmill_service::ProduceRequest {
+        batches: batches.into_iter().map(part).collect(),
+        transaction: transaction.cloned(),
+        ..Default::default()
+    };
+    let durable = writer.append(request).await.map_err(&failed)?;
     Ok(
         async move { durable.await.map_err(failed)?.into_iter().next().ok_or((error::UNKNOWN, None)) },
     )

@@ -159,7 +159,7 @@ impl Receiver<'_> {
             let slot = self.slot().await?;
             let batches: Vec<_> = rest.by_ref().take(count).collect();
             let partitions = batches.iter().map(|produce| produce.partition).collect();
-            slot.send(match self.topic.append(batches).await {
+            slot.send(match self.topic.append(batches.into()).await {
                 Ok(durable) => self.response(vec![(request, count)], partitions, durable, permits),
                 Err(fault) => rejection(fault, request),
             });

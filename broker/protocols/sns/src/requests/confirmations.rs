@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use logmill_model::{Header, Record, SubscriberMessageType, SubscriptionState};
-use logmill_service::{Batches, Binding, ErrorCode, Peer, Shard, random_token, unless_missing};
+use logmill_service::{
+    Batches, Binding, ErrorCode, Peer, Shard, WriteOrder, random_token, unless_missing,
+};
 use logmill_sqs::{Client, NotificationRenderer, sns_header};
 
 use super::{Context, new_id, rebind};
@@ -55,7 +57,10 @@ async fn send(
 
     let writer = caller.writer(&subscription.destination)?;
     // The subscription may have been deleted since its change.
-    unless_missing(writer.publish(Batches::new(&[record], Some(0), 1)?).await)?;
+    let batches = Batches::new(&[record], Some(0), 1)?;
+    if let Some(storing) = unless_missing(writer.write(batches, WriteOrder::Relaxed).await)? {
+        storing.await?;
+    }
     Ok(())
 }
 

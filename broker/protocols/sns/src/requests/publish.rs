@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use logmill_model::{Header, Record, Right, Timestamp, TopicName};
-use logmill_service::{Batches, Stored};
+use logmill_service::{Batches, Stored, WriteOrder};
 use logmill_sqs::{TRACE, check_batch, sns_header};
 use parking_lot::Mutex;
 
@@ -130,7 +130,7 @@ impl Publisher<'_> {
             record.headers.extend(self.trace.map(|trace| Header::new(TRACE, trace.to_owned())));
             records.push(record);
         }
-        let durable = writer.submit(Batches::new(&records, Some(0), 1)?).await?;
+        let durable = writer.write(Batches::new(&records, Some(0), 1)?, WriteOrder::Strict).await?;
         drop(ordering);
 
         if let Stored::At(positions) = durable.await? {

@@ -14,7 +14,7 @@ use logmill_model::{
     DeadLetter, DeploymentName, Header, Idempotency, LaneId, Offset, Right, Timestamp, TopicName,
     as_uuid,
 };
-use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter};
+use logmill_service::{Batches, Permission, Polled, Queue as Handle, TopicWriter, WriteOrder};
 use logmill_wire::{
     DeadLettersMarked, Disposition, LeaseId, QueuePoll, SettleOutcome, SkippedDeadLetters,
 };
@@ -522,7 +522,7 @@ async fn send(target: &Target, polled: &mut Polled, moved: &AtomicU64) -> Result
 
     let mut batches = Batches::new(&records, None, writer.partitions(None).await?)?;
     batches.set_moved();
-    writer.store(batches).await?;
+    writer.write(batches, WriteOrder::Relaxed).await?.await?;
     moved.fetch_add(records.len() as u64, Ordering::Relaxed);
     Ok(())
 }

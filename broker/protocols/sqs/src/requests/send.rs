@@ -106,7 +106,7 @@ async fn produce(
     let (records, mut responses): (Vec<_>, Vec<Result<Sent, Error>>) =
         messages.into_iter().map(|message| (message.record, Ok(message.sent))).unzip();
     let batches = Batches::new(&records, None, writer.partitions(None).await?)?;
-    let commits = writer.publish_by_shard(batches).await;
+    let commits = writer.write_by_shard(batches).await;
 
     let topic_id = handle.topic_id(topic.as_str());
     for (indexes, outcome) in commits {

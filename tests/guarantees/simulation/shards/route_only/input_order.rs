@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use logmill_engine::Produce;
+use logmill_engine::{Produce, ProduceRequest};
 use logmill_model::{
     DeploymentPatch, OutputGrant, Record, RecordBatch, ShardId, TopicPolicy, World,
     partition_of_key,
 };
-use logmill_service::{Batches, Stored};
+use logmill_service::{Batches, Stored, WriteOrder};
 use logmill_tests::pause;
 use logmill_wire::{DeployRequest, Mode};
 
@@ -81,9 +81,9 @@ async fn check_direct_batch(driver: &Driver) -> Checked {
     let first = driver.engine(ShardId::CONTROLLER).unwrap();
     let record = Record { value: Some("direct".to_owned().into()), ..Record::default() };
     let batch = RecordBatch::from_records([&record]).unwrap();
-    let batches = vec![Produce { is_direct: true, ..Produce::new(0, batch) }];
+    let direct = ProduceRequest { is_direct: true, ..vec![Produce::new(0, batch)].into() };
     let source = topic("in");
-    let request = async { first.topics().produce_all(&source, batches).await?.await };
+    let request = async { first.topics().produce_all(&source, direct).await?.await };
     driver.response(Box::pin(request)).await??;
     let stored = read(&first, "in", 0).await?.records.len();
     ensure!(stored == 1, "a direct batch is stored", "{stored} records instead of 1");
@@ -128,7 +128,7 @@ async fn submit(driver: &mut Driver, inputs: &mut Vec<Input>, events: &mut Event
         let submitting = async {
             loop {
                 let batches = Batches::new(&records, None, SOURCE_PARTITIONS)?;
-                match Box::pin(writer.submit(batches)).await {
+                match writer.write(batches, WriteOrder::Strict).await {
                     Err(fault) if fault.code.is_retryable() => {
                         pause(Duration::from_millis(3)).await
                     }

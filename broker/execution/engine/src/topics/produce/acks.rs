@@ -40,7 +40,7 @@ pub struct Ack {
     /// route-only. A delayed output and a copy that a dedupe window drops count as stored, but not a copy that is omitted because its topic or queue was deleted meanwhile.
     /// For a duplicate batch, the current routers and bindings decide.
     pub unrouted: Vec<u32>,
-    /// The ascending indices of the records that a [full queue](super::Produce::skips_full_queues) has rejected.
+    /// The ascending indices of the records that a [full queue](super::ProduceRequest::skips_full_queues) has rejected.
     pub overflowed: Vec<u32>,
 }
 

@@ -1,4 +1,4 @@
-//! Lets produced records [miss a full queue](Produce::skips_full_queues), and still reach the others.
+//! Lets produced records [miss a full queue](super::ProduceRequest::skips_full_queues), and still reach the others.
 
 use logmill_catalog::Catalog;
 use logmill_model::{Error, LaneId, Overflow, Record, RecordBatch, RecordIndex, TopicName};

@@ -20,7 +20,7 @@ use logmill_state::internal::RecordWrite;
 use logmill_state::seed::seed;
 use logmill_wasm::{Failure, Instance};
 
-use super::Produce;
+use super::ProduceRequest;
 
 /// One batch that the topic's routers handle.
 pub(super) struct Route<'a> {
@@ -55,12 +55,13 @@ impl Route<'_> {
     pub(super) fn all(
         db: &Database,
         topic: &TopicName,
-        batches: &[Produce],
+        request: &ProduceRequest,
         order: &InputOrder,
         routers: &[Router],
         has_keys: bool,
     ) -> Result<BatchAccumulator, Error> {
-        let is_transactional = batches.iter().any(|produce| produce.transaction.is_some());
+        let batches = &request.batches;
+        let is_transactional = request.transaction.is_some();
         let mut outputs = BatchAccumulator::for_routers(is_transactional);
         if batches.is_empty() {
             return Ok(outputs);

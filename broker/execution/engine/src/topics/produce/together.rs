@@ -64,19 +64,7 @@ impl Topics {
 fn can_share_commit(batches: &[Produce]) -> bool {
     let mut next = BTreeMap::new();
     let is_unconditional = |produce: &Produce| {
-        let Produce {
-            partition,
-            batch,
-            producer,
-            expected_end: None,
-            queue: None,
-            transaction: None,
-            indexes,
-            is_direct: false,
-            is_moved: false,
-            skips_full_queues: false,
-        } = produce
-        else {
+        let Produce { partition, batch, producer, expected_end: None, indexes } = produce else {
             return false;
         };
         indexes.is_empty()
