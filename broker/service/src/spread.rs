@@ -12,7 +12,7 @@ mod trace;
 
 use std::collections::BTreeSet;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use logmill_engine::{Engine, Error, StateError};
 use logmill_model::internal::{ResourceName, shard_of_partition};
 use logmill_model::{DeploymentName, ShardId};
@@ -26,11 +26,17 @@ use crate::operation::Scope;
 use crate::permission::Permission;
 
 /// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
-pub(crate) fn run_to_end<T: Send + 'static>(work: Work<T>) -> Work<T> {
+pub(crate) fn run_to_end<T, E>(
+    work: BoxFuture<'static, Result<T, E>>,
+) -> BoxFuture<'static, Result<T, E>>
+where
+    T: Send + 'static,
+    E: From<Fault> + Send + 'static,
+{
     Box::pin(async move {
         match tokio::spawn(work).await {
             Ok(result) => result,
-            Err(_) => Err(StateError::Panicked("an operation panicked").into()),
+            Err(_) => Err(Fault::from(StateError::Panicked("an operation panicked")).into()),
         }
     })
 }

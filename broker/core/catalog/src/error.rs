@@ -118,7 +118,10 @@ pub enum Error {
     /// A name, policy or record is invalid.
     #[error(transparent)]
     Invalid(#[from] logmill_model::Error),
-    /// A resource is no longer as the request has observed it.
+    /// A resource is no longer as the request has observed it, so the request must repeat its lookups.
+    #[error("the resources of this request are being modified concurrently; try again")]
+    OutdatedLookup,
+    /// Concurrent changes invalidated the request's plan each time that it was made.
     #[error("the resources of this request are being modified concurrently; try again")]
     Conflict,
     /// The broker could not provide one of the [`Facts`](crate::Facts).
@@ -169,7 +172,7 @@ impl From<Error> for Fault {
             Error::Forbidden { .. } => ErrorCode::Forbidden,
             Error::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
             Error::StartOutOfRange { .. } => ErrorCode::OffsetOutOfRange,
-            Error::Conflict => ErrorCode::Overloaded,
+            Error::OutdatedLookup | Error::Conflict => ErrorCode::Overloaded,
             Error::TimersTopic(_)
             | Error::CorrectionsTopic(_)
             | Error::NotAQueue { .. }

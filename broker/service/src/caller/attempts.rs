@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use logmill_engine::Observed;
+use logmill_engine::{CatalogError, Observed};
 use logmill_model::{DeploymentName, ShardId};
 use logmill_wire::{Change, ErrorCode, Fault, Mode};
-use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::{Caller, Context};
 use crate::Result;
@@ -25,6 +25,50 @@ const BACKOFF_STEP: Duration = Duration::from_millis(8);
 pub(crate) struct Attempt {
     observed: Vec<Observed>,
     has_conflict: bool,
+}
+
+/// The reason that a change of the catalog failed.
+#[derive(Debug)]
+pub(crate) enum ChangeError {
+    /// A lookup on which the change was based is outdated. Nothing was changed, and the request can
+    /// start again.
+    Conflict,
+    /// Any other failure, as the client will see it.
+    Failed(Fault),
+}
+
+impl ChangeError {
+    /// The code of the fault that the client gets.
+    pub(crate) fn code(&self) -> ErrorCode {
+        match self {
+            Self::Conflict => Fault::from(Self::Conflict).code,
+            Self::Failed(fault) => fault.code,
+        }
+    }
+}
+
+impl From<Fault> for ChangeError {
+    fn from(fault: Fault) -> Self {
+        Self::Failed(fault)
+    }
+}
+
+impl From<ChangeError> for Fault {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Conflict => CatalogError::OutdatedLookup.into(),
+            ChangeError::Failed(fault) => fault,
+        }
+    }
+}
+
+/// The response of the controller shard's owner to a change that another broker has forwarded.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum ChangeOutcome {
+    /// The change is committed.
+    Applied,
+    /// A lookup on which the change was based is outdated, so nothing was changed.
+    Conflict,
 }
 
 impl Caller {
@@ -54,8 +98,12 @@ impl Caller {
     /// Those of the operation with the same effect; overloaded if a lookup of this attempt is outdated.
     pub async fn change(&self, change: Change, mode: Mode) -> Result<()> {
         let call = ForwardedRequest::change(change, mode, self.observed());
-        let changed = Box::pin(self.call_shard(ShardId::CONTROLLER, &call)).await;
-        changed.inspect_err(|fault| self.note_conflict(fault, 1))
+        let error = match Box::pin(self.call_shard(ShardId::CONTROLLER, &call)).await {
+            Ok(ChangeOutcome::Applied) => return Ok(()),
+            Ok(ChangeOutcome::Conflict) => ChangeError::Conflict,
+            Err(fault) => ChangeError::Failed(fault),
+        };
+        Err(self.note_failure(error))
     }
 
     pub(crate) async fn change_here(
@@ -63,14 +111,12 @@ impl Caller {
         change: Change,
         mode: Mode,
         observed: Vec<Observed>,
-    ) -> Result<()> {
-        let attempt = Arc::new(Mutex::new(Attempt { observed, has_conflict: false }));
-        self.clone()
-            .for_attempt(attempt)
-            .topology()?
-            .apply(vec![change.into()], mode)
-            .await
-            .map(drop)
+    ) -> Result<ChangeOutcome> {
+        match self.topology()?.apply_if_current(vec![change.into()], mode, observed).await {
+            Ok(_) => Ok(ChangeOutcome::Applied),
+            Err(ChangeError::Conflict) => Ok(ChangeOutcome::Conflict),
+            Err(ChangeError::Failed(fault)) => Err(fault),
+        }
     }
 
     /// Notes the result of a lookup, if this is the caller of an attempt.
@@ -85,12 +131,12 @@ impl Caller {
         self.attempt().map(|attempt| attempt.lock().observed.clone()).unwrap_or_default()
     }
 
-    /// Notes whether a fault is that of the precondition, which follows this many commands.
-    pub(crate) fn note_conflict(&self, fault: &Fault, commands: usize) {
+    /// Notes whether the attempt's change failed with a conflict, and returns the fault for the client.
+    pub(crate) fn note_failure(&self, error: ChangeError) -> Fault {
         if let Some(attempt) = self.attempt() {
-            attempt.lock().has_conflict = fault.code == ErrorCode::Overloaded
-                && fault.index.is_some_and(|index| index as usize == commands);
+            attempt.lock().has_conflict = matches!(error, ChangeError::Conflict);
         }
+        error.into()
     }
 }
 

@@ -27,6 +27,7 @@ use super::messages::{self, Client, Embedded, Purpose, SentFault};
 use super::{LinkStream, Reached, Resource, redirect, unknown_outcome};
 use crate::batches::{Published, SentBatches};
 use crate::caller::Caller;
+use crate::caller::attempts::ChangeOutcome;
 use crate::credential::Proof;
 use crate::handlers::dead_letters::DlqEdit;
 use crate::handlers::lanes::{CheckReset, LogPart, PollPart, Watch};
@@ -100,7 +101,7 @@ logmill_wire::request_table! {
     /// Creates a missing topic for a producer.
     AutoCreate: auto_create(topic: TopicName) -> ();
     /// Changes the catalog, unless one of the definitions that the sender has `observed` has changed since.
-    Change: change(change: Change, mode: Mode, observed: Vec<Observed>) -> ();
+    Change: change(change: Change, mode: Mode, observed: Vec<Observed>) -> ChangeOutcome;
     /// Settles and leases records in the receiver's lanes of a queue.
     Poll: poll(poll: QueuePoll) -> Polled;
     /// Waits until a queue may have a record to lease, but no longer than a poll may wait.
@@ -200,7 +201,12 @@ impl ForwardedHandler for LocalShards<'_> {
         self.0.call(TopicAutoCreate { topic }).await
     }
 
-    async fn change(&self, change: Change, mode: Mode, observed: Vec<Observed>) -> Result<()> {
+    async fn change(
+        &self,
+        change: Change,
+        mode: Mode,
+        observed: Vec<Observed>,
+    ) -> Result<ChangeOutcome> {
         self.0.change_here(change, mode, observed).await
     }
 

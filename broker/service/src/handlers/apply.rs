@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use futures_util::future::join_all;
-use logmill_engine::{ApplyError, Command, Error, Outcome, QueueDeclaration};
+use futures_util::future::{BoxFuture, join_all};
+use logmill_engine::{ApplyError, CatalogError, Command, Error, Outcome, QueueDeclaration};
 use logmill_model::internal::ResourceName;
 use logmill_model::limits::SHARDS_MAX;
 use logmill_model::{Right, Timestamp};
@@ -14,7 +14,8 @@ use logmill_wire::{
 use serde_json::json;
 
 use crate::audit::removal_detail;
-use crate::caller::{Context, Work};
+use crate::caller::Context;
+use crate::caller::attempts::ChangeError;
 use crate::handlers::broker::new_token;
 use crate::handlers::deployments::{condition_parameters, webhook_detail};
 use crate::handlers::parameters;
@@ -45,7 +46,7 @@ impl Handler for ops::CatalogApply {
         let commands = self.changes.into_iter().map(Command::Change).collect();
         let applied = cx.apply(commands, self.mode, shards.transpose()?).await;
         Ok(applied
-            .map_err(|fault| Error::Fault(Box::new(fault)))?
+            .map_err(|error| Error::Fault(Box::new(error.into())))?
             .into_iter()
             .map(|outcome| outcome.report)
             .collect())
@@ -77,7 +78,7 @@ impl Context {
         commands: Vec<Command>,
         mode: Mode,
         shards: Option<NonZeroU16>,
-    ) -> Work<Vec<Outcome>> {
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, ChangeError>> {
         let cx = self.clone();
         // A disconnect must not separate a change from its audit entry.
         run_to_end(Box::pin(async move {
@@ -100,9 +101,11 @@ impl Context {
             }
             if is_dry_run || is_renewal(&commands) {
                 let result = cx.execute(commands, mode, shards, &subjects).await;
-                if let Err(Fault {
-                    code: code @ ErrorCode::Forbidden, index: Some(index), ..
-                }) = result
+                if let Err(ChangeError::Failed(Fault {
+                    code: code @ ErrorCode::Forbidden,
+                    index: Some(index),
+                    ..
+                })) = result
                 {
                     audits.swap_remove(index as usize).deny(code);
                 }
@@ -116,7 +119,7 @@ impl Context {
                 audit.prepend_detail(&removal_detail(&outcome.removal));
                 audit.prepend_detail(&outcome_detail(outcome));
             }
-            let code = result.as_ref().err().map(|fault| fault.code);
+            let code = result.as_ref().err().map(ChangeError::code);
             join_all(Vec::from_iter(audits.into_iter().map(|audit| audit.finish(code)))).await;
             result
         }))
@@ -128,7 +131,7 @@ impl Context {
         mode: Mode,
         shards: Option<NonZeroU16>,
         subjects: &[ResourceName],
-    ) -> Result<Vec<Outcome>, Fault> {
+    ) -> Result<Vec<Outcome>, ChangeError> {
         let is_dry_run = mode == Mode::DryRun;
         let mut secrets = Vec::new();
         for (index, command) in (0_u32..).zip(&mut commands) {
@@ -154,11 +157,14 @@ impl Context {
             None => executor.apply(self.principal(), commands, mode).await,
         };
         let mut outcomes = applied.map_err(|ApplyError { index, error, is_partial }| {
+            if matches!(*error, Error::Catalog(CatalogError::OutdatedLookup)) {
+                return ChangeError::Conflict;
+            }
             let fault = self.fault(*error).at_record(index.and_then(|index| index.try_into().ok()));
             if is_partial {
-                after_change(fault, "only some of the changes were made")
+                ChangeError::Failed(after_change(fault, "only some of the changes were made"))
             } else {
-                fault
+                ChangeError::Failed(fault)
             }
         })?;
         if !is_dry_run {
@@ -167,10 +173,10 @@ impl Context {
                 let has_webhook_secret =
                     outcomes.iter().any(|outcome| outcome.report.secret.is_some());
                 if secrets.is_empty() && !has_webhook_secret {
-                    return Err(fault);
+                    return Err(fault.into());
                 }
                 let advice = "the new secrets are lost, so revoke and recreate the new tokens, and rotate the new webhooks";
-                return Err(after_change(fault, advice));
+                return Err(after_change(fault, advice).into());
             }
             for (index, secret) in secrets {
                 outcomes[index].report.token = Some(secret);

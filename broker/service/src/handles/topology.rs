@@ -16,11 +16,12 @@ use logmill_wire::{ErrorCode, Fault, Mode};
 
 use super::queue::any_right;
 use super::session::QueueSession;
+use crate::caller::attempts::ChangeError;
 use crate::caller::{Caller, Context};
 use crate::handlers::topology::{LazyConnection, QueueAdvance, QueueSkipReady};
 use crate::permission::Permission;
 use crate::token::random_token;
-use crate::{Result, unless_missing};
+use crate::{Result, metrics, unless_missing};
 
 const DECLARE_TRIES_MAX: usize = 16;
 
@@ -467,22 +468,46 @@ impl Topology {
     /// # Errors
     /// Those of the first command that is rejected; none is applied then. Overloaded if a lookup of this
     /// [attempt](Caller::retry_on_conflict) is outdated.
-    pub async fn apply(&self, mut commands: Vec<Command>, mode: Mode) -> Result<Vec<Outcome>> {
+    pub async fn apply(&self, commands: Vec<Command>, mode: Mode) -> Result<Vec<Outcome>> {
+        let caller = &self.cx.caller;
+        let applied = self.apply_if_current(commands, mode, caller.observed()).await;
+        applied.map_err(|error| caller.note_failure(error))
+    }
+
+    /// Like [`apply`](Self::apply), but only if the `observed` lookups would still have the same results.
+    pub(crate) async fn apply_if_current(
+        &self,
+        mut commands: Vec<Command>,
+        mode: Mode,
+        observed: Vec<Observed>,
+    ) -> Result<Vec<Outcome>, ChangeError> {
         let Some((operation, ..)) = commands.first().map(|command| self.cx.describe(command))
         else {
             return Ok(Vec::new());
         };
         let count = commands.len();
-        let observed = self.cx.caller.observed();
-        commands.extend((!observed.is_empty()).then_some(Command::Expect(observed)));
-        let mut applied = self.cx.apply(commands, mode, None).await;
-        match &mut applied {
-            Ok(outcomes) => outcomes.truncate(count),
-            Err(fault) => self.cx.caller.note_conflict(fault, count),
+        if !observed.is_empty() {
+            commands.push(Command::Expect(observed));
         }
-        let confirmed =
-            self.cx.confirmed_write(applied.map_err(|fault| Error::Fault(Box::new(fault)))).await;
-        self.cx.caller.count(operation, confirmed)
+
+        let applied = match self.cx.apply(commands, mode, None).await {
+            Ok(mut outcomes) => {
+                outcomes.truncate(count);
+                Ok(outcomes)
+            }
+            Err(ChangeError::Failed(fault)) => Err(Error::Fault(Box::new(fault))),
+            Err(ChangeError::Conflict) => {
+                // A broker that has lost the shard reports that, since its catalog may be stale.
+                let error = match self.cx.confirmed(Ok(())).await {
+                    Ok(()) => ChangeError::Conflict,
+                    Err(fault) => ChangeError::Failed(fault),
+                };
+                metrics::request(operation, self.cx.caller.peer().protocol, error.code().name());
+                return Err(error);
+            }
+        };
+        let confirmed = self.cx.confirmed_write(applied).await;
+        Ok(self.cx.caller.count(operation, confirmed)?)
     }
 
     async fn change(&self, command: Command) -> Result<Outcome> {

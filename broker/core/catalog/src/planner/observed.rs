@@ -80,7 +80,7 @@ impl Observed {
         if current == *self {
             return Ok(());
         }
-        Err(Error::Conflict)
+        Err(Error::OutdatedLookup)
     }
 }
 
