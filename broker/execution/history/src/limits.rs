@@ -88,7 +88,7 @@ pub(crate) const REPAIR_RESPONSE_AGE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// How far the clocks of two shards are assumed to differ when a correction is applied, in milliseconds.
 pub(crate) const CORRECTION_SKEW_MS: u64 = 1000;
 /// The added, moved and late records that may wait behind parked records in one replayed lane.
-pub(crate) const INSERTIONS_HELD_MAX: usize = 1_000_000;
+pub(crate) const INSERTIONS_BLOCKED_MAX: usize = 1_000_000;
 /// Bytes that are kept of each state value in the examples of a repair's preview.
 pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;
 

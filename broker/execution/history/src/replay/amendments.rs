@@ -15,7 +15,7 @@ use logmill_state::seed::key_hash;
 use logmill_wire::{Decision, ReplayTimer};
 use serde::{Deserialize, Serialize};
 
-use super::claims::ClaimOwner;
+use super::claims::Claimant;
 use super::compare::{EffectiveOutcome, Outcome, timer_hash};
 use super::findings::ConflictKey;
 use super::history::RecordedCommit;
@@ -94,7 +94,7 @@ pub(super) enum RepairEntry {
     /// An outcome that the repair has changed.
     Outcome(PartitionId, Box<Amendment>),
     /// The hash of an idempotency key that the repair has claimed, in any lane.
-    Claim(u64, ClaimOwner),
+    Claim(u64, Claimant),
     /// An HTTP request with the header that makes the sender turn it into a dead letter.
     Request(Box<RecordWrite>),
     /// A retracted request that may have arrived: its key, and a description.

@@ -3,7 +3,7 @@
 //! How an attempt is replayed depends on what happened later. For example, a failed attempt is skipped if its dead letter
 //! was purged afterward. So the analysis reads ahead, without calling a module, and finds for each lane:
 //!
-//! - The [`Window`]: the attempts from the first to the last one in the replay's range.
+//! - The [`AttemptSpan`]: the attempts from the first to the last one in the replay's range.
 //! - The [`FailureHistory`] of each record that became a dead letter.
 //! - The [late records](late) that the replay admits.
 //! - The amendments of earlier repairs, which replace recorded outcomes.
@@ -33,7 +33,7 @@ use super::Result;
 use super::amendments::{Amendment, AmendmentKey, RepairEntry};
 use super::calls::RecordedHistories;
 use super::history::{HistoryReader, RecordedCommit, StoredRecord, is_dead_letter, takes_effect};
-use super::inputs::{CorrectedInputs, CorrectionLookup, Corrections};
+use super::inputs::{CorrectedInputs, CorrectionLookup, CorrectionScope};
 use super::job::Job;
 use super::pages::read_page;
 use super::place::LanePlace;
@@ -43,7 +43,7 @@ use super::version::Version;
 use crate::Error;
 use crate::corrected::InsertionKey;
 use crate::spill::{SpillMap, key_of};
-use failures::Settlement;
+use failures::AttemptSeries;
 use late::LateRecords;
 
 pub(super) use failures::{FailureHistory, LatestDeadLetter};
@@ -104,7 +104,7 @@ pub(super) struct LaneAnalysis {
     /// The records that have left the lane without a final outcome, through a reset. Only for a lane that begins by time.
     abandoned: HashSet<RecordPosition>,
     /// `None` if the lane has made no attempt in the planned ranges.
-    pub(super) window: Option<Window>,
+    pub(super) span: Option<AttemptSpan>,
     /// For each input of the plan, the lowest offset in its range that had an attempt.
     pub(super) lowest: Vec<Option<Offset>>,
     /// For each partition, the offset after the highest one that had an attempt.
@@ -129,7 +129,7 @@ pub(super) struct LaneAnalysis {
 
 /// A lane's attempts from the first to the last one in any of the planned ranges. Attempts at other records may lie
 /// between them, and are replayed too if they can change state.
-pub(super) struct Window {
+pub(super) struct AttemptSpan {
     pub(super) start: AttemptPoint,
     /// Exclusive.
     pub(super) end: AttemptPoint,
@@ -152,7 +152,7 @@ pub(super) struct Window {
     first_attempted: BTreeMap<PartitionId, Offset>,
 }
 
-impl Window {
+impl AttemptSpan {
     /// An empty window before the attempt with this index in a commit. `place` is the one before the commit.
     fn new(commit: &RecordedCommit, index: usize, place: LanePlace) -> Self {
         let point = AttemptPoint { csn: commit.csn, index };
@@ -179,12 +179,12 @@ impl Window {
 impl Analysis {
     /// Reads the earlier repairs, but no decision yet. Also returns the replayed version and then any baseline, which
     /// know the idempotency keys that those repairs have claimed, and the responses that they have fetched.
-    pub(super) fn new(job: &Job, corrections: Corrections) -> Result<(Self, Vec<Version>)> {
+    pub(super) fn new(job: &Job, corrections: CorrectionScope) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
         let since = record.order.since;
         let inputs = Arc::new(CorrectedInputs::load(job, corrections)?);
         // A later stage first checks that it does not differ without its new corrections. That must send nothing.
-        let is_check = record.options.is_later_stage && corrections == Corrections::Applied;
+        let is_check = record.options.is_later_stage && corrections == CorrectionScope::Applied;
         let mut versions = Vec::new();
         for version in once(&record.version).chain(&record.baseline) {
             versions.push(Version::new(
@@ -239,7 +239,7 @@ impl Analysis {
         while (reads_all || self.lanes.values().any(|lane| lane.missing_outcomes > 0))
             && let Some(commit) = self.history.next_commit(None, |envelope| envelope.csn <= end)?
         {
-            job.check()?;
+            job.check_running()?;
             self.add_commit(job, &commit)?;
         }
         if let Some(conflict) = self.settings_conflict.take() {
@@ -263,8 +263,8 @@ impl Analysis {
             }
         }
         if reads_all {
-            for window in self.lanes.values_mut().filter_map(|lane| lane.window.as_mut()) {
-                window.end = AttemptPoint { csn: end, index: usize::MAX };
+            for span in self.lanes.values_mut().filter_map(|lane| lane.span.as_mut()) {
+                span.end = AttemptPoint { csn: end, index: usize::MAX };
             }
         }
         if self.lanes.values().any(|lane| !lane.failures.is_empty()) {
@@ -289,14 +289,14 @@ impl Analysis {
             lane.keep_responses(job, commit, &self.responses)?;
         }
 
-        let mut has_attempt_in_window = false;
+        let mut has_attempt_in_span = false;
         let mut attempts = 0;
         for (index, attempt) in commit.decisions.attempts().enumerate() {
             attempts += 1;
             lane.add_attempt(commit, index, &attempt)?;
-            has_attempt_in_window |= lane.window.is_some();
+            has_attempt_in_span |= lane.span.is_some();
             self.is_from_beginning &=
-                lane.window.is_some() || commit.append_ts >= job.record.created_ts;
+                lane.span.is_some() || commit.append_ts >= job.record.created_ts;
             if attempt.is_redriven && !attempt.decision.runs_again() {
                 self.redrives += 1;
             }
@@ -311,9 +311,9 @@ impl Analysis {
 
         lane.place.attempts += attempts;
         self.has_other_versions |=
-            lane.window.is_some() && commit.decisions.version != job.record.version.number;
+            lane.span.is_some() && commit.decisions.version != job.record.version.number;
 
-        if has_attempt_in_window
+        if has_attempt_in_span
             && job.is_repair()
             && let Some(why) = settings_conflict(job, commit)
         {
@@ -337,21 +337,22 @@ impl Analysis {
                 self.history.first_from(RecordPosition { partition, offset })?
                 && stored.envelope.csn <= self.end
             {
-                job.check()?;
+                job.check_running()?;
                 offset = found.next();
                 if let Some(provenance) = DeadLetter::from_record(&stored.record.to_record())
                     && let Some((lane, record)) = failed_record(job, &catalog, &provenance)
                     && let Some(lane) = self.lanes.get(&lane)
                 {
                     let position = RecordPosition { partition, offset: found };
-                    let letter = LatestDeadLetter {
+                    let dead_letter = LatestDeadLetter {
                         position,
                         csn: stored.envelope.csn,
                         status: self.initial_statuses.status(position),
                         is_edited: provenance.edited_from.is_some(),
                     };
                     let key = key_of(record);
-                    lane.failures.update(&key, |all| failures::add_dead_letter(all, letter))?;
+                    lane.failures
+                        .update(&key, |all| failures::add_dead_letter(all, dead_letter))?;
                 }
             }
             *next = Some(offset);
@@ -366,7 +367,7 @@ impl Analysis {
     }
 
     /// Whether a dead letter was redriven, edited or purged since the analysis began.
-    pub(super) fn has_status_changes(&self, db: &Database) -> bool {
+    pub(super) fn has_dead_letter_changes(&self, db: &Database) -> bool {
         let current = db.views.dead_letters();
         self.dead_letter_partitions.keys().any(|&partition| {
             let start = db.log.start_offset(partition);
@@ -378,7 +379,7 @@ impl Analysis {
 
     /// Gives the lanes the amendments of the repairs that can affect their attempts, and the versions their claims.
     fn read_earlier_repairs(&self, job: &Job, versions: &[Version]) -> Result<()> {
-        let oldest_claim = job.record.order.since.minus_ms(versions[0].owners.window_ms);
+        let oldest_claim = job.record.order.since.minus_ms(versions[0].claims.window_ms);
         // A retracted request conflicts with the later ones of its key, however old it is.
         let needs_all =
             job.is_repair() && job.db.views.requests_lane(job.record.deployment).is_some();
@@ -408,7 +409,7 @@ impl Analysis {
             }
             RepairEntry::Claim(hash, owner) => {
                 for version in versions {
-                    version.owners.add_earlier(hash, owner)?;
+                    version.claims.add_earlier(hash, owner)?;
                 }
             }
             RepairEntry::MayHaveArrived(conflict_key, request) => {
@@ -439,9 +440,9 @@ fn may_have_attempts_before(job: &Job, time: Timestamp) -> Result<bool> {
     if job.db.log.start_offset(partition) > Offset::ZERO {
         return Ok(true);
     }
-    let mut history = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+    let mut history = HistoryReader::from_start(job);
     while let Some(commit) = history.next_commit(None, |envelope| envelope.append_ts < time)? {
-        job.check()?;
+        job.check_running()?;
         if commit.decisions.attempts().next().is_some() {
             return Ok(true);
         }
@@ -490,7 +491,7 @@ fn failed_record(
 
     let partition = PartitionId::new(topic.id, source.partition);
     let mut lane = partition;
-    if let Some(stream) = job.record.version.version.settings.stream()
+    if let Some(stream) = job.settings().stream()
         && let Some(timers) = catalog.topic(&stream.timers)
     {
         lane = PartitionId::new(timers.id, stream.lane_of(partition.index));
@@ -501,7 +502,7 @@ fn failed_record(
 impl LaneAnalysis {
     fn new(job: &Job, plan: &ReplayLane, inputs: &Arc<CorrectedInputs>) -> Self {
         let db = &job.db;
-        let stream = job.record.version.version.settings.stream();
+        let stream = job.settings().stream();
         let grace_ms = stream.map_or(0, |stream| stream.grace_ms);
         let cursor = if stream.is_some() { db.views.cursor(job.lane(plan.source)) } else { None };
         let initial_clocks = cursor.map(|cursor| {
@@ -522,7 +523,7 @@ impl LaneAnalysis {
             place: LanePlace::default(),
             initial_clocks,
             abandoned: HashSet::new(),
-            window: None,
+            span: None,
             lowest: vec![None; plan.inputs.len()],
             reached: BTreeMap::new(),
             missing_outcomes: plan
@@ -544,8 +545,8 @@ impl LaneAnalysis {
     /// records, which would not open it.
     fn begin_at_restart_point(&mut self, commit: &RecordedCommit) {
         let Some(point) = &self.plan.restart else { return };
-        if self.window.is_none() && point.commit_hash == commit.hash {
-            self.window = Some(Window::new(commit, 0, self.place));
+        if self.span.is_none() && point.commit_hash == commit.hash {
+            self.span = Some(AttemptSpan::new(commit, 0, self.place));
             self.is_at_restart_point = true;
         }
     }
@@ -553,18 +554,17 @@ impl LaneAnalysis {
     /// Opens the window with a commit if that is the first one since the time at which the plan begins.
     fn begin_by_time(&mut self, commit: &RecordedCommit) {
         let has_begun = self.plan.begins_at.is_some_and(|time| commit.append_ts >= time);
-        if has_begun && self.window.is_none() && self.plan.restart.is_none() {
-            self.window = Some(Window::new(commit, 0, self.place));
+        if has_begun && self.span.is_none() && self.plan.restart.is_none() {
+            self.span = Some(AttemptSpan::new(commit, 0, self.place));
         }
     }
 
     /// Opens the window of a lane that has made no commit up to the commit `end`, since records may be added to it all the same.
     fn begin_without_commit(&mut self, job: &Job, end: Csn, decisions_offset: Offset) {
         let has_insertions = |input: &ReplayInput| {
-            self.inputs.of(input.source).is_some_and(|input| input.index.has_insertions())
+            self.inputs.partition(input.source).is_some_and(|input| input.index.has_insertions())
         };
-        if self.window.is_some()
-            || !(job.is_repair() || self.plan.inputs.iter().any(has_insertions))
+        if self.span.is_some() || !(job.is_repair() || self.plan.inputs.iter().any(has_insertions))
         {
             return;
         }
@@ -573,17 +573,13 @@ impl LaneAnalysis {
         }
         let start = AttemptPoint { csn: end.next(), index: 0 };
         let start_ts = job.db.clock.now();
-        self.window = Some(Window {
+        self.span = Some(AttemptSpan {
             start,
             end: start,
             decisions_offset,
             start_ts,
             state_before: (start.csn, start_ts),
-            had_state: has_state(
-                &job.db,
-                job.record.deployment,
-                &job.record.version.version.settings,
-            ),
+            had_state: has_state(&job.db, job.record.deployment, job.settings()),
             place: self.place,
             clocks: self.initial_clocks.map(|(clocks, _)| clocks),
             previous_commit: Csn::ZERO,
@@ -593,14 +589,14 @@ impl LaneAnalysis {
 
     /// Completes the analysis of a lane that begins by time, after its first round.
     fn prepare_insertions(&mut self, job: &Job, previous_commit: Csn) -> Result<()> {
-        let Some(window) = &mut self.window else { return Ok(()) };
+        let Some(span) = &mut self.span else { return Ok(()) };
         self.call_histories = None;
-        window.previous_commit = previous_commit;
+        span.previous_commit = previous_commit;
         if self.plan.restart.is_none()
-            && let Some(swap) = first_swap_before(job, &self.plan, window)?
+            && let Some(swap) = first_swap_before(job, &self.plan, span)?
         {
-            window.state_before = window.state_before.min(swap);
-            window.had_state = true;
+            span.state_before = span.state_before.min(swap);
+            span.had_state = true;
         }
 
         for &record in self.parked.keys() {
@@ -625,7 +621,7 @@ impl LaneAnalysis {
         let inputs = Arc::clone(&self.inputs);
         for partition in Vec::from_iter(self.plan.inputs.iter().map(|input| input.source)) {
             for insertion in
-                inputs.of(partition).into_iter().flat_map(|input| input.index.insertions())
+                inputs.partition(partition).into_iter().flat_map(|input| input.index.insertions())
             {
                 let (key, record) = insertion?;
                 let position = RecordPosition { partition, offset: record.id };
@@ -654,7 +650,7 @@ impl LaneAnalysis {
         else {
             return Ok(());
         };
-        if self.window.is_none() || self.plan.begins_at.is_none() {
+        if self.span.is_none() || self.plan.begins_at.is_none() {
             return Ok(());
         }
         let grace_ms =
@@ -709,9 +705,7 @@ impl LaneAnalysis {
         commit: &RecordedCommit,
         versions: &[Arc<Responses>],
     ) -> Result<()> {
-        if commit.decisions.calls.is_empty()
-            || self.window.is_none()
-            || self.plan.begins_at.is_none()
+        if commit.decisions.calls.is_empty() || self.span.is_none() || self.plan.begins_at.is_none()
         {
             return Ok(());
         }
@@ -747,7 +741,7 @@ impl LaneAnalysis {
         key: InsertionKey,
         time: Timestamp,
     ) -> bool {
-        let Some(input) = self.inputs.of(source) else { return false };
+        let Some(input) = self.inputs.partition(source) else { return false };
         let start = input.progress.start;
         key.before() > start
             || start == Offset::ZERO
@@ -778,14 +772,14 @@ impl LaneAnalysis {
         let reached = *reached;
 
         if !attempt.is_redriven {
-            self.extend_window(commit, index, attempt, reached);
+            self.extend_span(commit, index, attempt, reached);
         }
 
         if self.plan.begins_at.is_some()
             && is_first_attempt(attempt)
-            && let Some(window) = &mut self.window
+            && let Some(span) = &mut self.span
         {
-            window.first_attempted.entry(partition).or_insert(offset);
+            span.first_attempted.entry(partition).or_insert(offset);
         }
 
         let mut first_attempt = commit.csn;
@@ -814,7 +808,7 @@ impl LaneAnalysis {
         }
 
         let amendment = self.amendments.get(AmendmentKey::for_attempt(commit, index).parts())?;
-        let settlement = Settlement {
+        let series = AttemptSeries {
             first_attempt,
             last_attempt: commit.csn,
             decision: attempt.decision,
@@ -827,16 +821,16 @@ impl LaneAnalysis {
         };
         // Processing a record again supersedes its earlier failures. One that has expired was not processed.
         let supersedes = may_have_earlier_attempt && attempt.decision != Decision::Expired;
-        if settlement.involves_dead_letter() || supersedes {
+        if series.involves_dead_letter() || supersedes {
             let key = key_of(attempt.position);
-            self.failures.update(&key, |all| failures::add_settlement(all, &settlement))?;
+            self.failures.update(&key, |all| failures::add_series(all, &series))?;
         }
         Ok(())
     }
 
     /// Extends the window to an attempt if its record is in a planned range. `reached` is the offset after the highest
     /// attempted one in the record's partition.
-    fn extend_window(
+    fn extend_span(
         &mut self,
         commit: &RecordedCommit,
         index: usize,
@@ -849,8 +843,8 @@ impl LaneAnalysis {
         };
         let Some(input) = self.plan.inputs.iter().position(has_record) else { return };
 
-        let window = self.window.get_or_insert_with(|| Window::new(commit, index, self.place));
-        window.end = AttemptPoint { csn: commit.csn, index: index + 1 };
+        let span = self.span.get_or_insert_with(|| AttemptSpan::new(commit, index, self.place));
+        span.end = AttemptPoint { csn: commit.csn, index: index + 1 };
 
         let lowest = self.lowest[input].get_or_insert(offset);
         *lowest = offset.min(*lowest);
@@ -903,7 +897,7 @@ fn is_first_attempt(attempt: &RecordedAttempt<'_>) -> bool {
 
 /// Where the replayed version finds the event time of a record; `None` if it has none.
 fn event_time_of(job: &Job) -> Option<&EventTime> {
-    let stream = job.record.version.version.settings.stream()?;
+    let stream = job.settings().stream()?;
     Some(&stream.event_time).filter(|event_time| !event_time.is_none())
 }
 
@@ -912,10 +906,10 @@ fn event_time_of(job: &Job) -> Option<&EventTime> {
 fn first_swap_before(
     job: &Job,
     plan: &ReplayLane,
-    window: &Window,
+    span: &AttemptSpan,
 ) -> Result<Option<(Csn, Timestamp)>> {
     let db = &job.db;
-    let period = plan.begins_at.unwrap_or(window.start_ts)..=window.start_ts;
+    let period = plan.begins_at.unwrap_or(span.start_ts)..=span.start_ts;
     let replays = db.views.replays();
     let swap = replays.repairs_of(job.record.deployment).find(|(_, repair)| {
         period.contains(&repair.applied_ts)

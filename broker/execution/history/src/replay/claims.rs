@@ -39,7 +39,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Result;
-use super::compare::OriginalAttempt;
+use super::compare::RecordedDetails;
 use super::history::{HistoryReader, RecordedCommit, takes_effect};
 use super::inputs::{CorrectedInputs, CorrectionLookup};
 use super::job::Job;
@@ -47,11 +47,11 @@ use crate::spill::{SpillMap, key_of};
 use crate::{Error, StateError};
 
 /// A record that took effect with an idempotency key, and the time when it did.
-pub(super) type ClaimOwner = (RecordPosition, Timestamp);
+pub(super) type Claimant = (RecordPosition, Timestamp);
 
 /// The owners of all idempotency keys, as one replayed version sees them. All its lanes share this.
 #[derive(Default)]
-pub(super) struct ClaimOwners {
+pub(super) struct SharedClaims {
     /// The version's idempotency window.
     pub(super) window_ms: u64,
     /// The numbers of the versions with other idempotency settings. Their recorded results say nothing about the keys
@@ -62,24 +62,24 @@ pub(super) struct ClaimOwners {
     since: Timestamp,
     /// Extracts the key that the broker claims for a record. `None` if only the module claims keys.
     consumer: Option<Consumer>,
-    index: Mutex<OwnerIndex>,
+    index: Mutex<ClaimantIndex>,
     /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
     new: SpillMap<NewClaim>,
     /// The keys of the failed records that were found to be no probable duplicates, by time and hash. A lane that takes
     /// one of them outdates that finding. Changed only while the index is locked.
     watched: SpillMap<NewClaim>,
     /// The corrected records whose claims the replay has decided again.
-    decided_again: SpillMap<()>,
+    reevaluated: SpillMap<()>,
     /// The records that are still duplicates of a replaced record in another partition, by hash and duplicate. Each value is
     /// the hash and that claimant.
     duplicates_of_replaced: SpillMap<(u64, RecordPosition)>,
     /// The unexpired claims of corrected records, which may have to be released. They are [listed](Self::find_live_corrected) once.
-    live_corrected: SpillMap<(Fingerprint, ClaimOwner)>,
+    live_corrected: SpillMap<(Fingerprint, Claimant)>,
     /// The obsolete claims, by hash and record. Changed only while the index is locked.
-    obsolete: SpillMap<ClaimOwner>,
+    obsolete: SpillMap<Claimant>,
     /// The hash of each key that a replayed call has found taken, and that call, by hash and record. Changed only while the
     /// index is locked.
-    denied: SpillMap<(u64, ClaimOwner)>,
+    found_taken: SpillMap<(u64, Claimant)>,
 }
 
 /// A key that a replayed call has claimed.
@@ -87,7 +87,7 @@ pub(super) struct ClaimOwners {
 struct NewClaim {
     key: Bytes,
     source: KeySource,
-    owner: ClaimOwner,
+    claimant: Claimant,
 }
 
 /// Who has chosen an idempotency key.
@@ -100,34 +100,34 @@ enum KeySource {
 
 /// An idempotency key that is looked up.
 #[derive(Clone, Copy)]
-struct SoughtKey {
+struct LookupKey {
     fingerprint: Fingerprint,
     source: KeySource,
 }
 
 impl NewClaim {
-    fn sought(&self) -> SoughtKey {
-        SoughtKey { fingerprint: Fingerprint::from_key(&self.key), source: self.source }
+    fn lookup_key(&self) -> LookupKey {
+        LookupKey { fingerprint: Fingerprint::from_key(&self.key), source: self.source }
     }
 }
 
 /// The records that took effect with a key.
 #[derive(Default)]
-struct Owners {
+struct Claimants {
     valid: Vec<RecordPosition>,
     /// The records whose claim of the key a correction has made void.
-    void: Vec<RecordPosition>,
+    invalidated: Vec<RecordPosition>,
 }
 
 /// Finds the owners of a key.
 #[derive(Default)]
-struct OwnerIndex {
+struct ClaimantIndex {
     /// By [`Fingerprint::hash`], the owners whose claims in a lane have left the window.
-    expired: SpillMap<Vec<ClaimOwner>>,
+    expired: SpillMap<Vec<Claimant>>,
     /// By [`Fingerprint::hash`], the owners that got their key from this replay or from an earlier repair.
-    replayed: SpillMap<Vec<ClaimOwner>>,
+    replayed: SpillMap<Vec<Claimant>>,
     /// The keys that corrected records have claimed with their new content, by hash and record.
-    confirmed: SpillMap<()>,
+    reclaimed: SpillMap<()>,
     /// `None` in a module test and in a trial.
     deployment: Option<DeploymentClaims>,
 }
@@ -142,7 +142,7 @@ struct DeploymentClaims {
     stop: CancelFlag,
 }
 
-impl ClaimOwners {
+impl SharedClaims {
     /// Creates the owners for a replay of these inputs.
     pub(super) fn new(
         job: &Job,
@@ -170,10 +170,10 @@ impl ClaimOwners {
             history: HistoryReader::since(job, since.minus_ms(window_ms))?,
             stop: stop.clone(),
         };
-        let index = OwnerIndex {
+        let index = ClaimantIndex {
             expired: SpillMap::new(db),
             replayed: SpillMap::new(db),
-            confirmed: SpillMap::new(db),
+            reclaimed: SpillMap::new(db),
             deployment: Some(deployment),
         };
         Ok(Self {
@@ -185,11 +185,11 @@ impl ClaimOwners {
             index: Mutex::new(index),
             new: SpillMap::new(db),
             watched: SpillMap::new(db),
-            decided_again: SpillMap::new(db),
+            reevaluated: SpillMap::new(db),
             duplicates_of_replaced: SpillMap::new(db),
             live_corrected: SpillMap::new(db),
             obsolete: SpillMap::new(db),
-            denied: SpillMap::new(db),
+            found_taken: SpillMap::new(db),
         })
     }
 
@@ -199,8 +199,8 @@ impl ClaimOwners {
     }
 
     /// Adds a claim of an earlier repair, by the [hash](Fingerprint::hash) of its key.
-    pub(super) fn add_earlier(&self, hash: u64, owner: ClaimOwner) -> Result<()> {
-        self.index.lock().add(hash, owner)
+    pub(super) fn add_earlier(&self, hash: u64, claimant: Claimant) -> Result<()> {
+        self.index.lock().add(hash, claimant)
     }
 
     /// Passes each key that the replay has claimed to `visit`.
@@ -208,25 +208,25 @@ impl ClaimOwners {
     /// # Errors
     ///
     /// [`Error::Outdated`] if a lane has claimed one of them since.
-    pub(super) fn each_new(
+    pub(super) fn for_each_new(
         &self,
-        mut visit: impl FnMut(Bytes, ClaimOwner) -> Result<()>,
+        mut visit: impl FnMut(Bytes, Claimant) -> Result<()>,
     ) -> Result<()> {
         for claim in self.new.values(&[]) {
             let claim = claim?;
-            let (record, time) = claim.owner;
-            let owners = self.index.lock().find(self, claim.sought(), time)?;
-            if owners.valid.iter().any(|other| *other != record) {
+            let (record, time) = claim.claimant;
+            let claimants = self.index.lock().find(self, claim.lookup_key(), time)?;
+            if claimants.valid.iter().any(|other| *other != record) {
                 return Err(Error::Outdated);
             }
-            visit(claim.key, claim.owner)?;
+            visit(claim.key, claim.claimant)?;
         }
         Ok(())
     }
 
     /// Notes that the replay has made an attempt with the corrected content of a record, or has left out a retracted one.
-    pub(super) fn note_decided_again(&self, record: RecordPosition) -> Result<()> {
-        self.decided_again.insert(&key_of(record), &())
+    pub(super) fn note_reevaluated(&self, record: RecordPosition) -> Result<()> {
+        self.reevaluated.insert(&key_of(record), &())
     }
 
     /// Lists the claims of corrected records that the lanes know. They must have read those records.
@@ -243,25 +243,28 @@ impl ClaimOwners {
     }
 
     /// Passes each key to `visit` that the lanes consider taken by a record which, with its correction, no longer claims it.
-    pub(super) fn each_void(&self, mut visit: impl FnMut(Fingerprint) -> Result<()>) -> Result<()> {
+    pub(super) fn for_each_invalidated(
+        &self,
+        mut visit: impl FnMut(Fingerprint) -> Result<()>,
+    ) -> Result<()> {
         for claim in self.live_corrected.values(&[]) {
-            let (fingerprint, owner @ (record, _)) = claim?;
+            let (fingerprint, claimant @ (record, _)) = claim?;
             let index = self.index.lock();
-            let live_owner = index
+            let live_claimant = index
                 .deployment
                 .as_ref()
-                .and_then(|it| it.live_owner(fingerprint, it.db.entry_time()));
+                .and_then(|it| it.live_claimant(fingerprint, it.db.entry_time()));
             // An added record that is retracted has no attempt in the replay.
-            let is_decided = self.decided_again.get(&key_of(record))?.is_some()
+            let is_reevaluated = self.reevaluated.get(&key_of(record))?.is_some()
                 || (Correction::is_added_id(record.offset)
                     && self.inputs.get(record)?.is_some_and(|it| it.content().is_none()));
             // The claim does not show who has chosen its key.
-            let is_void_for =
-                |source| index.is_void(self, SoughtKey { fingerprint, source }, owner);
-            if live_owner == Some(owner)
-                && is_decided
-                && is_void_for(KeySource::Declared)?
-                && is_void_for(KeySource::Module)?
+            let is_invalidated_for =
+                |source| index.is_invalidated(self, LookupKey { fingerprint, source }, claimant);
+            if live_claimant == Some(claimant)
+                && is_reevaluated
+                && is_invalidated_for(KeySource::Declared)?
+                && is_invalidated_for(KeySource::Module)?
             {
                 drop(index);
                 visit(fingerprint)?;
@@ -275,10 +278,9 @@ impl ClaimOwners {
         let mut count = 0;
         for duplicate in self.duplicates_of_replaced.values(&[]) {
             let (hash, claimant) = duplicate?;
-            let is_confirmed =
-                self.index.lock().confirmed.get(&claim_key(hash, claimant))?.is_some();
-            count +=
-                u64::from(!is_confirmed && self.decided_again.get(&key_of(claimant))?.is_some());
+            let is_reclaimed =
+                self.index.lock().reclaimed.get(&claim_key(hash, claimant))?.is_some();
+            count += u64::from(!is_reclaimed && self.reevaluated.get(&key_of(claimant))?.is_some());
         }
         Ok(count)
     }
@@ -299,7 +301,7 @@ impl ClaimOwners {
             return Ok(0);
         }
         let mut count = 0;
-        for denial in self.denied.values(&[]) {
+        for denial in self.found_taken.values(&[]) {
             let (hash, (record, time)) = denial?;
             for claim in self.obsolete.values(&[hash]) {
                 let (claimant, claimed) = claim?;
@@ -320,7 +322,7 @@ impl ClaimOwners {
     pub(super) fn check_watched_keys(&self) -> Result<()> {
         for claim in self.watched.values(&[]) {
             let claim = claim?;
-            if self.index.lock().is_taken_later_in_lane(self, claim.sought(), claim.owner)? {
+            if self.index.lock().is_taken_later_in_lane(self, claim.lookup_key(), claim.claimant)? {
                 return Err(Error::Outdated);
             }
         }
@@ -328,45 +330,50 @@ impl ClaimOwners {
     }
 }
 
-impl OwnerIndex {
-    fn add(&self, hash: u64, owner: ClaimOwner) -> Result<()> {
-        self.replayed.update(&[hash], |owners| owners.push(owner))
+impl ClaimantIndex {
+    fn add(&self, hash: u64, claimant: Claimant) -> Result<()> {
+        self.replayed.update(&[hash], |claimants| claimants.push(claimant))
     }
 
-    fn replayed_owners(&self, key: Fingerprint) -> Result<Vec<ClaimOwner>> {
+    fn replayed_claimants(&self, key: Fingerprint) -> Result<Vec<Claimant>> {
         Ok(self.replayed.get(&[key.hash()])?.unwrap_or_default())
     }
 
     /// The records that took effect with a key less than a window before or after the time `now`.
-    fn find(&mut self, version: &ClaimOwners, key: SoughtKey, now: Timestamp) -> Result<Owners> {
-        let mut all = self.replayed_owners(key.fingerprint)?;
-        all.extend(self.lane_owners(
+    fn find(
+        &mut self,
+        version: &SharedClaims,
+        key: LookupKey,
+        now: Timestamp,
+    ) -> Result<Claimants> {
+        let mut all = self.replayed_claimants(key.fingerprint)?;
+        all.extend(self.lane_claimants(
             version,
             key.fingerprint,
             now,
             now.plus_ms(version.window_ms),
         )?);
 
-        let mut owners = Owners::default();
-        for owner @ (record, time) in all {
+        let mut claimants = Claimants::default();
+        for claimant @ (record, time) in all {
             if time.0.abs_diff(now.0) >= version.window_ms {
                 continue;
             }
-            if self.is_void(version, key, owner)? {
-                owners.void.push(record);
+            if self.is_invalidated(version, key, claimant)? {
+                claimants.invalidated.push(record);
             } else {
-                owners.valid.push(record);
+                claimants.valid.push(record);
             }
         }
-        Ok(owners)
+        Ok(claimants)
     }
 
     /// Whether a correction has superseded the content with which a record has claimed a key.
-    fn is_void(
+    fn is_invalidated(
         &self,
-        version: &ClaimOwners,
-        key: SoughtKey,
-        (record, time): ClaimOwner,
+        version: &SharedClaims,
+        key: LookupKey,
+        (record, time): Claimant,
     ) -> Result<bool> {
         let Some(corrected) = version.inputs.get(record)? else { return Ok(false) };
         let Some(content) = corrected.content() else { return Ok(true) };
@@ -378,7 +385,7 @@ impl OwnerIndex {
             // Only the module knows which keys the new content claims.
             _ => {
                 time >= version.since
-                    && self.confirmed.get(&claim_key(key.fingerprint.hash(), record))?.is_none()
+                    && self.reclaimed.get(&claim_key(key.fingerprint.hash(), record))?.is_none()
             }
         })
     }
@@ -386,14 +393,14 @@ impl OwnerIndex {
     /// Whether a lane has let another record take effect with a key, at any time after this one was handled.
     fn is_taken_later_in_lane(
         &mut self,
-        version: &ClaimOwners,
-        key: SoughtKey,
-        (record, handled): ClaimOwner,
+        version: &SharedClaims,
+        key: LookupKey,
+        (record, handled): Claimant,
     ) -> Result<bool> {
-        for owner @ (other, time) in
-            self.lane_owners(version, key.fingerprint, handled, Timestamp(u64::MAX))?
+        for claimant @ (other, time) in
+            self.lane_claimants(version, key.fingerprint, handled, Timestamp(u64::MAX))?
         {
-            if other != record && time > handled && !self.is_void(version, key, owner)? {
+            if other != record && time > handled && !self.is_invalidated(version, key, claimant)? {
                 return Ok(true);
             }
         }
@@ -401,23 +408,23 @@ impl OwnerIndex {
     }
 
     /// The owners that got a key in a lane. They include all from a window before the time `now` up to the time `until`.
-    fn lane_owners(
+    fn lane_claimants(
         &mut self,
-        version: &ClaimOwners,
+        version: &SharedClaims,
         key: Fingerprint,
         now: Timestamp,
         until: Timestamp,
-    ) -> Result<Vec<ClaimOwner>> {
-        let mut live_owner = None;
+    ) -> Result<Vec<Claimant>> {
+        let mut live_claimant = None;
         if let Some(deployment) = &mut self.deployment {
             // In this order, a claim that leaves the window in between is not missed.
-            live_owner = deployment.live_owner(key, now);
+            live_claimant = deployment.live_claimant(key, now);
             deployment.read_expired(version, &self.expired, until)?;
         }
 
-        let mut owners = self.expired.get(&[key.hash()])?.unwrap_or_default();
-        owners.extend(live_owner);
-        Ok(owners)
+        let mut claimants = self.expired.get(&[key.hash()])?.unwrap_or_default();
+        claimants.extend(live_claimant);
+        Ok(claimants)
     }
 }
 
@@ -428,7 +435,7 @@ fn claim_key(hash: u64, record: RecordPosition) -> [u64; 4] {
 }
 
 impl DeploymentClaims {
-    fn live_owner(&self, key: Fingerprint, now: Timestamp) -> Option<ClaimOwner> {
+    fn live_claimant(&self, key: Fingerprint, now: Timestamp) -> Option<Claimant> {
         let claim = self.live.as_ref()?.get(key, now)?;
         Some((claim.record, claim.time))
     }
@@ -436,8 +443,8 @@ impl DeploymentClaims {
     /// Adds the claims that have left the live window to `expired`, as far as they were made `until` a time.
     fn read_expired(
         &mut self,
-        version: &ClaimOwners,
-        expired: &SpillMap<Vec<ClaimOwner>>,
+        version: &SharedClaims,
+        expired: &SpillMap<Vec<Claimant>>,
         until: Timestamp,
     ) -> Result<()> {
         let Some(live) = &self.live else { return Ok(()) };
@@ -470,7 +477,7 @@ impl DeploymentClaims {
     /// The hash of the key that the broker claimed in an attempt. Decisions omit it, since it follows from the record.
     fn declared_key(
         &mut self,
-        version: &ClaimOwners,
+        version: &SharedClaims,
         commit: &RecordedCommit,
         attempt: &RecordedAttempt<'_>,
     ) -> Result<Option<u64>> {
@@ -497,11 +504,11 @@ pub(super) enum ClaimLookup {
 
 /// The claims of one version's calls in one lane.
 pub(super) struct ReplayClaims {
-    pub(super) owners: Arc<ClaimOwners>,
+    pub(super) shared: Arc<SharedClaims>,
     /// Names the topic of a key's owner for the module.
     topic_name: Box<dyn Fn(TopicId) -> String + Send>,
     /// The current record, and the time at which it is handled.
-    call: Option<ClaimOwner>,
+    call: Option<Claimant>,
     recorded: RecordedResults,
     /// The keys that the current call has got without a lookup.
     tentative: HashMap<Fingerprint, TentativeClaim>,
@@ -514,7 +521,7 @@ pub(super) struct ReplayClaims {
     /// The hashes of the keys that the lane's attempt has acquired for the module, and the current call has not claimed so far.
     unclaimed: Vec<u64>,
     /// The hashes of the keys that the current call has found taken.
-    denied: Vec<u64>,
+    found_taken: Vec<u64>,
     /// Whether any key was acquired, so that later records depend on earlier ones.
     pub(super) has_new: bool,
 }
@@ -548,11 +555,11 @@ enum PriorResult {
 
 impl ReplayClaims {
     pub(super) fn new(
-        owners: Arc<ClaimOwners>,
+        shared: Arc<SharedClaims>,
         topic_name: impl Fn(TopicId) -> String + Send + 'static,
     ) -> Self {
         Self {
-            owners,
+            shared,
             topic_name: Box::new(topic_name),
             call: None,
             recorded: RecordedResults::default(),
@@ -561,37 +568,37 @@ impl ReplayClaims {
             taken: HashMap::new(),
             replaced_claimants: Vec::new(),
             unclaimed: Vec::new(),
-            denied: Vec::new(),
+            found_taken: Vec::new(),
             has_new: false,
         }
     }
 
-    /// Begins an attempt. Its calls get the results of the `original` one, if the lane has made it
+    /// Begins an attempt. Its calls get the results of the `details` one, if the lane has made it
     /// with the same content.
-    pub(super) fn expect(&mut self, original: Option<&OriginalAttempt>) {
+    pub(super) fn begin_attempt(&mut self, details: Option<&RecordedDetails>) {
         self.taken.clear();
         let recorded = &mut self.recorded;
         recorded.declared = None;
         recorded.by_module.clear();
         recorded.took_effect = false;
-        let Some(original) = original.filter(|original| !original.is_corrected) else { return };
+        let Some(details) = details.filter(|details| !details.is_corrected) else { return };
 
-        if !self.owners.incomparable_versions.contains(&original.commit.decisions.version) {
-            recorded.declared = Some(match original.decision {
+        if !self.shared.incomparable_versions.contains(&details.commit.decisions.version) {
+            recorded.declared = Some(match details.decision {
                 Decision::Duplicate => ClaimCheck::Duplicate,
                 _ => ClaimCheck::First,
             });
         }
-        recorded.by_module.extend(&original.claims);
-        recorded.took_effect = takes_effect(original.decision);
+        recorded.by_module.extend(&details.claims);
+        recorded.took_effect = takes_effect(details.decision);
     }
 
     /// Looks up the keys of a call that has ended. Returns whether another record owns one. The call must then be made
     /// again, and will find that key taken.
-    pub(super) fn is_contested(&mut self, lookup: ClaimLookup) -> Result<bool> {
+    pub(super) fn detect_conflict(&mut self, lookup: ClaimLookup) -> Result<bool> {
         let Some((record, now)) = self.call else { return Ok(false) };
         for (hash, claimant) in self.replaced_claimants.drain(..) {
-            self.owners
+            self.shared
                 .duplicates_of_replaced
                 .insert(&claim_key(hash, record), &(hash, claimant))?;
         }
@@ -600,25 +607,25 @@ impl ReplayClaims {
         }
 
         // The lock keeps two lanes from acquiring one key.
-        let mut index = self.owners.index.lock();
+        let mut index = self.shared.index.lock();
         let taken_before = self.taken.len();
         let mut free = Vec::new();
         for (&fingerprint, TentativeClaim { key, source, prior }) in &self.tentative {
             if lookup == ClaimLookup::UnrecordedKeys && *prior == PriorResult::Free {
                 continue;
             }
-            let Owners { valid, void } =
-                index.find(&self.owners, SoughtKey { fingerprint, source: *source }, now)?;
+            let Claimants { valid, invalidated } =
+                index.find(&self.shared, LookupKey { fingerprint, source: *source }, now)?;
             match valid.first() {
                 Some(_) if valid.contains(&record) => {}
-                Some(owner) => {
-                    self.taken.insert(fingerprint, *owner);
+                Some(claimant) => {
+                    self.taken.insert(fingerprint, *claimant);
                 }
                 // The owner is no longer known. The module never learns which record that was.
-                None if *prior == PriorResult::Taken && void.is_empty() => {
+                None if *prior == PriorResult::Taken && invalidated.is_empty() => {
                     self.taken.insert(fingerprint, record);
                 }
-                None => free.push((fingerprint, key, *source, void.contains(&record))),
+                None => free.push((fingerprint, key, *source, invalidated.contains(&record))),
             }
         }
         if self.taken.len() > taken_before {
@@ -628,13 +635,13 @@ impl ReplayClaims {
         if lookup == ClaimLookup::Acquire {
             for (fingerprint, key, source, was_own) in free {
                 self.has_new = true;
-                if !self.owners.inputs.is_empty() {
-                    index.confirmed.insert(&claim_key(fingerprint.hash(), record), &())?;
+                if !self.shared.inputs.is_empty() {
+                    index.reclaimed.insert(&claim_key(fingerprint.hash(), record), &())?;
                 }
                 if !was_own {
                     index.add(fingerprint.hash(), (record, now))?;
-                    let claim = NewClaim { key: key.clone(), source, owner: (record, now) };
-                    self.owners.new.insert(&[now.0, fingerprint.hash()], &claim)?;
+                    let claim = NewClaim { key: key.clone(), source, claimant: (record, now) };
+                    self.shared.new.insert(&[now.0, fingerprint.hash()], &claim)?;
                 }
             }
         }
@@ -644,48 +651,50 @@ impl ReplayClaims {
     /// Notes the obsolete claims of an attempt that has its final outcome, and the keys that it has found taken.
     pub(super) fn note_outcome(&self, decision: Decision) -> Result<()> {
         let Some(call @ (record, _)) = self.call else { return Ok(()) };
-        if self.unclaimed.is_empty() && self.denied.is_empty() {
+        if self.unclaimed.is_empty() && self.found_taken.is_empty() {
             return Ok(());
         }
 
-        let _index = self.owners.index.lock();
-        for hash in &self.denied {
-            self.owners.denied.insert(&claim_key(*hash, record), &(*hash, call))?;
+        let _index = self.shared.index.lock();
+        for hash in &self.found_taken {
+            self.shared.found_taken.insert(&claim_key(*hash, record), &(*hash, call))?;
         }
         // A record that fails now keeps its claims on purpose.
         if takes_effect(decision) || decision == Decision::Duplicate {
             for hash in &self.unclaimed {
-                self.owners.obsolete.insert(&claim_key(*hash, record), &call)?;
+                self.shared.obsolete.insert(&claim_key(*hash, record), &call)?;
             }
         }
         Ok(())
     }
 
     /// Whether the failed record of a call that has ended is a probable duplicate. If not, its keys are
-    /// [watched](ClaimOwners::check_watched_keys) from now on.
+    /// [watched](SharedClaims::check_watched_keys) from now on.
     pub(super) fn is_probable_duplicate(&self) -> Result<bool> {
-        let Some(owner @ (record, now)) = self.call else { return Ok(false) };
-        let mut index = self.owners.index.lock();
+        let Some(claimant @ (record, now)) = self.call else { return Ok(false) };
+        let mut index = self.shared.index.lock();
         // Another lane may have acquired a key within the window since this call's lookup. That makes the record a certain
         // duplicate, which the lookup that acquires its keys finds out.
-        let is_outside_window = |(other, time): &ClaimOwner| {
-            *other != record && time.0.abs_diff(now.0) >= self.owners.window_ms
+        let is_outside_window = |(other, time): &Claimant| {
+            *other != record && time.0.abs_diff(now.0) >= self.shared.window_ms
         };
         for (&fingerprint, TentativeClaim { source, .. }) in &self.tentative {
-            let key = SoughtKey { fingerprint, source: *source };
-            for other in index.replayed_owners(fingerprint)?.into_iter().filter(is_outside_window) {
-                if !index.is_void(&self.owners, key, other)? {
+            let key = LookupKey { fingerprint, source: *source };
+            for other in
+                index.replayed_claimants(fingerprint)?.into_iter().filter(is_outside_window)
+            {
+                if !index.is_invalidated(&self.shared, key, other)? {
                     return Ok(true);
                 }
             }
-            if index.is_taken_later_in_lane(&self.owners, key, owner)? {
+            if index.is_taken_later_in_lane(&self.shared, key, claimant)? {
                 return Ok(true);
             }
         }
 
         for (fingerprint, TentativeClaim { key, source, .. }) in &self.tentative {
-            let claim = NewClaim { key: key.clone(), source: *source, owner };
-            self.owners.watched.insert(&[now.0, fingerprint.hash()], &claim)?;
+            let claim = NewClaim { key: key.clone(), source: *source, claimant };
+            self.shared.watched.insert(&[now.0, fingerprint.hash()], &claim)?;
         }
         Ok(false)
     }
@@ -701,13 +710,13 @@ impl ReplayClaims {
             return None;
         }
         let fingerprint = Fingerprint::from_key(&key);
-        if let Some(owner) = self.taken.get(&fingerprint) {
-            return Some(*owner);
+        if let Some(claimant) = self.taken.get(&fingerprint) {
+            return Some(*claimant);
         }
         if prior == PriorResult::Unknown
-            && let Some(owner) = self.owner_in_memory(SoughtKey { fingerprint, source })
+            && let Some(claimant) = self.claimant_in_memory(LookupKey { fingerprint, source })
         {
-            return Some(owner);
+            return Some(claimant);
         }
 
         let bytes = HELD_OVERHEAD_BYTES + key.len();
@@ -719,9 +728,9 @@ impl ReplayClaims {
 
     /// Whether a correction may have freed the key for which the lane found the current record to be a duplicate of `claimant`.
     /// A replaced claimant counts only in the same partition: in another lane, it may not have been replayed yet. If that
-    /// one turns out to have lost the key, the repair [reports it](ClaimOwners::false_duplicates).
+    /// one turns out to have lost the key, the repair [reports it](SharedClaims::false_duplicates).
     fn may_have_lost_key(&mut self, hash: u64, claimant: RecordPosition) -> bool {
-        match self.owners.inputs.get(claimant) {
+        match self.shared.inputs.get(claimant) {
             Ok(None) => false,
             Ok(Some(corrected)) => {
                 let is_in_lane = self
@@ -739,15 +748,15 @@ impl ReplayClaims {
     }
 
     /// Looks a key up during the call if there is no history to read. A module test thus never makes a call twice.
-    fn owner_in_memory(&self, key: SoughtKey) -> Option<RecordPosition> {
+    fn claimant_in_memory(&self, key: LookupKey) -> Option<RecordPosition> {
         let (record, now) = self.call?;
-        let mut index = self.owners.index.try_lock()?;
+        let mut index = self.shared.index.try_lock()?;
         if index.deployment.is_some() {
             return None;
         }
         // After an error, the lookup that follows the call reports it.
-        let owners = index.find(&self.owners, key, now).ok()?.valid;
-        if owners.contains(&record) { None } else { owners.first().copied() }
+        let claimants = index.find(&self.shared, key, now).ok()?.valid;
+        if claimants.contains(&record) { None } else { claimants.first().copied() }
     }
 }
 
@@ -756,7 +765,7 @@ impl CallClaims for ReplayClaims {
         self.call = Some((record, now));
         self.tentative.clear();
         self.tentative_bytes = 0;
-        self.denied.clear();
+        self.found_taken.clear();
         self.unclaimed.clear();
         if self.recorded.took_effect {
             let acquired =
@@ -772,7 +781,7 @@ impl CallClaims for ReplayClaims {
             None => PriorResult::Unknown,
         };
         // Only a correction can free a key that was taken.
-        let stays_taken = prior == PriorResult::Taken && self.owners.inputs.is_empty();
+        let stays_taken = prior == PriorResult::Taken && self.shared.inputs.is_empty();
         let is_duplicate =
             stays_taken || self.try_claim(key.clone(), KeySource::Declared, prior).is_some();
 
@@ -780,7 +789,7 @@ impl CallClaims for ReplayClaims {
         let hash = || Fingerprint::from_key(&key).hash();
         self.unclaimed.retain(|unclaimed| *unclaimed != hash());
         if is_duplicate {
-            self.denied.push(hash());
+            self.found_taken.push(hash());
             return ClaimCheck::Duplicate;
         }
         ClaimCheck::First
@@ -790,15 +799,15 @@ impl CallClaims for ReplayClaims {
         let hash = Fingerprint::from_key(&key).hash();
         self.unclaimed.retain(|unclaimed| *unclaimed != hash);
         let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash);
-        let owner = match recorded.map(RecordedClaim::claimant) {
+        let claimant = match recorded.map(RecordedClaim::claimant) {
             Some(Some(claimant)) if !self.may_have_lost_key(hash, claimant) => Some(claimant),
             Some(None) => self.try_claim(key, KeySource::Module, PriorResult::Free),
             Some(Some(_)) | None => self.try_claim(key, KeySource::Module, PriorResult::Unknown),
         };
-        if owner.is_some() {
-            self.denied.push(hash);
+        if claimant.is_some() {
+            self.found_taken.push(hash);
         }
-        match owner {
+        match claimant {
             Some(RecordPosition { partition, offset }) => Ok(Claim::Seen(RecordSource {
                 topic: (self.topic_name)(partition.topic),
                 partition: partition.index,
@@ -825,15 +834,15 @@ mod tests {
     }
 
     fn claims() -> ReplayClaims {
-        ReplayClaims::new(Arc::new(ClaimOwners::empty(10)), |_| "in".to_owned())
+        ReplayClaims::new(Arc::new(SharedClaims::empty(10)), |_| "in".to_owned())
     }
 
     /// Makes a call that succeeds, at the time of its offset.
     fn claim(claims: &mut ReplayClaims, offset: u64, key: &'static str) -> Claim {
-        claims.expect(None);
+        claims.begin_attempt(None);
         claims.begin(at(offset), Timestamp(offset));
         let mut claim = claims.claim(key.into()).unwrap();
-        if claims.is_contested(ClaimLookup::Acquire).unwrap() {
+        if claims.detect_conflict(ClaimLookup::Acquire).unwrap() {
             claims.begin(at(offset), Timestamp(offset));
             claim = claims.claim(key.into()).unwrap();
         }
@@ -859,12 +868,12 @@ mod tests {
         let claims = &mut claims();
         claim(claims, 2, "a");
         claims.recorded.declared = Some(ClaimCheck::First);
-        for (lookup, is_contested) in
+        for (lookup, has_conflict) in
             [(ClaimLookup::UnrecordedKeys, false), (ClaimLookup::Acquire, true)]
         {
             claims.begin(at(1), Timestamp(1));
             assert_eq!(claims.claim_declared("a".into()), ClaimCheck::First);
-            assert_eq!(claims.is_contested(lookup).unwrap(), is_contested);
+            assert_eq!(claims.detect_conflict(lookup).unwrap(), has_conflict);
         }
         assert_eq!(claims.claim_declared("a".into()), ClaimCheck::Duplicate);
     }
@@ -873,12 +882,16 @@ mod tests {
     fn a_repair_finds_that_a_record_which_still_fails_is_a_duplicate_but_claims_nothing_for_it() {
         let claims = &mut claims();
         claim(claims, 2, "taken");
-        for (key, is_contested) in [("taken", true), ("free", false)] {
-            claims.expect(None);
+        for (key, has_conflict) in [("taken", true), ("free", false)] {
+            claims.begin_attempt(None);
             claims.recorded.declared = Some(ClaimCheck::First);
             claims.begin(at(1), Timestamp(1));
             assert_eq!(claims.claim_declared(key.into()), ClaimCheck::First);
-            assert_eq!(claims.is_contested(ClaimLookup::AllKeys).unwrap(), is_contested, "{key}");
+            assert_eq!(
+                claims.detect_conflict(ClaimLookup::AllKeys).unwrap(),
+                has_conflict,
+                "{key}"
+            );
         }
         assert_eq!(claim(claims, 3, "free"), Claim::First);
     }
@@ -888,11 +901,11 @@ mod tests {
         let claims = &mut claims();
         claim(claims, 50, "a");
         for (offset, key, expected) in [(20, "a", true), (80, "a", true), (80, "b", false)] {
-            claims.expect(None);
+            claims.begin_attempt(None);
             claims.begin(at(offset), Timestamp(offset));
             assert_eq!(claims.claim(key.into()), Ok(Claim::First));
             assert!(
-                !claims.is_contested(ClaimLookup::AllKeys).unwrap(),
+                !claims.detect_conflict(ClaimLookup::AllKeys).unwrap(),
                 "it is outside the window"
             );
             assert_eq!(claims.is_probable_duplicate().unwrap(), expected, "{key} at {offset}");
@@ -902,14 +915,14 @@ mod tests {
     #[test]
     fn a_key_that_another_lane_acquires_between_two_lookups_makes_a_certain_duplicate() {
         let claims = &mut claims();
-        let other_lane = &mut ReplayClaims::new(Arc::clone(&claims.owners), |_| "in".to_owned());
+        let other_lane = &mut ReplayClaims::new(Arc::clone(&claims.shared), |_| "in".to_owned());
         claims.begin(at(1), Timestamp(1));
         assert_eq!(claims.claim("a".into()), Ok(Claim::First));
-        assert!(!claims.is_contested(ClaimLookup::AllKeys).unwrap());
+        assert!(!claims.detect_conflict(ClaimLookup::AllKeys).unwrap());
 
         assert_eq!(claim(other_lane, 2, "a"), Claim::First);
         assert!(!claims.is_probable_duplicate().unwrap());
-        assert!(claims.is_contested(ClaimLookup::Acquire).unwrap());
+        assert!(claims.detect_conflict(ClaimLookup::Acquire).unwrap());
     }
 
     #[test]

@@ -16,7 +16,7 @@ use logmill_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::downstream::Standing;
+use super::downstream::WithholdReason;
 use super::history::RecordedCommit;
 use super::outputs::RecordedOutput;
 use super::place::{EffectPlace, LanePlace};
@@ -78,7 +78,8 @@ pub(super) struct ReplayedOutcome {
     /// The module's reason for dropping the record.
     pub(super) drop_reason: Option<String>,
     /// Set if the version has succeeded, but the recorded failure stands. The outcome then has had no effect.
-    pub(super) standing: Option<Standing>,
+    #[serde(rename = "standing")]
+    pub(super) withhold_reason: Option<WithholdReason>,
     /// The value of the version's own timer, if the outcome is a failure of one.
     pub(super) timer_value: Option<Bytes>,
     /// Describes a pinned HTTP call that has got its recorded response although the version makes it differently.
@@ -111,7 +112,7 @@ impl ReplayedOutcome {
             dead_letter: None,
             failures: Vec::new(),
             drop_reason: None,
-            standing: None,
+            withhold_reason: None,
             timer_value: None,
             changed_call: None,
             sent_calls: Vec::new(),
@@ -125,8 +126,8 @@ impl ReplayedOutcome {
 
     /// Why the attempt has had no effect, in a line; `None` unless it has failed for good, or its failure stands.
     pub(super) fn cause_of_failure(&self) -> Option<String> {
-        if let Some(standing) = self.standing {
-            return Some(standing.explanation().to_owned());
+        if let Some(withhold_reason) = self.withhold_reason {
+            return Some(withhold_reason.explanation().to_owned());
         }
         let (failure, _) = self.failures.last().filter(|_| self.dead_letter.is_some())?;
         Some(format!("{}: {}", failure.reason, headline(&failure.detail)))
@@ -212,7 +213,7 @@ pub(super) fn count_difference(
 }
 
 /// An attempt as the lane made it, and as any repair has amended it since.
-pub(super) struct OriginalAttempt {
+pub(super) struct RecordedDetails {
     pub(super) commit: Arc<RecordedCommit>,
     /// The index of the attempt in that commit.
     pub(super) index: usize,
@@ -230,7 +231,7 @@ pub(super) struct OriginalAttempt {
     pub(super) place: LanePlace,
     pub(super) effective: EffectiveOutcome,
     /// The position of the record's dead letter, if that is neither redriven nor purged.
-    pub(super) open_letter: Option<RecordPosition>,
+    pub(super) open_dead_letter: Option<RecordPosition>,
 }
 
 /// The fields by which the timers of two versions are matched. A lane fires due timers in this order.

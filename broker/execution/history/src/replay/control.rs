@@ -20,7 +20,7 @@ use tokio::sync::MutexGuard;
 
 use super::request::Resolver;
 use super::stateless::is_stateless;
-use super::{Replays, Result, is_active, pipeline, placement, rejected, shadow_topic};
+use super::{Replays, Result, is_active, parts, pipeline, rejected, shadow_topic};
 use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error};
 
@@ -45,7 +45,7 @@ impl Replays {
         let supervisor = &*self.supervisor;
         let resolver = Resolver { supervisor, db, catalog: &catalog, principal, request: &request };
         let (record, _hold) = resolver.resolve().await?;
-        let evicted = placement::evict_parts(db, &record.shards).await?;
+        let evicted = parts::evict_parts(db, &record.shards).await?;
 
         let _guard = self.control.lock().await;
         let superseded = self.superseded_repair(&record)?;
@@ -53,7 +53,7 @@ impl Replays {
             return Err(rejected("a repair was applied while the replay was started; try again"));
         }
         self.check_running_limit()?;
-        let id = placement::new_id(db, &request)?;
+        let id = parts::new_id(db, &request)?;
         authorize(principal, id, &record)?;
         routers::check_replay(&db.views.catalog(), &destinations(id, &record))?;
 
@@ -359,13 +359,13 @@ impl Replays {
         replay.check_confirmation(&choices).map_err(rejected)?;
         let may_be_missed =
             self.db.views.replays().record(id).is_some_and(|record| record.outputs.may_be_missed);
-        let has_standing_failures = replay
+        let has_withheld_failures = replay
             .repair
             .as_ref()
             .is_some_and(|summary| summary.remaining.withheld_for_readers > 0);
         if choices.accept.contains(&RepairImpact::MissedOutputs)
             && !may_be_missed
-            && has_standing_failures
+            && has_withheld_failures
         {
             return Err(rejected(format!(
                 "{} changes the result, so start the repair again to accept it",

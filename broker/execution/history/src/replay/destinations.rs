@@ -71,7 +71,7 @@ impl Destination {
         }
         let end = job.wait(end_of_outputs(&job.db, partition, csn))?;
         while !has_later(self.last) || self.reader.has_read_ahead() {
-            job.check()?;
+            job.check_running()?;
             let Some((written_by, envelope, _)) =
                 self.reader.next_batch(job, partition, Csn(u64::MAX), end)?
             else {

@@ -19,7 +19,7 @@ use super::{Result, rejected};
 
 /// Why a failed record or timer stays a dead letter, although the replayed version succeeds on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Standing {
+pub(super) enum WithholdReason {
     /// It would make an HTTP request, or a call that has no recorded result.
     MakesRequest,
     /// It would write an output that a reader must act on.
@@ -28,7 +28,7 @@ pub(super) enum Standing {
     ProbableDuplicate,
 }
 
-impl Standing {
+impl WithholdReason {
     /// Says why an attempt is discarded.
     pub(super) fn explanation(self) -> &'static str {
         match self {
@@ -42,12 +42,15 @@ impl Standing {
 }
 
 /// Why a failure stands if the attempt that repairs it has these outputs; `None` if it may be repaired.
-pub(super) fn standing_for(topics: &ReplayOutputs, outputs: &[RecordWrite]) -> Option<Standing> {
+pub(super) fn withhold_reason_for(
+    topics: &ReplayOutputs,
+    outputs: &[RecordWrite],
+) -> Option<WithholdReason> {
     if outputs.iter().any(RecordWrite::is_request) {
-        return Some(Standing::MakesRequest);
+        return Some(WithholdReason::MakesRequest);
     }
     if !topics.may_be_missed && outputs.iter().any(|output| is_missed(topics, output)) {
-        return Some(Standing::HasReaders);
+        return Some(WithholdReason::HasReaders);
     }
     None
 }
@@ -279,12 +282,12 @@ impl<'a> Topology<'a> {
 mod tests {
     use logmill_model::Timestamp;
 
-    use super::Standing::{HasReaders, MakesRequest};
+    use super::WithholdReason::{HasReaders, MakesRequest};
     use super::*;
     use crate::replay::amendments::tests::output;
 
     #[test]
-    fn a_failure_stands_if_its_repair_would_need_an_action_in_the_past() {
+    fn a_failed_record_is_withheld_if_its_repair_would_need_an_action_in_the_past() {
         let out: TopicName = "out".parse().unwrap();
         let read_by = |kind, acts| ReplayOutputs {
             downstream: [Downstream {
@@ -319,7 +322,11 @@ mod tests {
             ("compacted, without a key", &compacted, &output("a"), Some(HasReaders)),
             ("compacted, but delayed", &compacted, &delayed, Some(HasReaders)),
         ] {
-            assert_eq!(standing_for(topics, std::slice::from_ref(write)), expected, "{case}");
+            assert_eq!(
+                withhold_reason_for(topics, std::slice::from_ref(write)),
+                expected,
+                "{case}"
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::analysis::Analysis;
 use super::events::Selection;
 use super::history::HistoryReader;
-use super::inputs::Corrections;
+use super::inputs::CorrectionScope;
 use super::job::{Job, replay_thread, spawn_error};
 use super::lane::LaneReplay;
 use super::pending_commit::is_transient;
@@ -97,7 +97,7 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
         };
         let Err(error) = run_once(job, stop_lanes) else { return Ok(()) };
         job.clear_failure();
-        job.check()?;
+        job.check_running()?;
 
         match (Recovery::after(&error, ReplayKind::from_job(job), times_outdated), error) {
             (Recovery::StartOver, _) => times_outdated += 1,
@@ -123,7 +123,7 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
             }
             (Recovery::End, error) => return Err(error),
         }
-        job.report(None);
+        job.set_wait_reason(None);
     }
 }
 
@@ -156,7 +156,7 @@ fn run_without_repair(job: &Job) -> Result<()> {
     job.load_example_counts();
     let end = last_commit_to_replay(job)?;
 
-    let (mut analysis, versions) = Analysis::new(job, Corrections::Applied)?;
+    let (mut analysis, versions) = Analysis::new(job, CorrectionScope::Applied)?;
     // A worker thread has the low priority that this thread lacks.
     job.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(job, end))?;
 

@@ -39,7 +39,7 @@ use super::amendments::AmendmentKey;
 use super::analysis::{AttemptPoint, FailureHistory, LaneAnalysis};
 use super::calls::RecordedHistories;
 use super::clocks::LaneClocks;
-use super::compare::{EffectiveOutcome, OriginalAttempt};
+use super::compare::{EffectiveOutcome, RecordedDetails};
 use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::inputs::CorrectionLookup;
 use super::job::Job;
@@ -148,7 +148,7 @@ pub(super) struct Attempt {
     pub(super) action: Action,
     /// Whether the record ended as a dead letter after this attempt, and [stays one](super::downstream) if repairing it
     /// would need an action in the past.
-    pub(super) failure_may_stand: bool,
+    pub(super) may_be_withheld: bool,
     /// Whether a retry or a redrive follows. The outcome is compared at the last attempt.
     pub(super) continues: bool,
     /// Whether its outcome is reported. Otherwise it only changes the state.
@@ -158,7 +158,7 @@ pub(super) struct Attempt {
     /// Whether an unsafe one of those calls gets its result even if the version has changed it.
     pub(super) accepts_changed_calls: bool,
     /// `None` if the lane has not made this attempt.
-    pub(super) recorded: Option<OriginalAttempt>,
+    pub(super) recorded: Option<RecordedDetails>,
     /// Set if the attempt is [inserted](insertions).
     pub(super) insertion: Option<Box<Insertion>>,
 }
@@ -248,10 +248,10 @@ impl<'a> Events<'a> {
     ) -> Result<Self> {
         Ok(Self {
             job,
-            place: analysis.window.as_ref().map(|window| window.place).unwrap_or_default(),
+            place: analysis.span.as_ref().map(|span| span.place).unwrap_or_default(),
             corrections: CorrectionLookup::new(Arc::clone(&analysis.inputs)),
             insertions: Insertions::new(job, analysis, &consumer)?,
-            history: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
+            history: HistoryReader::from_start(job),
             selection,
             unrecorded: UnrecordedRecords::new(job, analysis, &consumer),
             clocks: simulated_clocks(job, &consumer),
@@ -286,15 +286,15 @@ impl<'a> Events<'a> {
     }
 
     /// The number of records that are yet to be inserted, because they wait behind a parked record.
-    fn held_insertions(&self) -> usize {
-        self.insertions.as_ref().map_or(0, Insertions::held_count)
+    fn blocked_insertions(&self) -> usize {
+        self.insertions.as_ref().map_or(0, Insertions::blocked_count)
     }
 
     /// At the end of the history, a lower bound for the number of records that could not be inserted yet.
     pub(super) fn pending_insertions(&self) -> usize {
         self.insertions
             .as_ref()
-            .map_or(0, |insertions| insertions.held_count() + insertions.waiting_sources())
+            .map_or(0, |insertions| insertions.blocked_count() + insertions.waiting_sources())
     }
 
     /// If the recorded period has paused at a restart point, returns its place and lets the period continue.
@@ -324,10 +324,10 @@ impl<'a> Events<'a> {
         // Before the first commit after a reset, only the recorded state is empty already.
         let follows_reset =
             self.epoch.is_some_and(|epoch| epoch.history_ts != commit.decisions.history_ts);
-        let has_held_insertions = self.held_insertions() > 0;
+        let has_blocked_insertions = self.blocked_insertions() > 0;
         if let Some(schedule) = &mut self.restart_points
             && !follows_reset
-            && !has_held_insertions
+            && !has_blocked_insertions
             && schedule.is_due(commit.append_ts)
         {
             self.after_restart_point = Some(commit);
@@ -360,7 +360,7 @@ impl<'a> Events<'a> {
         period: ReplayPeriod,
     ) -> Result<Option<Step>> {
         while self.queue.is_empty() {
-            self.job.check()?;
+            self.job.check_running()?;
             let time = match period {
                 ReplayPeriod::Recorded => self.queue_next_commit(analysis)?,
                 ReplayPeriod::Earlier | ReplayPeriod::Later => {
@@ -398,17 +398,17 @@ impl<'a> Events<'a> {
 
     /// The next attempt that is inserted before the first queued event. If the queue is empty, the history has ended.
     fn next_inserted(&mut self, analysis: &LaneAnalysis) -> Result<Option<Step>> {
-        let Some(window) = &analysis.window else { return Ok(None) };
-        let has_later_history = window.end.index != usize::MAX;
+        let Some(span) = &analysis.span else { return Ok(None) };
+        let has_later_history = span.end.index != usize::MAX;
         if self.queue.is_empty() && has_later_history {
             return Ok(None);
         }
 
         while let Some(insertions) = &mut self.insertions
             && let Some((arrival, place)) =
-                insertions.take_due(analysis, self.queue.front(), window.end.csn)?
+                insertions.take_due(analysis, self.queue.front(), span.end.csn)?
         {
-            self.job.check()?;
+            self.job.check_running()?;
             let Some(stored) = insertions.read(analysis, arrival.position)? else { continue };
             let Some(attempt) = self.inserted_attempt(analysis, &arrival, stored, place)? else {
                 continue;
@@ -435,13 +435,14 @@ impl<'a> Events<'a> {
         place: EffectPlace,
     ) -> Result<Option<Attempt>> {
         let position = arrival.position;
-        let pass_ts = analysis.inputs.of(position.partition).map(|input| input.progress.start_ts);
+        let pass_ts =
+            analysis.inputs.partition(position.partition).map(|input| input.progress.start_ts);
         let key = AmendmentKey::for_addition(position, pass_ts.unwrap_or_default());
         let is_newly_admitted = arrival.late.is_some_and(|late| late.is_new);
         let mut insertion = Insertion { key, added: None, is_newly_admitted };
         let mut is_selected = false;
 
-        let failure_may_stand;
+        let may_be_withheld;
         if Correction::is_added_id(position.offset) {
             let effective = analysis
                 .amendments
@@ -449,7 +450,7 @@ impl<'a> Events<'a> {
                 .map(EffectiveOutcome::from)
                 .unwrap_or_default();
             let is_new = effective.outcome.decision.is_none();
-            failure_may_stand = is_new
+            may_be_withheld = is_new
                 && self.job.record.mode != ReplayMode::Shadow
                 && self.job.record.baseline.is_none();
             insertion.added = Some(effective);
@@ -457,7 +458,7 @@ impl<'a> Events<'a> {
         } else {
             // An operator's edit or purge takes precedence, and a record that the lane will try again must not have its effect twice.
             let failure = analysis.last_failure(position)?.unwrap_or_default();
-            let is_edited = failure.dead_letter.is_some_and(|letter| letter.is_edited);
+            let is_edited = failure.dead_letter.is_some_and(|dead_letter| dead_letter.is_edited);
             let is_skipped =
                 failure.skip_reason(self.job.record.mode).is_some() || failure.is_forgotten();
             let is_attempted =
@@ -465,14 +466,14 @@ impl<'a> Events<'a> {
             if is_edited || is_skipped || !is_attempted || analysis.parked.contains_key(&position) {
                 return Ok(None);
             }
-            failure_may_stand =
-                failure.has_failed() && self.lets_failure_stand(analysis, position, &failure);
+            may_be_withheld =
+                failure.has_failed() && self.may_withhold(analysis, position, &failure);
         }
 
         Ok(Some(Attempt {
             now: place.lane.time,
             clocks: arrival.clocks,
-            failure_may_stand,
+            may_be_withheld,
             continues: insertion.added.is_none(),
             insertion: Some(Box::new(insertion)),
             ..Attempt::from(UnrecordedRecord { position, stored, is_selected })
@@ -506,8 +507,11 @@ impl<'a> Events<'a> {
     ) {
         let within = Some((commit.offset, attempts));
         let log = LogPlace { after: Csn(commit.csn.0 - 1), before: commit.csn, within };
-        let lane =
-            if matches!(event, Event::Attempt(_)) { self.place.of_recorded() } else { self.place };
+        let lane = if matches!(event, Event::Attempt(_)) {
+            self.place.for_recorded_attempt()
+        } else {
+            self.place
+        };
         let DecisionsRecord { time: now, history_ts, .. } = commit.decisions;
         self.queue.push_back(QueuedEvent {
             event,
@@ -520,8 +524,8 @@ impl<'a> Events<'a> {
 
     /// Queues the events of the lane's next commit, and returns its time. Returns `None` at the end of the window.
     fn queue_next_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
-        let Some(window) = &analysis.window else { return Ok(None) };
-        let Some(commit) = self.next_commit(analysis.plan.source, window.end.csn)? else {
+        let Some(span) = &analysis.span else { return Ok(None) };
+        let Some(commit) = self.next_commit(analysis.plan.source, span.end.csn)? else {
             return Ok(None);
         };
 
@@ -547,7 +551,7 @@ impl<'a> Events<'a> {
 
         for (index, recorded) in commit.decisions.attempts().enumerate() {
             let point = AttemptPoint { csn: commit.csn, index };
-            if point >= window.end {
+            if point >= span.end {
                 // The lane's clocks advanced only after the remaining attempts.
                 return Ok(Some(commit.append_ts));
             }
@@ -556,7 +560,7 @@ impl<'a> Events<'a> {
                 *reached = recorded.position.offset.next().max(*reached);
             }
             let selects_timers = analysis.plan.selects_timers
-                && (point >= window.start || self.selection == Selection::All);
+                && (point >= span.start || self.selection == Selection::All);
             let is_selected = if commit.is_timer(&recorded) {
                 selects_timers
             } else {
@@ -704,7 +708,7 @@ impl<'a> Events<'a> {
         } else {
             analysis.failure_at(position, commit.csn)?.unwrap_or_default()
         };
-        let is_edited = failure.dead_letter.is_some_and(|letter| letter.is_edited);
+        let is_edited = failure.dead_letter.is_some_and(|dead_letter| dead_letter.is_edited);
         // An operator's edit takes precedence over a correction.
         let corrected = if is_edited { None } else { self.corrections.get(position)? };
         let is_retracted =
@@ -751,9 +755,9 @@ impl<'a> Events<'a> {
         // One wrong call must not block the repair of all other keys. A failed record can be redriven instead.
         let accepts_changed_calls = takes_effect(decision) && self.job.is_repair();
 
-        let open_letter =
-            failure.dead_letter.filter(|letter| letter.status == DeadLetterStatus::Open);
-        let original = OriginalAttempt {
+        let open_dead_letter =
+            failure.dead_letter.filter(|dead_letter| dead_letter.status == DeadLetterStatus::Open);
+        let recorded = RecordedDetails {
             commit: Arc::clone(commit),
             index,
             decision,
@@ -762,14 +766,14 @@ impl<'a> Events<'a> {
             is_resumed: attempt.is_resumed(),
             has_pinned_call: attempt.calls.is_some_and(|calls| calls.has_pinned),
             is_corrected: corrected.is_some(),
-            place: self.place.of_recorded(),
+            place: self.place.for_recorded_attempt(),
             effective: effective_outcome(commit, attempt, amended),
-            open_letter: open_letter.map(|letter| letter.position),
+            open_dead_letter: open_dead_letter.map(|dead_letter| dead_letter.position),
         };
         let is_redriven_later = analysis
-            .window
+            .span
             .as_ref()
-            .is_some_and(|window| failure.is_settled_again(commit.csn, window.end.csn));
+            .is_some_and(|span| failure.is_settled_again(commit.csn, span.end.csn));
         Ok(Attempt {
             position,
             stored,
@@ -781,14 +785,14 @@ impl<'a> Events<'a> {
             clocks,
             is_held: false,
             action,
-            failure_may_stand: !takes_effect(decision)
+            may_be_withheld: !takes_effect(decision)
                 && failure.has_failed_at(commit.csn)
-                && self.lets_failure_stand(analysis, position, &failure),
+                && self.may_withhold(analysis, position, &failure),
             continues: decision.runs_again() || is_redriven_later,
             is_selected,
             calls,
             accepts_changed_calls,
-            recorded: Some(original),
+            recorded: Some(recorded),
             insertion: None,
         })
     }
@@ -801,8 +805,9 @@ impl<'a> Events<'a> {
         failure: &FailureHistory,
         corrected: Option<&CorrectedRecord>,
     ) -> Result<(Option<StoredRecord>, bool)> {
-        let edited = failure.dead_letter.filter(|letter| letter.is_edited);
-        let mut dead_letter = edited.map(|letter| letter.position).or(attempt.dead_letter);
+        let edited = failure.dead_letter.filter(|dead_letter| dead_letter.is_edited);
+        let mut dead_letter =
+            edited.map(|dead_letter| dead_letter.position).or(attempt.dead_letter);
         let mut stored = None;
         let is_read = input_of(&self.consumer, attempt.position.partition).is_some();
         if is_read && let Some(replacement) = corrected.and_then(StoredRecord::from_corrected) {
@@ -846,7 +851,7 @@ impl<'a> Events<'a> {
 
     /// Whether the failure of a record can stand. A dry run shows all that a fix would change. But once a repair or a
     /// redrive has dealt with the record, it decides as a repair does, so that it finds no difference that none would apply.
-    fn lets_failure_stand(
+    fn may_withhold(
         &self,
         analysis: &LaneAnalysis,
         record: RecordPosition,
@@ -1023,7 +1028,7 @@ impl From<UnrecordedRecord> for Attempt {
             clocks: None,
             is_held: false,
             action: Action::Call,
-            failure_may_stand: false,
+            may_be_withheld: false,
             continues: false,
             is_selected,
             calls: None,
@@ -1047,7 +1052,7 @@ impl Attempt {
     /// Whether it gives the module a record that a correction has added or changed, or leaves out a retracted one.
     pub(super) fn applies_correction(&self) -> bool {
         let is_corrected = match &self.recorded {
-            Some(original) => original.is_corrected,
+            Some(recorded) => recorded.is_corrected,
             None => Correction::is_added_id(self.position.offset),
         };
         is_corrected && matches!(self.action, Action::Call | Action::Retract)

@@ -27,7 +27,7 @@ use super::destinations::Destinations;
 use super::downstream::{is_last_value, is_missed_unreported};
 use super::history::{RecordedCommit, is_dead_letter};
 use super::job::Job;
-use super::last_values::{LastValues, Presence, Writer};
+use super::last_values::{LastValues, OutputStatus, Writer};
 use super::output_changes::OutputCorrection;
 use super::outputs::RecordedOutput;
 use super::pages::Pages;
@@ -128,12 +128,12 @@ impl Findings {
         }
     }
 
-    /// Adds an outcome that differs. `open_letter` is the record's open dead letter, and `failure` is its last failure in
+    /// Adds an outcome that differs. `open_dead_letter` is the record's open dead letter, and `failure` is its last failure in
     /// the replay.
     pub(super) fn add(
         &mut self,
         amendment: Amendment,
-        open_letter: Option<RecordPosition>,
+        open_dead_letter: Option<RecordPosition>,
         failure: Option<&Failure>,
     ) -> Result<()> {
         let RepairSummary { counts, first_failure, .. } = &mut self.summary;
@@ -146,16 +146,16 @@ impl Findings {
             counts.new_failures += 1;
             first_failure.get_or_insert_with(|| format!("{} ({failure})", amendment.cause));
         }
-        if !fails_now && let Some(letter) = open_letter {
+        if !fails_now && let Some(dead_letter) = open_dead_letter {
             counts.dead_letters_closed += 1;
-            self.swap.push(&SwapStep::Close(letter))?;
+            self.swap.push(&SwapStep::Close(dead_letter))?;
         }
 
         for correction in &amendment.corrections {
             self.add_correction(&amendment, correction);
         }
         for output in &amendment.others.kept {
-            self.note_key(output, Presence::Kept)?;
+            self.note_key(output, OutputStatus::Kept)?;
         }
         for output in &amendment.others.retracted {
             self.add_retraction(&amendment, output)?;
@@ -198,7 +198,7 @@ impl Findings {
 
     fn add_retraction(&mut self, amendment: &Amendment, output: &RecordedOutput) -> Result<()> {
         if output.is_last_value(&self.replay.outputs) {
-            self.note_key(output, Presence::Retracted)?;
+            self.note_key(output, OutputStatus::Retracted)?;
         } else if output.destination == HttpOutput::TOPIC {
             self.summary.counts.requests_retracted += 1;
             self.requests.retract(amendment, output)?;
@@ -247,7 +247,7 @@ impl Findings {
         }
         match &write.record.key {
             Some(key) if is_last_value(&self.replay.outputs, write) => {
-                self.shared.last_values.lock().note(&write.topic, key, Presence::Added)
+                self.shared.last_values.lock().note(&write.topic, key, OutputStatus::Added)
             }
             _ => {
                 self.summary.counts.outputs_added += 1;
@@ -257,13 +257,13 @@ impl Findings {
     }
 
     /// Tells the last values about a recorded output, if it is one of them and its key is known.
-    fn note_key(&self, output: &RecordedOutput, presence: Presence) -> Result<()> {
+    fn note_key(&self, output: &RecordedOutput, status: OutputStatus) -> Result<()> {
         let mut compacted = self.replay.outputs.compacted.iter();
         if let Some(topic) = compacted.find(|topic| topic.as_str() == output.destination)
             && output.deliver_at.is_none()
             && let Some(Record { key: Some(key), .. }) = &output.record
         {
-            self.shared.last_values.lock().note(topic, key, presence)?;
+            self.shared.last_values.lock().note(topic, key, status)?;
         }
         Ok(())
     }
@@ -273,12 +273,12 @@ impl Findings {
         !self.replay.outputs.compacted.is_empty()
     }
 
-    /// Adds the outputs to compacted topics of an outcome. `presence` is [`Presence::Kept`] if the outcome is unchanged, and
+    /// Adds the outputs to compacted topics of an outcome. `status` is [`OutputStatus::Kept`] if the outcome is unchanged, and
     /// `None` if its amendment [notes](Self::add) each output.
     pub(super) fn add_last_values(
         &self,
         outcome: &ReplayedOutcome,
-        presence: Option<Presence>,
+        status: Option<OutputStatus>,
     ) -> Result<()> {
         let Some(sequence) = outcome.sequence else { return Ok(()) };
         let last_values = self.shared.last_values.lock();
@@ -286,8 +286,8 @@ impl Findings {
             outcome.outputs.iter().filter(|write| is_last_value(&self.replay.outputs, write))
         {
             last_values.add_replayed(self.lane, sequence, write)?;
-            if let Some((key, presence)) = write.record.key.as_ref().zip(presence) {
-                last_values.note(&write.topic, key, presence)?;
+            if let Some((key, status)) = write.record.key.as_ref().zip(status) {
+                last_values.note(&write.topic, key, status)?;
             }
         }
         Ok(())

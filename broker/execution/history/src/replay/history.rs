@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 
 use super::Result;
 use super::job::Job;
-use super::shared_scan::{Page, SharedScan};
+use super::shared_scan::{Chunk, SharedScan};
 use crate::corrected::CorrectedRecord;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_TRIES_MAX};
 use crate::{Error, StateError};
@@ -88,9 +88,9 @@ struct BlockingLog {
 struct CommitReader {
     /// The first offset that it has not passed.
     next: Offset,
-    page: Option<Page>,
-    /// The lane for which `page` was read, which may lack the batches of others.
-    page_lane: Option<PartitionId>,
+    chunk: Option<Chunk>,
+    /// The lane for which `chunk` was read, which may lack the batches of others.
+    chunk_lane: Option<PartitionId>,
 }
 
 /// What follows in a partition.
@@ -136,11 +136,17 @@ impl HistoryReader {
                 scan: Arc::clone(&job.scan),
             },
             deployment: job.record.deployment,
-            decisions: CommitReader { next: from, page: None, page_lane: None },
+            decisions: CommitReader { next: from, chunk: None, chunk_lane: None },
             open_decisions: None,
-            state: CommitReader { next: state_from, page: None, page_lane: None },
+            state: CommitReader { next: state_from, chunk: None, chunk_lane: None },
             inputs: BTreeMap::new(),
         }
+    }
+
+    /// Creates a reader at offset 0 of `_decisions` and `_state`. It also serves to look up records,
+    /// which does not depend on those offsets.
+    pub(super) fn from_start(job: &Job) -> Self {
+        Self::new(job, Offset::ZERO, Offset::ZERO)
     }
 
     /// Begins at the first decisions since a time.
@@ -159,9 +165,9 @@ impl HistoryReader {
 
     /// Frees the batches that it has read.
     pub(super) fn shrink(&mut self) {
-        self.decisions.page = None;
+        self.decisions.chunk = None;
         self.open_decisions = None;
-        self.state.page = None;
+        self.state.chunk = None;
         self.inputs.clear();
     }
 
@@ -331,11 +337,11 @@ impl CommitReader {
         lane: Option<PartitionId>,
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Result<Next<'_>> {
-        if self.page_lane != lane {
-            (self.page, self.page_lane) = (None, lane);
+        if self.chunk_lane != lane {
+            (self.chunk, self.chunk_lane) = (None, lane);
         }
         loop {
-            if let Some(Page { batches, last }) = &mut self.page {
+            if let Some(Chunk { batches, last }) = &mut self.chunk {
                 while batches
                     .pop_front_if(|first| first.envelope.end_offset() <= self.next)
                     .is_some()
@@ -348,22 +354,22 @@ impl CommitReader {
                     return Ok(Next::End);
                 }
                 self.next = self.next.max(last.end_offset());
-                self.page = None;
+                self.chunk = None;
             }
             if self.next >= log.db.log.end_offset(partition) {
                 return Ok(Next::End);
             }
 
             let read = |bytes_max| log.read(partition, self.next, bytes_max);
-            self.page = match lane {
-                Some(lane) => log.scan.page(partition, self.next, lane, read)?,
-                None => Page::without_gaps(read(REPLAY_READ_BYTES)?, self.next),
+            self.chunk = match lane {
+                Some(lane) => log.scan.chunk(partition, self.next, lane, read)?,
+                None => Chunk::without_gaps(read(REPLAY_READ_BYTES)?, self.next),
             };
-            if self.page.is_none() {
+            if self.chunk.is_none() {
                 return Ok(Next::Gap);
             }
         }
-        Ok(match self.page.as_ref().and_then(|page| page.batches.front()) {
+        Ok(match self.chunk.as_ref().and_then(|chunk| chunk.batches.front()) {
             Some(stored) if is_wanted(&stored.envelope) => Next::Batch(stored),
             _ => Next::End,
         })

@@ -25,7 +25,7 @@ use crate::limits::{CORRECTION_SKEW_MS, REPAIR_BACKLOG_WAIT};
 
 /// Which corrections a replay reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Corrections {
+pub(super) enum CorrectionScope {
     /// Only the corrections that earlier repairs have applied.
     Applied,
     /// Also the corrections that no repair has applied yet.
@@ -45,12 +45,12 @@ pub(super) struct CorrectedInput {
     pub(super) end: Offset,
     /// Whether an operator has ever moved its cursor.
     pub(super) was_reset: bool,
-    pub(super) unapplied: Unapplied,
+    pub(super) unapplied: UnappliedCorrections,
 }
 
 /// What a lane lacks of a partition's corrections.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Unapplied {
+pub(super) struct UnappliedCorrections {
     /// The start that a repair needs to apply them; `None` if none concerns the lane. Zero if retention has removed some.
     pub(super) since: Option<Timestamp>,
     /// The lane must have read the records before this offset, since it would otherwise read them uncorrected afterward.
@@ -59,7 +59,7 @@ pub(super) struct Unapplied {
     pub(super) last_unplaceable: Option<(Timestamp, Unplaceable)>,
 }
 
-impl Unapplied {
+impl UnappliedCorrections {
     /// Reads the corrections of a source partition that are not applied, up to the offset `end`.
     pub(super) async fn read(
         db: &Database,
@@ -125,11 +125,11 @@ pub(super) fn corrected_sources(
 impl CorrectedInputs {
     /// Indexes the corrections of a replay's sources.
     ///
-    /// For [`Corrections::All`], it first waits until the lanes have read the corrected records.
+    /// For [`CorrectionScope::All`], it first waits until the lanes have read the corrected records.
     ///
     /// # Errors
     /// [`StateError::CorrectionsPending`] while a repair writes corrections; a rejection if a lane is paused, or makes no progress.
-    pub(super) fn load(job: &Job, wanted: Corrections) -> Result<Self> {
+    pub(super) fn load(job: &Job, wanted: CorrectionScope) -> Result<Self> {
         let db = &job.db;
         let deployment = job.record.deployment;
         let ends = || {
@@ -137,8 +137,8 @@ impl CorrectedInputs {
             Vec::from_iter(sources.map(|(source, _)| (source, db.corrections.end_offset(source))))
         };
         let all_ends = ends();
-        if wanted == Corrections::All {
-            for topic in &job.record.version.version.settings.on {
+        if wanted == CorrectionScope::All {
+            for topic in &job.settings().on {
                 job.wait(db.corrections.require_delivered(topic, Some(job.id)))?;
                 // Corrections that have arrived meanwhile may be a part of a repair.
                 if ends() != all_ends {
@@ -152,11 +152,11 @@ impl CorrectedInputs {
             let Some(cursor) = db.views.cursor(job.lane(source)) else { continue };
             let progress = cursor.record.corrections_progress();
             let mut end = progress.applied.min(all_end);
-            let mut unapplied = Unapplied::default();
-            if wanted == Corrections::All {
+            let mut unapplied = UnappliedCorrections::default();
+            if wanted == CorrectionScope::All {
                 end = all_end;
-                unapplied =
-                    job.wait_unless_stopped(Unapplied::read(db, source, progress, end))??;
+                unapplied = job
+                    .wait_unless_stopped(UnappliedCorrections::read(db, source, progress, end))??;
                 wait_until_read(job, source, unapplied.read_end)?;
             }
             let index = job.wait_unless_stopped(job.indexes.get(db, source, end))??;
@@ -171,7 +171,7 @@ impl CorrectedInputs {
         self.0.values().all(|input| input.index.is_empty())
     }
 
-    pub(super) fn of(&self, source: PartitionId) -> Option<&CorrectedInput> {
+    pub(super) fn partition(&self, source: PartitionId) -> Option<&CorrectedInput> {
         self.0.get(&source)
     }
 
@@ -181,7 +181,7 @@ impl CorrectedInputs {
 
     /// The corrected form of a record, if it has a correction.
     pub(super) fn get(&self, record: RecordPosition) -> Result<Option<CorrectedRecord>> {
-        match self.of(record.partition) {
+        match self.partition(record.partition) {
             Some(input) => input.index.get(record.offset),
             None => Ok(None),
         }
@@ -201,7 +201,7 @@ fn wait_until_read(job: &Job, source: PartitionId, end: Offset) -> Result<()> {
         let Some(cursor) = job.db.views.cursor(job.lane(source)) else { return Ok(()) };
         let next = cursor.record.next;
         if next >= end {
-            job.report(None);
+            job.set_wait_reason(None);
             return Ok(());
         }
 
@@ -220,7 +220,9 @@ fn wait_until_read(job: &Job, source: PartitionId, end: Offset) -> Result<()> {
                 source.index
             )));
         }
-        job.report(Some(format!("the module has yet to read corrected records of {topic}").into()));
+        job.set_wait_reason(Some(
+            format!("the module has yet to read corrected records of {topic}").into(),
+        ));
         job.sleep_until(Instant::now() + POLL_INTERVAL)?;
     }
 }
@@ -241,7 +243,7 @@ impl CorrectionLookup {
     #[inline]
     pub(super) fn get(&mut self, record: RecordPosition) -> Result<Option<CorrectedRecord>> {
         let RecordPosition { partition, offset } = record;
-        let Some(input) = self.inputs.of(partition) else { return Ok(None) };
+        let Some(input) = self.inputs.partition(partition) else { return Ok(None) };
         let uncorrected = self.uncorrected.entry(partition).or_default();
         if uncorrected.contains(&offset) {
             return Ok(None);

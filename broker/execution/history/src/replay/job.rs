@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
-use logmill_model::{Csn, LaneId, Offset, PartitionId, Timestamp};
+use logmill_model::{Csn, DeploymentSpec, LaneId, Offset, PartitionId, Timestamp};
 use logmill_runtime::lanes::deployment_store::DeploymentStore;
 use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::limits::{LANE_RETRY_WAIT, RUN_RECORDS_MAX};
@@ -208,7 +208,7 @@ impl Job {
             Ok(())
         })?;
 
-        match most_informative(errors.into_inner()) {
+        match most_informative_error(errors.into_inner()) {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -237,6 +237,11 @@ impl Job {
 
     pub(super) fn is_repair(&self) -> bool {
         self.record.mode == ReplayMode::Repair
+    }
+
+    /// The settings of the replayed version.
+    pub(super) fn settings(&self) -> &DeploymentSpec {
+        &self.record.version.version.settings
     }
 
     /// Whether the replayed version or its baseline reads tables.
@@ -305,12 +310,12 @@ impl Job {
         self.runtime.block_on(future)
     }
 
-    /// Blocks on a future, but fails as [`check`](Self::check) does meanwhile. Use this for a lock whose holder may be
+    /// Blocks on a future, but fails as [`check_running`](Self::check_running) does meanwhile. Use this for a lock whose holder may be
     /// waiting for the replay to stop.
     pub(super) fn wait_unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let mut future = pin!(future);
         loop {
-            self.check()?;
+            self.check_running()?;
             if let Ok(output) = self.wait(async { timeout(POLL_INTERVAL, &mut future).await }) {
                 return Ok(output);
             }
@@ -319,7 +324,7 @@ impl Job {
 
     /// Fails if the replay was stopped, another of its threads has failed, or its deployment was deleted. Every long
     /// loop calls this.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn check_running(&self) -> Result<()> {
         if self.stop.is_canceled() || self.has_failed.load(Relaxed) {
             return Err(StateError::ShuttingDown.into());
         }
@@ -330,7 +335,7 @@ impl Job {
     }
 
     /// Sets or clears the reason why the replay waits.
-    pub(super) fn report(&self, waiting: Option<WaitReason>) {
+    pub(super) fn set_wait_reason(&self, waiting: Option<WaitReason>) {
         tracing::warn_span!("replay", id = self.id.0).in_scope(|| self.status.report(waiting));
     }
 
@@ -341,12 +346,12 @@ impl Job {
         if holds_history && self.stall.lock().retry(Instant::now()) > REPAIR_STALL_MAX {
             return Err(rejected("it has made no progress for a day, and has changed nothing"));
         }
-        self.report(Some(reason));
+        self.set_wait_reason(Some(reason));
         self.sleep_until(Instant::now() + LANE_RETRY_WAIT)
     }
 
     /// Waits until the next record may be handled at the requested rate.
-    pub(super) fn pace(&self) -> Result<()> {
+    pub(super) fn throttle(&self) -> Result<()> {
         let Some(rate) = self.record.rate else { return Ok(()) };
         if self.is_urgent.load(Relaxed) {
             return Ok(());
@@ -362,18 +367,18 @@ impl Job {
         self.sleep_until(due)
     }
 
-    /// Sleeps, but fails as [`check`](Self::check) does meanwhile.
+    /// Sleeps, but fails as [`check_running`](Self::check_running) does meanwhile.
     pub(super) fn sleep_until(&self, due: Instant) -> Result<()> {
         while let Some(left) = due.checked_duration_since(Instant::now()) {
             self.wait(async { tokio::time::sleep(left.min(POLL_INTERVAL)).await });
-            self.check()?;
+            self.check_running()?;
         }
         Ok(())
     }
 }
 
 /// The error that names the latest possible start, or the first error if none names one.
-fn most_informative(errors: Vec<Error>) -> Option<Error> {
+fn most_informative_error(errors: Vec<Error>) -> Option<Error> {
     // Of equal items, `max_by_key` returns the last.
     errors.into_iter().rev().max_by_key(Error::earliest_start)
 }
@@ -411,14 +416,15 @@ mod tests {
     #[test]
     fn the_suggested_start_suits_every_lane() {
         let gone = |ms| Error::HistoryGone { why: String::new(), earliest: Timestamp(ms) };
-        let error = most_informative(vec![gone(5), rejected("other"), gone(9), gone(7)]).unwrap();
+        let error =
+            most_informative_error(vec![gone(5), rejected("other"), gone(9), gone(7)]).unwrap();
         assert_eq!(error.earliest_start(), Some(Timestamp(9)));
     }
 
     #[test]
     fn the_cause_is_reported_instead_of_the_threads_that_gave_up() {
         let errors = vec![Error::Outdated, StateError::ShuttingDown.into()];
-        assert!(matches!(most_informative(errors), Some(Error::Outdated)));
+        assert!(matches!(most_informative_error(errors), Some(Error::Outdated)));
     }
 
     #[test]

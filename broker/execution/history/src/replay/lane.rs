@@ -26,9 +26,9 @@ use logmill_state::views::replays::revision_precondition;
 use logmill_wire::{Decision, ReplayMode, ReplayTimer, SkipReason};
 
 use super::amendments::AmendmentKey;
-use super::analysis::{LaneAnalysis, Window};
+use super::analysis::{AttemptSpan, LaneAnalysis};
 use super::compare::{
-    EffectiveOutcome, InsertionResult, OriginalAttempt, ReplayedOutcome, timer_identity,
+    EffectiveOutcome, InsertionResult, RecordedDetails, ReplayedOutcome, timer_identity,
 };
 use super::destinations::WrittenCounts;
 use super::events::{Action, Attempt, Event, Events, Insertion, Selection, Step};
@@ -43,7 +43,7 @@ use super::version::Version;
 use super::{Result, rejected, restart, shadow_topic};
 use crate::Error;
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
-use differences::{Current, Subject};
+use differences::{AmendmentTarget, Subject};
 
 /// A lane that is being replayed.
 pub(super) struct LaneReplay<'a> {
@@ -60,7 +60,7 @@ pub(super) struct LaneReplay<'a> {
     /// Helps to place the outputs that a repair adds.
     written: WrittenCounts,
     /// Reads the open dead letters of the records that still fail.
-    letters: HistoryReader,
+    dead_letter_reader: HistoryReader,
     /// Set by a repair.
     pub(super) findings: Option<Findings>,
     /// Includes the outcomes in `pending`.
@@ -96,7 +96,7 @@ impl<'a> LaneReplay<'a> {
             baseline: baseline.transpose()?,
             outputs: OutputReader::new(job),
             written: WrittenCounts::default(),
-            letters: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
+            dead_letter_reader: HistoryReader::from_start(job),
             findings: None,
             progress: job.progress(source).as_deref().cloned().unwrap_or_default(),
             pending: PendingCommit::default(),
@@ -109,28 +109,32 @@ impl<'a> LaneReplay<'a> {
         if self.progress.is_complete {
             return Ok(());
         }
-        if let Some(window) = &analysis.window {
-            self.play(analysis, ReplayPeriod::Earlier)?;
-            self.enter(analysis, window)?;
-            self.play(analysis, ReplayPeriod::Recorded)?;
+        if let Some(span) = &analysis.span {
+            self.replay_period(analysis, ReplayPeriod::Earlier)?;
+            self.enter_span(analysis, span)?;
+            self.replay_period(analysis, ReplayPeriod::Recorded)?;
             self.report_vanished_insertions(analysis)?;
         } else if self.events.are_all_later() {
             // The lane will handle these records with the state that it has now.
             self.load_state_before(end.next(), self.job.record.created_ts)?;
         }
-        self.play(analysis, ReplayPeriod::Later)?;
+        self.replay_period(analysis, ReplayPeriod::Later)?;
         self.try_on_current_state()?;
         self.complete()
     }
 
     /// Continues at the first commit of the window, with the state that the lane had before it. Returns the offset of
     /// that commit in `_state`, if that state was read.
-    pub(super) fn enter(&mut self, analysis: &LaneAnalysis, window: &Window) -> Result<Offset> {
+    pub(super) fn enter_span(
+        &mut self,
+        analysis: &LaneAnalysis,
+        span: &AttemptSpan,
+    ) -> Result<Offset> {
         let job = self.job;
         let mut state_offset = Offset::ZERO;
         // A version with tables needs the offset even if the state was empty, to find the rows of later commits.
-        if window.had_state || job.has_tables() {
-            let (csn, time) = window.state_before;
+        if span.had_state || job.has_tables() {
+            let (csn, time) = span.state_before;
             state_offset = self.load_state_before(csn, time)?;
         } else {
             for runner in self.runners() {
@@ -146,7 +150,7 @@ impl<'a> LaneReplay<'a> {
                 self.events.restore_insertions(analysis, progress)?;
             }
         }
-        self.events.history = HistoryReader::new(job, window.decisions_offset, state_offset);
+        self.events.history = HistoryReader::new(job, span.decisions_offset, state_offset);
         Ok(state_offset)
     }
 
@@ -169,7 +173,11 @@ impl<'a> LaneReplay<'a> {
     }
 
     /// Replays the events of a period, as far as they are analyzed.
-    pub(super) fn play(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<()> {
+    pub(super) fn replay_period(
+        &mut self,
+        analysis: &LaneAnalysis,
+        period: ReplayPeriod,
+    ) -> Result<()> {
         loop {
             let steps = Arc::new(self.read_steps(analysis, period)?);
             for runner in self.runners() {
@@ -179,7 +187,7 @@ impl<'a> LaneReplay<'a> {
                 return Ok(());
             }
             for (index, step) in steps.iter().enumerate() {
-                self.play_step(analysis, index, step)?;
+                self.replay_step(analysis, index, step)?;
             }
         }
     }
@@ -215,7 +223,7 @@ impl<'a> LaneReplay<'a> {
     }
 
     /// Reports the outcomes of the step with this index: first those of its new timers, and then its own.
-    fn play_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
+    fn replay_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
         let mut position = step.position;
         while let Some(timer) = self.next_new_timer(index)? {
             let outcomes = self.take_outcomes(index, Some(&timer));
@@ -227,7 +235,8 @@ impl<'a> LaneReplay<'a> {
             };
             if self.pass_outcome(&mut position) && step.selects_timers {
                 let effective = amendment.map(EffectiveOutcome::from).unwrap_or_default();
-                let current = Current { key: key.unwrap_or_default(), effective: &effective };
+                let target =
+                    AmendmentTarget { key: key.unwrap_or_default(), effective: &effective };
                 let is_recorded = position.period == ReplayPeriod::Recorded;
                 let subject = Subject::NewTimer(ReplayTimer::from(&timer));
                 if let Some((findings, replayed)) =
@@ -235,7 +244,7 @@ impl<'a> LaneReplay<'a> {
                 {
                     findings.add_unanswered(replayed.unanswered_host.as_deref());
                 }
-                self.report(&subject, is_recorded.then_some(current), outcomes)?;
+                self.report(&subject, is_recorded.then_some(target), outcomes)?;
             }
         }
 
@@ -243,11 +252,11 @@ impl<'a> LaneReplay<'a> {
             Event::Attempt(attempt) => {
                 let outcomes = self.take_outcomes(index, None);
                 if self.pass_outcome(&mut position) {
-                    let lacks_timer = self.runner.lacks_timer(index);
-                    if lacks_timer {
+                    let is_timer_absent = self.runner.is_timer_absent(index);
+                    if is_timer_absent {
                         self.check_absent_timer(attempt);
                     }
-                    if lacks_timer || self.runner.has_changed_timer(index) {
+                    if is_timer_absent || self.runner.has_changed_timer(index) {
                         self.note_outdated_timer(attempt)?;
                     }
                     self.report_attempt(attempt, outcomes)?;
@@ -281,11 +290,11 @@ impl<'a> LaneReplay<'a> {
             let effective = EffectiveOutcome::from(amendment);
 
             if effective.had_requests {
-                self.runner.state().mark_requests_sent(&timer.key, &timer.name, timer.at)?;
+                self.runner.state().note_requests_sent(&timer.key, &timer.name, timer.at)?;
             }
             if self.pass_outcome(&mut position) && step.selects_timers {
-                let current = Current { key, effective: &effective };
-                self.report(&Subject::NewTimer(timer), Some(current), Outcomes::default())?;
+                let target = AmendmentTarget { key, effective: &effective };
+                self.report(&Subject::NewTimer(timer), Some(target), Outcomes::default())?;
             }
         }
         Ok(())
@@ -335,8 +344,8 @@ impl<'a> LaneReplay<'a> {
             // A repair has further rounds, and never resumes from its progress.
             if self.job.is_repair() || self.pass_outcome(&mut position) {
                 let key = amendment.key;
-                let current = Current { key, effective: &EffectiveOutcome::from(amendment) };
-                self.report(&subject, Some(current), Outcomes::default())?;
+                let target = AmendmentTarget { key, effective: &EffectiveOutcome::from(amendment) };
+                self.report(&subject, Some(target), Outcomes::default())?;
             }
         }
         Ok(())
@@ -385,9 +394,9 @@ impl<'a> LaneReplay<'a> {
     fn report_attempt(&mut self, attempt: &Attempt, mut outcomes: Outcomes) -> Result<()> {
         if let Action::Skip(reason) = attempt.action
             && outcomes.replayed.is_none()
-            && let Some(original) = &attempt.recorded
+            && let Some(recorded) = &attempt.recorded
         {
-            return self.report_skipped(attempt, original, reason);
+            return self.report_skipped(attempt, recorded, reason);
         }
         if attempt.continues || !attempt.is_selected {
             return Ok(());
@@ -403,7 +412,7 @@ impl<'a> LaneReplay<'a> {
             }
             return self.report(
                 &Subject::Attempt(attempt),
-                Some(Current { key: *key, effective }),
+                Some(AmendmentTarget { key: *key, effective }),
                 outcomes,
             );
         }
@@ -414,8 +423,8 @@ impl<'a> LaneReplay<'a> {
             None => self.progress.next.push((partition, offset.next())),
         }
         if let Some(replayed) = &outcomes.replayed {
-            if let Some(standing) = replayed.standing {
-                return self.report_standing(attempt, standing, replayed);
+            if let Some(withhold_reason) = replayed.withhold_reason {
+                return self.report_withheld(attempt, withhold_reason, replayed);
             }
             self.report_if_still_failing(attempt, replayed)?;
         }
@@ -423,19 +432,19 @@ impl<'a> LaneReplay<'a> {
         // An outcome from before a restart point is not among the last values, so neither is its record in the topic.
         let is_replayed =
             outcomes.replayed.as_ref().is_none_or(|replayed| replayed.sequence.is_some());
-        if let (Some(findings), Some(original)) = (&mut self.findings, &attempt.recorded)
+        if let (Some(findings), Some(recorded)) = (&mut self.findings, &attempt.recorded)
             && findings.has_last_values()
-            && original.decision == Decision::Done
+            && recorded.decision == Decision::Done
             && is_replayed
         {
-            findings.note_replayed_success(&original.commit)?;
+            findings.note_replayed_success(&recorded.commit)?;
         }
 
-        let current = attempt.recorded.as_ref().map(|original| Current {
-            key: AmendmentKey::for_attempt(&original.commit, original.index),
-            effective: &original.effective,
+        let target = attempt.recorded.as_ref().map(|recorded| AmendmentTarget {
+            key: AmendmentKey::for_attempt(&recorded.commit, recorded.index),
+            effective: &recorded.effective,
         });
-        self.report(&Subject::Attempt(attempt), current, outcomes)
+        self.report(&Subject::Attempt(attempt), target, outcomes)
     }
 
     /// In a repair, accounts for the inserted attempt that a record has had, if any, and for a call that needs `--refetch`.
@@ -464,13 +473,13 @@ impl<'a> LaneReplay<'a> {
     fn report_skipped(
         &mut self,
         attempt: &Attempt,
-        original: &OriginalAttempt,
+        recorded: &RecordedDetails,
         reason: SkipReason,
     ) -> Result<()> {
         let is_removed = reason == SkipReason::Removed;
         // The private state lacks whatever this record has changed in the lane.
         let is_omitted =
-            is_removed && original.effective.outcome.decision.is_some_and(takes_effect);
+            is_removed && recorded.effective.outcome.decision.is_some_and(takes_effect);
         if is_omitted {
             self.progress.counts.omitted += 1;
         }
@@ -486,40 +495,40 @@ impl<'a> LaneReplay<'a> {
         }
 
         let Some(findings) = &mut self.findings else {
-            if is_removed && attempt.is_selected && !original.is_redriven {
+            if is_removed && attempt.is_selected && !recorded.is_redriven {
                 self.job.check_retained(self.id.source, attempt.position)?;
             }
             return Ok(());
         };
         if is_omitted {
-            findings.omitted = Some((attempt.position, original.commit.append_ts));
+            findings.omitted = Some((attempt.position, recorded.commit.append_ts));
         }
         if stands_for_record {
             findings.list_skipped(attempt.position, reason);
             findings.summary.remaining.forgotten_failures +=
-                u64::from(is_removed && original.is_corrected);
+                u64::from(is_removed && recorded.is_corrected);
         }
         // The failures of live traffic need no attention: their retries run on the repaired state.
         if reason == SkipReason::Unsettled
-            && original.commit.decisions.version != self.job.record.version.number
+            && recorded.commit.decisions.version != self.job.record.version.number
         {
             findings.add_unsettled(attempt.position)?;
         }
         Ok(())
     }
 
-    /// Compares an outcome, writes its shadow outputs, and commits the progress if that is due. `current` is `None`
+    /// Compares an outcome, writes its shadow outputs, and commits the progress if that is due. `target` is `None`
     /// outside the lane's commits.
     fn report(
         &mut self,
         subject: &Subject<'_>,
-        current: Option<Current<'_>>,
+        target: Option<AmendmentTarget<'_>>,
         outcomes: Outcomes,
     ) -> Result<()> {
         let job = self.job;
-        job.pace()?;
-        self.check_calls(subject, current, outcomes.replayed.as_ref());
-        self.compare(subject, current, &outcomes)?;
+        job.throttle()?;
+        self.check_calls(subject, target, outcomes.replayed.as_ref());
+        self.compare(subject, target, &outcomes)?;
         if job.record.mode == ReplayMode::Shadow
             && let Some(replayed) = outcomes.replayed
         {
@@ -543,7 +552,7 @@ impl<'a> LaneReplay<'a> {
         outcome: ReplayedOutcome,
     ) -> Result<()> {
         let partition_seed = subject.offset().unwrap_or_default().0;
-        let dead_letter = outcome.dead_letter.map(|letter| *letter);
+        let dead_letter = outcome.dead_letter.map(|dead_letter| *dead_letter);
         for write in outcome.outputs.into_iter().chain(dead_letter) {
             if !write.is_request() {
                 let topic = shadow_topic(&write.topic, self.job.id)?;
@@ -558,7 +567,7 @@ impl<'a> LaneReplay<'a> {
         let state = self.runner.state().flush()?;
         self.runner.replace_state(state);
         self.events.shrink();
-        self.letters.shrink();
+        self.dead_letter_reader.shrink();
         self.outputs = OutputReader::new(self.job);
         self.progress.is_complete = true;
         self.commit()
@@ -595,8 +604,8 @@ impl<'a> LaneReplay<'a> {
 fn new_timer_key(event: &Event, timer: &Timer) -> Option<AmendmentKey> {
     const AFTER_ALL_ATTEMPTS: usize = usize::MAX;
     match event {
-        Event::Attempt(Attempt { recorded: Some(original), .. }) => {
-            Some(AmendmentKey::for_new_timer(&original.commit, original.index, timer))
+        Event::Attempt(Attempt { recorded: Some(recorded), .. }) => {
+            Some(AmendmentKey::for_new_timer(&recorded.commit, recorded.index, timer))
         }
         Event::Attempt(Attempt { insertion: Some(insertion), .. }) => {
             Some(insertion.key.for_new_timer_before(timer))

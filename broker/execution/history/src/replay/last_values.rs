@@ -87,7 +87,7 @@ pub(super) enum Writer {
 
 /// How a replayed outcome relates to an output.
 #[derive(Clone, Copy)]
-pub(super) enum Presence {
+pub(super) enum OutputStatus {
     /// It has the output, as the recorded outcome has.
     Kept,
     Added,
@@ -238,11 +238,11 @@ impl LastValues {
     }
 
     /// Notes that the replay has kept, added or retracted an output with this key.
-    pub(super) fn note(&self, topic: &TopicName, key: &[u8], presence: Presence) -> Result<()> {
-        self.update(topic, key, |state| match presence {
-            Presence::Kept => state.has_kept_output = true,
-            Presence::Added => state.has_added_output = true,
-            Presence::Retracted => state.has_retracted_output = true,
+    pub(super) fn note(&self, topic: &TopicName, key: &[u8], status: OutputStatus) -> Result<()> {
+        self.update(topic, key, |state| match status {
+            OutputStatus::Kept => state.has_kept_output = true,
+            OutputStatus::Added => state.has_added_output = true,
+            OutputStatus::Retracted => state.has_retracted_output = true,
         })
     }
 
@@ -272,7 +272,7 @@ impl LastValues {
 
         let candidates = std::mem::replace(&mut self.candidates, SpillMap::new(&job.db));
         for id in candidates.values(&[]) {
-            job.check()?;
+            job.check_running()?;
             let id = id?;
             let Some(state) = self.keys.get(&id)? else { continue };
             let resolution = state.resolve(facts[&state.topic]);
@@ -335,7 +335,7 @@ impl LastValues {
             while let Some((written_by, envelope, batch)) =
                 reader.next_batch(job, partition, end, end_offset)?
             {
-                job.check()?;
+                job.check_running()?;
                 let batch_writer = match written_by {
                     WrittenBy::Commit(csn) => self.commits.get(&[csn.0])?.unwrap_or(Writer::Other),
                     WrittenBy::UnknownCommit => Writer::Unknown,

@@ -356,7 +356,7 @@ fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// The correction of a delayed output that was already due. Its place among the delivered records is unknown.
-pub(super) fn of_delayed(
+pub(super) fn delayed_correction(
     kind: CorrectionKind,
     cause: (u64, u64),
     output: &RecordedOutput,

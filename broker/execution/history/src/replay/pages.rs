@@ -58,7 +58,7 @@ impl Pages {
     pub(super) fn write(&mut self, job: &Job) -> Result<()> {
         self.close()?;
         for page in self.closed.values(&[]) {
-            job.check()?;
+            job.check_running()?;
             job.wait(job.db.repair_pages.write_page(job.record.deployment, &page?))?;
         }
         *self = Self::new(&job.db);
@@ -68,6 +68,6 @@ impl Pages {
 
 /// Reads the values of the page at the offset `next` of `_repairs`, and moves `next` to the following page.
 pub(super) fn read_page<T: DeserializeOwned>(job: &Job, next: &mut Offset) -> Result<Vec<T>> {
-    job.check()?;
+    job.check_running()?;
     Ok(job.wait(job.db.repair_pages.read_page(job.record.deployment, next))?)
 }

@@ -92,7 +92,7 @@ impl PendingCommit {
     ) -> Result<()> {
         let mut has_waited = false;
         let result = loop {
-            job.check()?;
+            job.check_running()?;
             match self.try_commit(job, precondition.clone(), on_failure) {
                 Err(StateError::Rejected(rejection))
                     if is_permanent(&rejection) && self.outcomes > 1 =>
@@ -109,7 +109,7 @@ impl PendingCommit {
         };
 
         if has_waited {
-            job.report(None);
+            job.set_wait_reason(None);
         }
         result?;
         job.commit_limit.accepted(self.outcomes);

@@ -29,7 +29,7 @@ impl LanePlace {
     }
 
     /// The place of the recorded attempt that is next at this one.
-    pub(super) fn of_recorded(self) -> Self {
+    pub(super) fn for_recorded_attempt(self) -> Self {
         Self { extra: Self::RECORDED, ..self }
     }
 }

@@ -42,7 +42,7 @@ use super::calls::CallConflicts;
 use super::downstream;
 use super::events::Selection;
 use super::findings::SharedFindings;
-use super::inputs::Corrections;
+use super::inputs::CorrectionScope;
 use super::job::{Job, POLL_INTERVAL};
 use super::last_values::{Coverage, LastValues};
 use super::pages::Pages;
@@ -71,7 +71,7 @@ pub(super) enum StopLanes {
 /// The uncommitted result of a repair, as of its latest round.
 struct Repair<'a> {
     job: &'a Job,
-    basis: Basis,
+    assumptions: Assumptions,
     analysis: Analysis,
     /// The active version, which is the only one that a repair runs.
     version: Version,
@@ -99,7 +99,7 @@ struct FirstPages {
 
 /// The properties of the deployment whose change outdates a result.
 #[derive(PartialEq, Eq)]
-struct Basis {
+struct Assumptions {
     /// Each partition that has a cursor, with the cursor's generation. A reset starts a new generation.
     inputs: Vec<(PartitionId, u32)>,
     has_state: bool,
@@ -207,7 +207,7 @@ fn stop_lanes_between_calls<'a>(
 ) -> Result<StoppedLanes<'a>> {
     let job = repair.job;
     let deadline = Instant::now() + REPAIR_CALLS_WAIT;
-    let may_call = !job.record.version.version.settings.http().hosts.is_empty();
+    let may_call = !job.settings().http().hosts.is_empty();
     let is_waiting = |repair: &Repair<'_>| {
         repair.summary.remaining.awaiting_retry > 0 && job.store.calls.has_any()
     };
@@ -242,7 +242,7 @@ fn check_version_is_active(job: &Job) -> Result<()> {
     Ok(())
 }
 
-impl Basis {
+impl Assumptions {
     /// Reads the current basis. Fails if the repair can no longer be applied at all.
     fn read(job: &Job) -> Result<Self> {
         let Job { db, record, .. } = job;
@@ -266,7 +266,8 @@ impl<'a> Repair<'a> {
     fn compute(job: &'a Job) -> Result<Self> {
         // With an end, it would miss the later corrections, but count them as applied.
         let is_open_ended = job.record.order.is_open_ended;
-        let corrections = if is_open_ended { Corrections::All } else { Corrections::Applied };
+        let corrections =
+            if is_open_ended { CorrectionScope::All } else { CorrectionScope::Applied };
         let mut repair = Self::analyze(job, corrections)?;
         inputs::check(job, &repair.analysis)?;
         if job.record.options.is_later_stage {
@@ -283,7 +284,7 @@ impl<'a> Repair<'a> {
     /// Rejects the repair of a later stage whose active version differs on the input that it has had so far. Nobody has asked to
     /// apply that version to the past: Tuesday's change of a price would silently apply to Monday.
     fn check_unchanged_without_corrections(job: &'a Job) -> Result<()> {
-        let mut check = Self::analyze(job, Corrections::Applied)?;
+        let mut check = Self::analyze(job, CorrectionScope::Applied)?;
         let differs = match check.make_first_round() {
             Ok(()) => check.has_differences(),
             // Its calls differ.
@@ -303,14 +304,14 @@ impl<'a> Repair<'a> {
     }
 
     /// Analyzes the whole range.
-    fn analyze(job: &'a Job, corrections: Corrections) -> Result<Self> {
-        let basis = Basis::read(job)?;
+    fn analyze(job: &'a Job, corrections: CorrectionScope) -> Result<Self> {
+        let assumptions = Assumptions::read(job)?;
         let (analysis, mut versions) = Analysis::new(job, corrections)?;
         let version = versions.swap_remove(0);
         let db = &job.db;
         let mut repair = Self {
             job,
-            basis,
+            assumptions,
             analysis,
             version,
             lanes: Vec::new(),
@@ -332,12 +333,12 @@ impl<'a> Repair<'a> {
     fn make_first_round(&mut self) -> Result<()> {
         let job = self.job;
         discard_progress(job)?;
-        self.version.owners.find_live_corrected()?;
+        self.version.claims.find_live_corrected()?;
 
         // A lane without a window has no attempt in the range. The active version makes all its later attempts, so
         // these need no repair either, and the set of lanes never changes.
-        let selection = if self.basis.has_state { Selection::All } else { Selection::Ranges };
-        for lane in self.analysis.lanes.values().filter(|lane| lane.window.is_some()) {
+        let selection = if self.assumptions.has_state { Selection::All } else { Selection::Ranges };
+        for lane in self.analysis.lanes.values().filter(|lane| lane.span.is_some()) {
             self.lanes.push(LaneRepair::new(job, lane, &self.version, selection, &self.shared)?);
         }
         self.replay_lanes(Round::Intermediate)
@@ -347,12 +348,12 @@ impl<'a> Repair<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if the [`Basis`] has changed, or a dead letter was redriven, edited or purged meanwhile. The
+    /// [`Error::Outdated`] if the [`Assumptions`] has changed, or a dead letter was redriven, edited or purged meanwhile. The
     /// latter changes how its earlier attempts are replayed, and those are already part of the result.
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
-        if self.analysis.has_status_changes(&self.job.db)
+        if self.analysis.has_dead_letter_changes(&self.job.db)
             || self.analysis.redrives > redrives_before
         {
             return Err(Error::Outdated);
@@ -365,7 +366,7 @@ impl<'a> Repair<'a> {
         let job = self.job;
         let end = job.db.log.durable_csn();
         job.in_parallel(&mut [&mut self.analysis], |analysis| analysis.advance(job, end))?;
-        if Basis::read(job)? != self.basis {
+        if Assumptions::read(job)? != self.assumptions {
             return Err(Error::Outdated);
         }
         Ok(())
@@ -377,7 +378,7 @@ impl<'a> Repair<'a> {
             job: self.job,
             round,
             end: self.analysis.end,
-            has_state: self.basis.has_state,
+            has_state: self.assumptions.has_state,
             live_state: LiveStateLoader::default(),
         };
         let analyses = &self.analysis.lanes;
@@ -402,16 +403,16 @@ impl<'a> Repair<'a> {
         self.compare_last_values(round)?;
         self.decide_requests(round)?;
         self.list_affected_stages();
-        self.version.owners.check_watched_keys()?;
-        let (remaining, owners) = (&mut self.summary.remaining, &self.version.owners);
-        remaining.false_duplicates = owners.false_duplicates()?;
-        remaining.obsolete_claims = owners.count_obsolete(self.job.db.entry_time())?;
-        remaining.blocked_by_obsolete_claims = owners.count_blocked_by_obsolete()?;
-        self.version.owners.each_void(|_| {
+        self.version.claims.check_watched_keys()?;
+        let (remaining, claims) = (&mut self.summary.remaining, &self.version.claims);
+        remaining.false_duplicates = claims.false_duplicates()?;
+        remaining.obsolete_claims = claims.count_obsolete(self.job.db.entry_time())?;
+        remaining.blocked_by_obsolete_claims = claims.count_blocked_by_obsolete()?;
+        self.version.claims.for_each_invalidated(|_| {
             self.summary.counts.claims += 1;
             Ok(())
         })?;
-        self.version.owners.each_new(|_, _| {
+        self.version.claims.for_each_new(|_, _| {
             self.summary.counts.claims += 1;
             Ok(())
         })
@@ -525,7 +526,7 @@ impl<'a> Repair<'a> {
             return Ok(());
         }
         let _stopped = stop_lanes(job)?;
-        if Basis::read(job)? != self.basis {
+        if Assumptions::read(job)? != self.assumptions {
             return Err(Error::Outdated);
         }
         for (source, progress) in changed {
@@ -632,12 +633,12 @@ impl<'a> Repair<'a> {
         let job = self.job;
 
         // A released key may be among the new claims, so it comes first.
-        let owners = &self.version.owners;
-        owners.each_void(|key| self.swap.push(&SwapStep::Release(key)))?;
+        let claims = &self.version.claims;
+        claims.for_each_invalidated(|key| self.swap.push(&SwapStep::Release(key)))?;
 
         // Later replays need every new claim. The lanes need only the claims that are still within the window.
-        let window_start = job.db.clock.now().minus_ms(owners.window_ms);
-        owners.each_new(|key, (record, time)| {
+        let window_start = job.db.clock.now().minus_ms(claims.window_ms);
+        claims.for_each_new(|key, (record, time)| {
             let hash = Fingerprint::from_key(&key).hash();
             self.entries.push(&RepairEntry::Claim(hash, (record, time)))?;
             if time > window_start {
@@ -663,7 +664,7 @@ impl<'a> Repair<'a> {
     fn starts(&self) -> Vec<(PartitionId, Timestamp)> {
         let mut starts = Vec::new();
         for lane in self.lanes.iter().map(|lane| &self.analysis.lanes[&lane.replay.id.source]) {
-            let first_commit = lane.window.as_ref().map(|window| window.start_ts);
+            let first_commit = lane.span.as_ref().map(|span| span.start_ts);
             let start = lane.plan.begins_at.into_iter().chain(first_commit).min();
             starts.extend(start.map(|start| (lane.plan.source, start)));
         }

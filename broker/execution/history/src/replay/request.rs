@@ -23,10 +23,10 @@ use logmill_wire::{
     ReplayState,
 };
 
-use super::inputs::{Unapplied, corrected_sources, skew_ms};
+use super::inputs::{UnappliedCorrections, corrected_sources, skew_ms};
 use super::plan::{MoveStart, end_with_state_error, has_state};
 use super::stateless::{checks, is_stateless};
-use super::{Result, downstream, module_of, placement, plan, rejected};
+use super::{Result, downstream, module_of, parts, plan, rejected};
 use crate::limits::CORRECTION_SKEW_MS;
 use crate::{CatalogError, Error, StateError};
 
@@ -79,7 +79,8 @@ impl Resolver<'_> {
         let mut starts = Vec::new();
         for (source, progress) in corrected_sources(db, deployment) {
             let unapplied =
-                Unapplied::read(db, source, progress, db.corrections.end_offset(source)).await?;
+                UnappliedCorrections::read(db, source, progress, db.corrections.end_offset(source))
+                    .await?;
             match unapplied.since {
                 Some(Timestamp::ZERO) => {
                     return Err(rejected(format!(
@@ -183,8 +184,8 @@ impl Resolver<'_> {
             mode: request.mode,
             compare: request.compare,
             rate: request.rate,
-            rate_shares: placement::rate_shares(request, &deployment.shards),
-            shards: placement::parts(&deployment.shards),
+            rate_shares: parts::rate_shares(request, &deployment.shards),
+            shards: parts::shards(&deployment.shards),
             outputs: self.outputs(settings),
             options: ReplayOptions {
                 admit_late: request.admit_late,

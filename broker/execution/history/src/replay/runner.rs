@@ -69,7 +69,7 @@ impl Runner {
 
     /// Creates the runner of a version in the lane that has this source.
     pub(super) fn for_lane(job: &Job, version: &Version, lane: PartitionId) -> Result<Self> {
-        let Version { replayed, guest, instances, owners, responses } = version;
+        let Version { replayed, guest, instances, claims: shared_claims, responses } = version;
         let ReplayedVersion { number, version, .. } = replayed;
         let catalog = job.db.views.catalog();
         let partitions = plan::inputs_of(&catalog, &version.settings, lane)
@@ -87,7 +87,7 @@ impl Runner {
         let (_, settings) = consumer_of(version)?;
         let consumer = Consumer::new(inputs, stream, version, settings, guest);
         let claims =
-            ReplayClaims::new(Arc::clone(owners), move |topic| catalog.display_topic(topic));
+            ReplayClaims::new(Arc::clone(shared_claims), move |topic| catalog.display_topic(topic));
         let runner = Self::new(consumer, claims, Some((job, responses)));
         Ok(Self { instances: Arc::clone(instances), ..runner })
     }
@@ -182,7 +182,7 @@ impl Runner {
     }
 
     /// Whether a step that the runner has passed is an attempt at a timer which the version does not have.
-    pub(super) fn lacks_timer(&mut self, step: usize) -> bool {
+    pub(super) fn is_timer_absent(&mut self, step: usize) -> bool {
         self.driver().absent_timers.binary_search(&step).is_ok()
     }
 

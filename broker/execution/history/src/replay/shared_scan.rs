@@ -21,7 +21,7 @@ use crate::limits::REPLAY_BLOCK_BYTES;
 use crate::spill::SpillMap;
 
 /// A part of a partition in which no offset is missing.
-pub(super) struct Page {
+pub(super) struct Chunk {
     /// Its batches, in order. Those of other lanes may be left out.
     pub(super) batches: VecDeque<StoredBatch>,
     /// The envelope of its last batch, of whichever lane.
@@ -34,11 +34,11 @@ pub(super) struct SharedScan {
     lanes: HashSet<PartitionId>,
     /// Each block by its partition and its first offset, with the envelope of its last batch. It is locked while a block is read.
     blocks: Mutex<BTreeMap<(PartitionId, Offset), Envelope>>,
-    /// The share of each lane in each block, by [`share_key`]: the envelope and the bytes of each batch.
-    shares: SpillMap<Bytes>,
+    /// The share of each lane in each block, by [`slice_key`]: the envelope and the bytes of each batch.
+    slices: SpillMap<Bytes>,
 }
 
-impl Page {
+impl Chunk {
     /// The part of `batches` that continues at the offset `from` without a gap. `None` if the first batch does not.
     pub(super) fn without_gaps(batches: Vec<StoredBatch>, from: Offset) -> Option<Self> {
         let mut end = from;
@@ -54,21 +54,21 @@ impl Page {
 
 impl SharedScan {
     pub(super) fn new(db: &Database, lanes: HashSet<PartitionId>) -> Self {
-        Self { lanes, blocks: Mutex::default(), shares: SpillMap::new(db) }
+        Self { lanes, blocks: Mutex::default(), slices: SpillMap::new(db) }
     }
 
     /// A page that contains the offset `from`, with at least the batches of `lane`. Returns `None` if that offset is missing.
     ///
     /// `read` returns about the given number of bytes of the partition's batches, from that offset on.
-    pub(super) fn page(
+    pub(super) fn chunk(
         &self,
         partition: PartitionId,
         from: Offset,
         lane: PartitionId,
         read: impl FnOnce(usize) -> Result<Vec<StoredBatch>>,
-    ) -> Result<Option<Page>> {
+    ) -> Result<Option<Chunk>> {
         if self.lanes.len() < 2 || !self.lanes.contains(&lane) {
-            return Ok(Page::without_gaps(read(REPLAY_BLOCK_BYTES)?, from));
+            return Ok(Chunk::without_gaps(read(REPLAY_BLOCK_BYTES)?, from));
         }
 
         let mut blocks = self.blocks.lock();
@@ -77,54 +77,54 @@ impl SharedScan {
             && from < last.end_offset()
         {
             drop(blocks);
-            return Ok(Some(Page { batches: self.read_share(partition, start, lane)?, last }));
+            return Ok(Some(Chunk { batches: self.read_slice(partition, start, lane)?, last }));
         }
 
-        let Some(mut page) = Page::without_gaps(read(REPLAY_BLOCK_BYTES)?, from) else {
+        let Some(mut chunk) = Chunk::without_gaps(read(REPLAY_BLOCK_BYTES)?, from) else {
             return Ok(None);
         };
         let next_block = blocks.range((partition, from)..=(partition, Offset(u64::MAX))).next();
         let end = next_block.map_or(Offset(u64::MAX), |((_, start), _)| *start);
-        if let Some(last) = self.write_shares(&page, from, end)? {
+        if let Some(last) = self.write_slices(&chunk, from, end)? {
             blocks.insert((partition, from), last);
         }
         // The lane would otherwise hold the batches of all others while it runs.
-        page.batches.retain(|stored| only_lane_of(stored).is_none_or(|owner| owner == lane));
-        Ok(Some(page))
+        chunk.batches.retain(|stored| only_lane_of(stored).is_none_or(|owner| owner == lane));
+        Ok(Some(chunk))
     }
 
     /// Stores a block that begins at the offset `start`, and returns the envelope of its last batch. The block ends with the page,
     /// at the offset `end`, or before a batch that does not belong to one lane. Returns `None` if it would be empty.
-    fn write_shares(&self, page: &Page, start: Offset, end: Offset) -> Result<Option<Envelope>> {
-        let mut shares = HashMap::<_, Vec<u8>>::new();
+    fn write_slices(&self, chunk: &Chunk, start: Offset, end: Offset) -> Result<Option<Envelope>> {
+        let mut slices = HashMap::<_, Vec<u8>>::new();
         let mut last = None;
-        for stored in page.batches.iter().take_while(|stored| stored.envelope.base_offset < end) {
+        for stored in chunk.batches.iter().take_while(|stored| stored.envelope.base_offset < end) {
             let Some(lane) = only_lane_of(stored) else { break };
             if self.lanes.contains(&lane) {
-                let share = shares.entry(share_key(stored.partition, start, lane)).or_default();
-                stored.envelope.encode(share);
-                share.extend_from_slice(stored.batch.bytes());
+                let slice = slices.entry(slice_key(stored.partition, start, lane)).or_default();
+                stored.envelope.encode(slice);
+                slice.extend_from_slice(stored.batch.bytes());
             }
             last = Some(stored.envelope);
         }
-        for (key, share) in shares {
-            self.shares.insert(&key, &share.into())?;
+        for (key, slice) in slices {
+            self.slices.insert(&key, &slice.into())?;
         }
         Ok(last)
     }
 
-    fn read_share(
+    fn read_slice(
         &self,
         partition: PartitionId,
         start: Offset,
         lane: PartitionId,
     ) -> Result<VecDeque<StoredBatch>> {
-        let mut share = self.shares.get(&share_key(partition, start, lane))?.unwrap_or_default();
+        let mut slice = self.slices.get(&slice_key(partition, start, lane))?.unwrap_or_default();
         let mut batches = VecDeque::new();
-        while !share.is_empty() {
-            let envelope = Envelope::decode(&share)?;
-            share.advance(envelope.encoded_bytes());
-            let batch = envelope.check_batch(share.split_to(envelope.bytes as usize))?;
+        while !slice.is_empty() {
+            let envelope = Envelope::decode(&slice)?;
+            slice.advance(envelope.encoded_bytes());
+            let batch = envelope.check_batch(slice.split_to(envelope.bytes as usize))?;
             batches.push_back(StoredBatch { partition, envelope, batch });
         }
         Ok(batches)
@@ -132,7 +132,7 @@ impl SharedScan {
 }
 
 /// The key of a lane's share in the block that begins at `start`. The shares of one lane are adjacent.
-fn share_key(partition: PartitionId, start: Offset, lane: PartitionId) -> [u64; 4] {
+fn slice_key(partition: PartitionId, start: Offset, lane: PartitionId) -> [u64; 4] {
     [partition.topic.0, lane.topic.0, lane.index.into(), start.0]
 }
 
@@ -185,7 +185,7 @@ mod tests {
     impl Fixture {
         fn new(log: Vec<StoredBatch>) -> Self {
             let lanes = (0..3).map(lane).collect();
-            let scan = SharedScan { lanes, blocks: Mutex::default(), shares: SpillMap::default() };
+            let scan = SharedScan { lanes, blocks: Mutex::default(), slices: SpillMap::default() };
             Self { scan, log, reads: Cell::new(0) }
         }
 
@@ -198,12 +198,13 @@ mod tests {
                     let later = self.log.iter().filter(|it| it.envelope.end_offset() > next);
                     Ok(later.take(READ_BATCHES).cloned().collect())
                 };
-                let Some(page) = self.scan.page(PARTITION, next, lane(index), read).unwrap() else {
+                let Some(chunk) = self.scan.chunk(PARTITION, next, lane(index), read).unwrap()
+                else {
                     break;
                 };
-                let bases = page.batches.iter().map(|stored| stored.envelope.base_offset.0);
+                let bases = chunk.batches.iter().map(|stored| stored.envelope.base_offset.0);
                 offsets.extend(bases.filter(|base| *base >= next.0));
-                next = page.last.end_offset();
+                next = chunk.last.end_offset();
             }
             (offsets, next.0)
         }

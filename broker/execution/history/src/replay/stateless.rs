@@ -85,9 +85,9 @@ impl<'a> PartitionReplay<'a> {
 
     fn run(mut self) -> Result<()> {
         let job = self.job;
-        let mut reader = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+        let mut reader = HistoryReader::from_start(job);
         while let Some((offset, stored)) = self.read_next(&mut reader)? {
-            job.pace()?;
+            job.throttle()?;
             self.replay_record(offset, &stored)?;
             self.progress.next = vec![(self.range.source, offset.next())];
 
@@ -123,7 +123,7 @@ impl<'a> PartitionReplay<'a> {
     fn replay_record(&mut self, offset: Offset, stored: &StoredRecord) -> Result<()> {
         if !self.replayed.sees(&stored.envelope) {
             self.progress.counts.skipped += 1;
-            return self.job.check();
+            return self.job.check_running();
         }
 
         let after = self.replayed.call(offset, stored)?;
@@ -132,7 +132,7 @@ impl<'a> PartitionReplay<'a> {
             None => None,
         };
         // Stopping the replay cancels a running call, which then looks like a trap of the module.
-        self.job.check()?;
+        self.job.check_running()?;
 
         count(&mut self.progress.counts, after.decision, 0);
         match before {

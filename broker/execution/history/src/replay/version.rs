@@ -7,7 +7,7 @@ use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::modules::handler::Guest;
 use logmill_state::internal::ReplayedVersion;
 
-use super::claims::ClaimOwners;
+use super::claims::SharedClaims;
 use super::inputs::CorrectedInputs;
 use super::job::Job;
 use super::refetch::Responses;
@@ -19,7 +19,7 @@ pub(super) struct Version {
     pub(super) replayed: ReplayedVersion,
     pub(super) guest: Guest,
     pub(super) instances: SharedInstances,
-    pub(super) owners: Arc<ClaimOwners>,
+    pub(super) claims: Arc<SharedClaims>,
     pub(super) responses: Arc<Responses>,
 }
 
@@ -44,13 +44,13 @@ impl Version {
         };
         // It only extracts idempotency keys from records, so it needs no inputs.
         let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
-        let owners = ClaimOwners::new(job, settings, key_extractor, Arc::clone(inputs))?;
+        let claims = SharedClaims::new(job, settings, key_extractor, Arc::clone(inputs))?;
         let responses = Arc::new(Responses::new(job, may_refetch));
         Ok(Self {
             replayed: replayed.clone(),
             guest,
             instances: Arc::default(),
-            owners: Arc::new(owners),
+            claims: Arc::new(claims),
             responses,
         })
     }

@@ -45,7 +45,7 @@ pub(in crate::replay) struct LatestDeadLetter {
 }
 
 /// A series of attempts at a record that has ended with a final outcome.
-pub(super) struct Settlement<'a> {
+pub(super) struct AttemptSeries<'a> {
     /// The commits of its first and its last attempt.
     pub(super) first_attempt: Csn,
     pub(super) last_attempt: Csn,
@@ -58,7 +58,7 @@ pub(super) struct Settlement<'a> {
     pub(super) amendment: Option<&'a Amendment>,
 }
 
-impl Settlement<'_> {
+impl AttemptSeries<'_> {
     /// Whether the record was read from a dead letter, or became one in the lane or in a repair.
     pub(super) fn involves_dead_letter(&self) -> bool {
         self.is_redriven || is_dead_letter(self.decision) || self.ends_as_dead_letter()
@@ -129,23 +129,23 @@ impl FailureHistory {
 /// Adds a final outcome to the failure histories of its record.
 ///
 /// A redrive continues the latest history. Any other outcome follows a reset, and supersedes the dead letters so far.
-pub(super) fn add_settlement(all: &mut Vec<FailureHistory>, settlement: &Settlement<'_>) {
+pub(super) fn add_series(all: &mut Vec<FailureHistory>, series: &AttemptSeries<'_>) {
     let continued =
-        all.pop_if(|last| settlement.is_redriven && last.is_dead_letter && !last.is_superseded);
+        all.pop_if(|last| series.is_redriven && last.is_dead_letter && !last.is_superseded);
     for earlier in all.iter_mut().filter(|earlier| earlier.is_dead_letter) {
         earlier.is_superseded = true;
     }
-    if !settlement.involves_dead_letter() {
+    if !series.involves_dead_letter() {
         return;
     }
 
-    let Settlement { first_attempt, last_attempt, decision, is_redriven, last_call, amendment } =
-        *settlement;
+    let AttemptSeries { first_attempt, last_attempt, decision, is_redriven, last_call, amendment } =
+        *series;
     let mut history =
         continued.unwrap_or_else(|| FailureHistory { first_attempt, ..FailureHistory::default() });
     history.settled_in.push(last_attempt);
     history.last_call = last_call.or(history.last_call);
-    history.is_dead_letter = settlement.ends_as_dead_letter();
+    history.is_dead_letter = series.ends_as_dead_letter();
     history.final_redrive = (is_redriven && !is_dead_letter(decision)).then_some(first_attempt);
     history.is_repaired_unedited =
         !history.is_dead_letter && amendment.is_some_and(|amendment| !amendment.is_edited);
@@ -154,11 +154,11 @@ pub(super) fn add_settlement(all: &mut Vec<FailureHistory>, settlement: &Settlem
 
 /// Gives a dead letter to the latest history that had failed by the time when it was appended, unless that history
 /// has a newer one. Dead letters may be added in any order.
-pub(super) fn add_dead_letter(all: &mut [FailureHistory], letter: LatestDeadLetter) {
-    if let Some(history) = all.iter_mut().rfind(|history| history.settled_in[0] <= letter.csn)
-        && history.dead_letter.is_none_or(|known| known.csn <= letter.csn)
+pub(super) fn add_dead_letter(all: &mut [FailureHistory], dead_letter: LatestDeadLetter) {
+    if let Some(history) = all.iter_mut().rfind(|history| history.settled_in[0] <= dead_letter.csn)
+        && history.dead_letter.is_none_or(|known| known.csn <= dead_letter.csn)
     {
-        history.dead_letter = Some(letter);
+        history.dead_letter = Some(dead_letter);
     }
 }
 
@@ -171,9 +171,9 @@ mod tests {
     const DEAD_LETTERED: Decision = Decision::DeadLettered(FailureReason::Trap);
 
     /// An outcome in one attempt, in the commit `csn`.
-    fn outcome(csn: u64, decision: Decision) -> Settlement<'static> {
+    fn outcome(csn: u64, decision: Decision) -> AttemptSeries<'static> {
         let csn = Csn(csn);
-        Settlement {
+        AttemptSeries {
             first_attempt: csn,
             last_attempt: csn,
             decision,
@@ -183,19 +183,19 @@ mod tests {
         }
     }
 
-    fn redrive(csn: u64, decision: Decision) -> Settlement<'static> {
-        Settlement { is_redriven: true, ..outcome(csn, decision) }
+    fn redrive(csn: u64, decision: Decision) -> AttemptSeries<'static> {
+        AttemptSeries { is_redriven: true, ..outcome(csn, decision) }
     }
 
-    fn histories(settlements: &[Settlement<'_>]) -> Vec<FailureHistory> {
+    fn histories(all_series: &[AttemptSeries<'_>]) -> Vec<FailureHistory> {
         let mut all = Vec::new();
-        for settlement in settlements {
-            add_settlement(&mut all, settlement);
+        for series in all_series {
+            add_series(&mut all, series);
         }
         all
     }
 
-    fn letter(csn: u64, status: DeadLetterStatus) -> LatestDeadLetter {
+    fn dead_letter(csn: u64, status: DeadLetterStatus) -> LatestDeadLetter {
         let partition = PartitionId::new(TopicId(40), 0);
         let position = RecordPosition { partition, offset: Offset(csn) };
         LatestDeadLetter { position, csn: Csn(csn), status, is_edited: false }
@@ -228,8 +228,8 @@ mod tests {
 
     #[test]
     fn a_record_that_is_processed_again_after_a_reset_supersedes_only_an_open_failure() {
-        let skip_reasons = |settlements: &[Settlement<'_>]| -> Vec<_> {
-            let all = histories(settlements);
+        let skip_reasons = |all_series: &[AttemptSeries<'_>]| -> Vec<_> {
+            let all = histories(all_series);
             all.iter().map(|history| history.skip_reason(ReplayMode::Repair)).collect()
         };
         let superseded = Some(SkipReason::Superseded);
@@ -249,7 +249,7 @@ mod tests {
         ] {
             let mut all = histories(&[outcome(10, DEAD_LETTERED)]);
             assert!(all[0].is_forgotten(), "it has no dead letter yet");
-            add_dead_letter(&mut all, letter(10, status));
+            add_dead_letter(&mut all, dead_letter(10, status));
             assert!(!all[0].is_forgotten());
             assert_eq!(all[0].skip_reason(ReplayMode::DryRun), in_dry_run, "{status:?}");
             assert_eq!(all[0].skip_reason(ReplayMode::Repair), in_repair, "{status:?}");
@@ -260,7 +260,7 @@ mod tests {
     fn each_history_gets_its_own_newest_dead_letter() {
         let mut all = histories(&[outcome(10, DEAD_LETTERED), outcome(20, DEAD_LETTERED)]);
         for csn in [25, 15, 20, 10, 5] {
-            add_dead_letter(&mut all, letter(csn, DeadLetterStatus::Open));
+            add_dead_letter(&mut all, dead_letter(csn, DeadLetterStatus::Open));
         }
         let newest: Vec<_> = all.iter().map(|history| history.dead_letter.unwrap().csn.0).collect();
         assert_eq!(newest, [15, 25]);

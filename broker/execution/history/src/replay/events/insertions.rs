@@ -27,9 +27,9 @@ use serde::{Deserialize, Serialize};
 use super::open_records::{OpenRecords, OrderingKey};
 use super::{Attempt, Event, QueuedEvent};
 use crate::corrected::{CorrectedRecord, InsertionKey};
-use crate::limits::INSERTIONS_HELD_MAX;
+use crate::limits::INSERTIONS_BLOCKED_MAX;
 use crate::replay::amendments::AmendmentKey;
-use crate::replay::analysis::{LaneAnalysis, LateRecord, Window};
+use crate::replay::analysis::{AttemptSpan, LaneAnalysis, LateRecord};
 use crate::replay::history::{HistoryReader, StoredRecord};
 use crate::replay::inputs::skew_ms;
 use crate::replay::job::Job;
@@ -90,8 +90,8 @@ pub(super) struct Insertions {
     inserted: Option<SpillMap<()>>,
     open: OpenRecords,
     /// By key, the arrivals that wait behind open records.
-    held: HashMap<OrderingKey, VecDeque<Arrival>>,
-    held_count: usize,
+    blocked: HashMap<OrderingKey, VecDeque<Arrival>>,
+    blocked_count: usize,
     /// The keys whose first held arrival no open record precedes.
     unblocked_keys: BTreeSet<OrderingKey>,
     has_event_time: bool,
@@ -110,26 +110,26 @@ impl Insertions {
         analysis: &LaneAnalysis,
         consumer: &Consumer,
     ) -> Result<Option<Self>> {
-        let (Some(begins_at), Some(window)) = (analysis.plan.begins_at, &analysis.window) else {
+        let (Some(begins_at), Some(span)) = (analysis.plan.begins_at, &analysis.span) else {
             return Ok(None);
         };
         let sources = consumer.inputs[usize::from(consumer.stream.is_some())..].iter();
         let sources = Vec::from_iter(sources.map(|input| input.source));
-        let reader = || HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+        let reader = || HistoryReader::from_start(job);
         // A repair has waited until the lane has read the predecessors of all added records.
-        let first_unread = |source| window.first_attempted(source).unwrap_or(Offset(u64::MAX));
+        let first_unread = |source| span.first_attempted(source).unwrap_or(Offset(u64::MAX));
         let starts = sources.iter().map(|source| (*source, first_unread(*source)));
         let next_late = analysis.late.after(None)?;
 
         let mut insertions = Self {
-            progress: InsertionProgress::at_start(analysis, window, begins_at, &sources),
+            progress: InsertionProgress::at_start(analysis, span, begins_at, &sources),
             heads: Vec::new(),
-            last_commit: window.previous_commit,
+            last_commit: span.previous_commit,
             next_late,
             inserted: next_late.map(|_| SpillMap::new(&job.db)),
             open: OpenRecords::new(consumer.spec().policy.order, reader(), starts),
-            held: HashMap::new(),
-            held_count: 0,
+            blocked: HashMap::new(),
+            blocked_count: 0,
             unblocked_keys: BTreeSet::new(),
             has_event_time: consumer
                 .stream
@@ -145,7 +145,7 @@ impl Insertions {
 
     /// What a restart point must store here. `None` while an arrival is held, so that there can be no such point.
     pub(super) fn progress(&self) -> Option<InsertionProgress> {
-        (self.held_count == 0).then(|| self.progress.clone())
+        (self.blocked_count == 0).then(|| self.progress.clone())
     }
 
     /// Continues from a restart point.
@@ -165,8 +165,8 @@ impl Insertions {
     }
 
     /// The number of arrivals that wait behind open records.
-    pub(super) fn held_count(&self) -> usize {
-        self.held_count
+    pub(super) fn blocked_count(&self) -> usize {
+        self.blocked_count
     }
 
     /// The number of sources whose next added or moved record has not arrived. At the end of the history, such a record waits
@@ -213,9 +213,10 @@ impl Insertions {
             }
             match key {
                 Some(key)
-                    if self.open.first_arrival(key).is_some() || self.held.contains_key(&key) =>
+                    if self.open.first_arrival(key).is_some()
+                        || self.blocked.contains_key(&key) =>
                 {
-                    self.hold(key, arrival)?;
+                    self.block(key, arrival)?;
                 }
                 _ => return Ok(Some((arrival, self.place_of(&arrival, next, end)))),
             }
@@ -282,7 +283,7 @@ impl Insertions {
             }
             let Some(successor) = successor else { return Ok(None) };
             // An operator has skipped the records on both sides, and so this one too.
-            let was_reset = analysis.inputs.of(source).is_some_and(|input| input.was_reset);
+            let was_reset = analysis.inputs.partition(source).is_some_and(|input| input.was_reset);
             if !was_reset || successor == before {
                 return Ok(Some(time));
             }
@@ -373,25 +374,25 @@ impl Insertions {
         }
     }
 
-    fn hold(&mut self, key: OrderingKey, arrival: Arrival) -> Result<()> {
-        if self.held_count == INSERTIONS_HELD_MAX {
+    fn block(&mut self, key: OrderingKey, arrival: Arrival) -> Result<()> {
+        if self.blocked_count == INSERTIONS_BLOCKED_MAX {
             return Err(rejected(format!(
-                "more than {INSERTIONS_HELD_MAX} added or late records wait behind records that awaited a retry; choose a later start"
+                "more than {INSERTIONS_BLOCKED_MAX} added or late records wait behind records that awaited a retry; choose a later start"
             )));
         }
-        self.held.entry(key).or_default().push_back(arrival);
-        self.held_count += 1;
+        self.blocked.entry(key).or_default().push_back(arrival);
+        self.blocked_count += 1;
         Ok(())
     }
 
     /// Takes a held arrival that no open record precedes any more, if it must be attempted before the event `next`.
     fn take_unblocked(&mut self, next: Option<&QueuedEvent>) -> Option<Arrival> {
         let key = self.unblocked_keys.iter().copied().find(|key| match next {
-            Some(next) => self.must_precede(*key, &self.held[key][0], next),
+            Some(next) => self.must_precede(*key, &self.blocked[key][0], next),
             None => self.open.first_arrival(*key).is_none(),
         })?;
-        let arrival = self.held.get_mut(&key)?.pop_front()?;
-        self.held_count -= 1;
+        let arrival = self.blocked.get_mut(&key)?.pop_front()?;
+        self.blocked_count -= 1;
         self.update_unblocked(key);
         Some(arrival)
     }
@@ -417,7 +418,7 @@ impl Insertions {
 
     /// Updates whether a key is among the unblocked ones.
     fn update_unblocked(&mut self, key: OrderingKey) {
-        let first = self.held.get(&key).and_then(VecDeque::front).map(|arrival| arrival.number);
+        let first = self.blocked.get(&key).and_then(VecDeque::front).map(|arrival| arrival.number);
         match first {
             Some(first) if self.open.first_arrival(key).is_none_or(|open| open > first) => {
                 self.unblocked_keys.insert(key);
@@ -427,7 +428,7 @@ impl Insertions {
             }
             None => {
                 self.unblocked_keys.remove(&key);
-                self.held.remove(&key);
+                self.blocked.remove(&key);
             }
         }
     }
@@ -492,18 +493,18 @@ impl Insertions {
             self.open.note_read(position)?;
         }
         let runs_again = attempt.recorded.as_ref().is_some_and(|it| it.decision.runs_again());
-        if !runs_again && self.open.is_empty() && self.held_count == 0 {
+        if !runs_again && self.open.is_empty() && self.blocked_count == 0 {
             return Ok(());
         }
 
         let key = self.open.ordering_key(attempt.key());
         if let Some(key) = key
-            && let Some(held) = self.held.get_mut(&key)
-            && let Some(own) = held.iter().position(|arrival| arrival.position == position)
+            && let Some(blocked) = self.blocked.get_mut(&key)
+            && let Some(own) = blocked.iter().position(|arrival| arrival.position == position)
         {
             // The record has reached its recorded attempt, so it must not have another.
-            held.remove(own);
-            self.held_count -= 1;
+            blocked.remove(own);
+            self.blocked_count -= 1;
             self.update_unblocked(key);
         }
 
@@ -525,28 +526,28 @@ impl InsertionProgress {
     /// The progress at the start of a window that begins at a time.
     fn at_start(
         analysis: &LaneAnalysis,
-        window: &Window,
+        span: &AttemptSpan,
         begins_at: Timestamp,
         sources: &[PartitionId],
     ) -> Self {
         let mut inputs = Vec::new();
         for &source in sources {
-            let Some(input) = analysis.inputs.of(source) else { continue };
+            let Some(input) = analysis.inputs.partition(source) else { continue };
             // A lane that begins to read within the window gets the records of earlier times too.
             let since =
                 if begins_at <= input.progress.start_ts { Timestamp::ZERO } else { begins_at };
             let next = InsertionKey::first_before(input.progress.start);
             inputs.push(InputProgress { source, next, since });
         }
-        let place = LanePlace { time: begins_at.min(window.start_ts), attempts: 0, extra: 0 };
-        Self { inputs, place, clocks: window.clocks }
+        let place = LanePlace { time: begins_at.min(span.start_ts), attempts: 0, extra: 0 };
+        Self { inputs, place, clocks: span.clocks }
     }
 }
 
 impl InputProgress {
     /// The first added or moved record from `next` on that the lane would have read within the replay.
     fn head(&self, analysis: &LaneAnalysis) -> Result<Option<Head>> {
-        let Some(input) = analysis.inputs.of(self.source) else { return Ok(None) };
+        let Some(input) = analysis.inputs.partition(self.source) else { return Ok(None) };
         let mut next = self.next;
         while let Some((key, record)) = input.index.first_insertion_from(next)? {
             next = key.next();

@@ -12,7 +12,7 @@ use crate::replay::Result;
 use crate::replay::analysis::LaneAnalysis;
 use crate::replay::history::{HistoryReader, StoredRecord};
 use crate::replay::job::Job;
-use crate::replay::remaining::Remaining;
+use crate::replay::offset_set::OffsetSet;
 
 /// The sources from which [`UnrecordedRecords::take_next`] reads.
 #[derive(Clone, Copy)]
@@ -47,7 +47,7 @@ struct Input {
     is_selected: bool,
     /// Whether its topic has been removed from the deployment, so that only its recorded attempts count.
     is_former: bool,
-    remaining: Remaining,
+    remaining: OffsetSet,
     /// The offset at which the lane began to read it; `None` if the lane never has.
     lane_start: Option<Offset>,
     /// The first remaining record, once it was read.
@@ -99,7 +99,7 @@ impl<'a> UnrecordedRecords<'a> {
                 source: input.source,
                 is_selected: job.record.ranges.contains(&input.range()),
                 is_former: job.record.order.former_sources.contains(&input.source.topic),
-                remaining: Remaining::new(input.from..input.to),
+                remaining: OffsetSet::new(input.from..input.to),
                 lane_start: lowest_attempted.iter().copied().chain(input.cursor).min(),
                 head: None,
             });

@@ -8,13 +8,13 @@ use logmill_wire::{SkipReason, StillFailing};
 use super::LaneReplay;
 use crate::replay::Result;
 use crate::replay::compare::{ReplayedOutcome, headline};
-use crate::replay::downstream::Standing;
+use crate::replay::downstream::WithholdReason;
 use crate::replay::events::Attempt;
 use crate::replay::history::is_dead_letter;
 
 /// What a repair knows about a record or timer that its open dead letter may not show.
 #[derive(Default)]
-struct LetterUpdate {
+struct DeadLetterUpdate {
     /// The reason for which it is a dead letter now, and the details.
     cause: Option<(FailureReason, String)>,
     /// The value that the replayed version has given its timer.
@@ -23,22 +23,22 @@ struct LetterUpdate {
 
 impl LaneReplay<'_> {
     /// Accounts for a failure that stands, although the replayed version has succeeded.
-    pub(super) fn report_standing(
+    pub(super) fn report_withheld(
         &mut self,
         attempt: &Attempt,
-        standing: Standing,
+        withhold_reason: WithholdReason,
         outcome: &ReplayedOutcome,
     ) -> Result<()> {
         self.progress.counts.skipped += 1;
         let Some(findings) = &mut self.findings else { return Ok(()) };
         findings.list_skipped(attempt.position, SkipReason::Withheld);
 
-        let mut update = LetterUpdate { value: outcome.timer_value.clone(), cause: None };
+        let mut update = DeadLetterUpdate { value: outcome.timer_value.clone(), cause: None };
         let remaining = &mut findings.summary.remaining;
-        match standing {
-            Standing::MakesRequest => remaining.withheld_for_requests += 1,
-            Standing::HasReaders => remaining.withheld_for_readers += 1,
-            Standing::ProbableDuplicate => {
+        match withhold_reason {
+            WithholdReason::MakesRequest => remaining.withheld_for_requests += 1,
+            WithholdReason::HasReaders => remaining.withheld_for_readers += 1,
+            WithholdReason::ProbableDuplicate => {
                 remaining.probable_duplicates += 1;
                 let detail =
                     "another record has taken effect with its idempotency key, outside the window";
@@ -55,7 +55,7 @@ impl LaneReplay<'_> {
         outcome: &ReplayedOutcome,
     ) -> Result<()> {
         let effective =
-            attempt.recorded.as_ref().and_then(|original| original.effective.outcome.decision);
+            attempt.recorded.as_ref().and_then(|recorded| recorded.effective.outcome.decision);
         let (Some(findings), Some((failure, _))) = (&mut self.findings, outcome.failures.last())
         else {
             return Ok(());
@@ -72,13 +72,17 @@ impl LaneReplay<'_> {
             example: format!("{topic}/{}@{offset}", partition.index),
         });
         let cause = Some((failure.reason, failure.detail.clone()));
-        self.update_dead_letter(attempt, LetterUpdate { cause, value: outcome.timer_value.clone() })
+        self.update_dead_letter(
+            attempt,
+            DeadLetterUpdate { cause, value: outcome.timer_value.clone() },
+        )
     }
 
     /// Makes the swap replace the open dead letter of an attempt, unless that is up to date.
-    fn update_dead_letter(&mut self, attempt: &Attempt, update: LetterUpdate) -> Result<()> {
+    fn update_dead_letter(&mut self, attempt: &Attempt, update: DeadLetterUpdate) -> Result<()> {
         let job = self.job;
-        let Some(position) = attempt.recorded.as_ref().and_then(|original| original.open_letter)
+        let Some(position) =
+            attempt.recorded.as_ref().and_then(|recorded| recorded.open_dead_letter)
         else {
             return Ok(());
         };
@@ -86,24 +90,25 @@ impl LaneReplay<'_> {
         if job.db.views.catalog().forwarded_to(position.partition).is_some() {
             return Ok(());
         }
-        let Some(stored) = self.letters.record(position)? else { return Ok(()) };
-        let letter = stored.record.to_record();
-        let is_corrected = attempt.recorded.as_ref().is_some_and(|original| original.is_corrected);
+        let Some(stored) = self.dead_letter_reader.record(position)? else { return Ok(()) };
+        let dead_letter = stored.record.to_record();
+        let is_corrected = attempt.recorded.as_ref().is_some_and(|recorded| recorded.is_corrected);
         let corrected = match attempt.stored.as_ref().filter(|_| is_corrected) {
-            Some(corrected) => with_content(&letter, corrected.record.to_record()),
-            None => letter.clone(),
+            Some(corrected) => with_content(&dead_letter, corrected.record.to_record()),
+            None => dead_letter.clone(),
         };
         let updated = update.apply(&corrected, job.record.version.number).unwrap_or(corrected);
-        if updated == letter {
+        if updated == dead_letter {
             return Ok(());
         }
         let Some(findings) = &mut self.findings else { return Ok(()) };
 
         // Another text alone is no reason to repair. The swap brings it along if there is one.
-        let is_duplicate =
-            |letter| DeadLetter::from_record(letter).is_some_and(|it| it.is_probable_duplicate());
-        if DeadLetter::original(&updated) != DeadLetter::original(&letter)
-            || is_duplicate(&updated) != is_duplicate(&letter)
+        let is_duplicate = |dead_letter| {
+            DeadLetter::from_record(dead_letter).is_some_and(|it| it.is_probable_duplicate())
+        };
+        if DeadLetter::original(&updated) != DeadLetter::original(&dead_letter)
+            || is_duplicate(&updated) != is_duplicate(&dead_letter)
         {
             findings.summary.counts.dead_letters_updated += 1;
         }
@@ -117,17 +122,19 @@ impl LaneReplay<'_> {
 }
 
 /// The dead letter with the corrected content of its record. That does not count as an edit.
-fn with_content(letter: &Record, mut content: Record) -> Record {
-    content.headers.extend(letter.headers.iter().filter(|header| header.is_reserved()).cloned());
+fn with_content(dead_letter: &Record, mut content: Record) -> Record {
+    content
+        .headers
+        .extend(dead_letter.headers.iter().filter(|header| header.is_reserved()).cloned());
     content
 }
 
-impl LetterUpdate {
-    /// The dead letter that replaces `letter` after a repair with this version; `None` if nothing changes. A new cause is
+impl DeadLetterUpdate {
+    /// The dead letter that replaces `dead_letter` after a repair with this version; `None` if nothing changes. A new cause is
     /// added to its history. A new value does not count as an edit, and does not replace one.
-    fn apply(self, letter: &Record, version: u32) -> Option<Record> {
-        let latest = DeadLetter::from_record(letter)?.latest();
-        let mut updated = letter.clone();
+    fn apply(self, dead_letter: &Record, version: u32) -> Option<Record> {
+        let latest = DeadLetter::from_record(dead_letter)?.latest();
+        let mut updated = dead_letter.clone();
         if let Some(value) = self.value
             && latest.edited_from.is_none()
         {
@@ -146,7 +153,7 @@ impl LetterUpdate {
                 updated = DeadLetter { attempts, last_failed_ts, ..current }.attach_to(&updated);
             }
         }
-        (updated != *letter).then_some(updated)
+        (updated != *dead_letter).then_some(updated)
     }
 }
 
@@ -156,33 +163,34 @@ mod tests {
 
     use super::*;
 
-    fn letter() -> Record {
+    fn dead_letter() -> Record {
         let source = RecordSource { topic: "in".into(), partition: 0, offset: Offset(7) };
         let record = Record { value: Some("old".into()), ..Record::default() };
         DeadLetter::new(FailureReason::Trap, "no currency\n  at line 3", source, "m", 1, None)
             .attach_to(&record)
     }
 
-    fn failing(detail: &str) -> LetterUpdate {
-        LetterUpdate { cause: Some((FailureReason::Trap, detail.to_owned())), value: None }
+    fn failing(detail: &str) -> DeadLetterUpdate {
+        DeadLetterUpdate { cause: Some((FailureReason::Trap, detail.to_owned())), value: None }
     }
 
     #[test]
     fn a_dead_letter_gets_a_new_cause_once() {
-        assert_eq!(failing("no currency\n  at line 4").apply(&letter(), 2), None);
+        assert_eq!(failing("no currency\n  at line 4").apply(&dead_letter(), 2), None);
 
-        let updated = failing("no amount").apply(&letter(), 2).unwrap();
+        let updated = failing("no amount").apply(&dead_letter(), 2).unwrap();
         assert_eq!(DeadLetter::from_record(&updated).unwrap().latest().detail, "no amount");
         assert_eq!(failing("no amount").apply(&updated, 2), None);
     }
 
     #[test]
     fn a_corrected_value_is_no_edit_and_yields_to_one() {
-        let corrected = || LetterUpdate { value: Some("new".into()), ..LetterUpdate::default() };
-        let updated = corrected().apply(&letter(), 2).unwrap();
-        assert_eq!(updated, Record { value: Some("new".into()), ..letter() });
+        let corrected =
+            || DeadLetterUpdate { value: Some("new".into()), ..DeadLetterUpdate::default() };
+        let updated = corrected().apply(&dead_letter(), 2).unwrap();
+        assert_eq!(updated, Record { value: Some("new".into()), ..dead_letter() });
 
-        let edited = DeadLetter::edited(&letter(), "edited".into(), Offset(0), Timestamp(1));
+        let edited = DeadLetter::edited(&dead_letter(), "edited".into(), Offset(0), Timestamp(1));
         assert_eq!(corrected().apply(&edited, 2), None);
     }
 }

@@ -13,14 +13,14 @@ use super::{LaneReplay, Outcomes, examples};
 use crate::replay::Result;
 use crate::replay::amendments::{Amendment, AmendmentKey, OutputsDiff};
 use crate::replay::compare::{
-    EffectiveOutcome, InsertionResult, OriginalAttempt, Outcome, ReplayedOutcome, compare, count,
+    EffectiveOutcome, InsertionResult, Outcome, RecordedDetails, ReplayedOutcome, compare, count,
     count_difference,
 };
 use crate::replay::destinations::CausePlacement;
 use crate::replay::downstream::is_correctable;
 use crate::replay::events::{Action, Attempt, input_of};
 use crate::replay::history::takes_effect;
-use crate::replay::last_values::Presence;
+use crate::replay::last_values::OutputStatus;
 use crate::replay::output_changes::{Cause, CorrectedOutputs, OutputCorrection, correct};
 use crate::replay::outputs::RecordedOutput;
 use crate::replay::place::LanePlace;
@@ -37,7 +37,7 @@ pub(super) enum Subject<'a> {
 
 /// The outcome that a subject has today, and the key under which a repair would amend it.
 #[derive(Clone, Copy)]
-pub(super) struct Current<'a> {
+pub(super) struct AmendmentTarget<'a> {
     pub(super) key: AmendmentKey,
     pub(super) effective: &'a EffectiveOutcome,
 }
@@ -45,7 +45,7 @@ pub(super) struct Current<'a> {
 /// What a replayed outcome is compared with.
 #[derive(Clone, Copy)]
 enum Before<'a> {
-    Current(Current<'a>),
+    Effective(AmendmentTarget<'a>),
     /// The outcome in the baseline version; `None` if that has not fired the timer.
     Baseline(Option<&'a ReplayedOutcome>),
 }
@@ -58,7 +58,7 @@ impl Subject<'_> {
         }
     }
 
-    fn original(&self) -> Option<&OriginalAttempt> {
+    fn recorded(&self) -> Option<&RecordedDetails> {
         self.attempt()?.recorded.as_ref()
     }
 
@@ -87,7 +87,7 @@ impl Subject<'_> {
     /// Where an outcome takes effect, unless that is the subject's last recorded attempt.
     fn place_of(&self, replayed: &ReplayedOutcome) -> Option<LanePlace> {
         let place = replayed.place.lane;
-        self.original().is_none_or(|original| original.place != place).then_some(place)
+        self.recorded().is_none_or(|recorded| recorded.place != place).then_some(place)
     }
 
     fn key(&self) -> Option<&[u8]> {
@@ -100,8 +100,8 @@ impl Subject<'_> {
 
     /// The failed attempts before a successful retry. A replay keeps these as they were, instead of repeating them.
     fn kept_retries(&self) -> u64 {
-        match self.attempt().zip(self.original()) {
-            Some((attempt, original)) if takes_effect(original.decision) => {
+        match self.attempt().zip(self.recorded()) {
+            Some((attempt, recorded)) if takes_effect(recorded.decision) => {
                 u64::from(attempt.number.saturating_sub(1))
             }
             _ => 0,
@@ -128,7 +128,7 @@ impl Subject<'_> {
 impl Before<'_> {
     fn outcome(self) -> Outcome {
         match self {
-            Self::Current(current) => current.effective.outcome,
+            Self::Effective(target) => target.effective.outcome,
             Self::Baseline(baseline) => baseline.map_or(Outcome::NOT_FIRED, Outcome::from),
         }
     }
@@ -136,11 +136,11 @@ impl Before<'_> {
 
 impl LaneReplay<'_> {
     /// Counts a replayed outcome, and compares it with the baseline's if there is a baseline, and else with the
-    /// `current` one.
+    /// `target` one.
     pub(super) fn compare(
         &mut self,
         subject: &Subject<'_>,
-        current: Option<Current<'_>>,
+        target: Option<AmendmentTarget<'_>>,
         outcomes: &Outcomes,
     ) -> Result<()> {
         let replayed = outcomes.replayed.as_ref();
@@ -154,7 +154,7 @@ impl LaneReplay<'_> {
         }
 
         let before = match (&self.baseline, &outcomes.baseline) {
-            (None, _) => current.map(Before::Current),
+            (None, _) => target.map(Before::Effective),
             // The baseline does not read this record's topic.
             (Some(_), None) if !subject.is_timer() && replayed.is_some() => None,
             (Some(_), baseline) => Some(Before::Baseline(baseline.as_ref())),
@@ -168,7 +168,7 @@ impl LaneReplay<'_> {
             findings.summary.remaining.late_records += u64::from(replayed.is_late);
             if findings.has_last_values() {
                 let is_unchanged = compare(&before.outcome(), &replayed.into()).is_none();
-                findings.add_last_values(replayed, is_unchanged.then_some(Presence::Kept))?;
+                findings.add_last_values(replayed, is_unchanged.then_some(OutputStatus::Kept))?;
             }
         }
         self.report_if_different(subject, before, replayed)
@@ -178,15 +178,15 @@ impl LaneReplay<'_> {
     pub(super) fn check_calls(
         &mut self,
         subject: &Subject<'_>,
-        current: Option<Current<'_>>,
+        target: Option<AmendmentTarget<'_>>,
         replayed: Option<&ReplayedOutcome>,
     ) {
         if !self.job.is_repair() {
             return;
         }
-        let Some(current) = current else { return };
-        let had_pinned_call = subject.original().is_some_and(|original| original.has_pinned_call);
-        let took_effect = current.effective.outcome.decision.is_some_and(takes_effect);
+        let Some(target) = target else { return };
+        let had_pinned_call = subject.recorded().is_some_and(|recorded| recorded.has_pinned_call);
+        let took_effect = target.effective.outcome.decision.is_some_and(takes_effect);
         let final_failure = replayed
             .filter(|replayed| replayed.dead_letter.is_some())
             .and_then(|replayed| replayed.failures.last());
@@ -220,7 +220,7 @@ impl LaneReplay<'_> {
 
         let cause = self.cause(subject);
         let inserted_ts = replayed.map(|replayed| replayed.place.lane.time);
-        let handled_ts = current.key.commit_time().or(inserted_ts).unwrap_or_default();
+        let handled_ts = target.key.commit_time().or(inserted_ts).unwrap_or_default();
         let findings = self.findings.as_mut().expect("the replay of a repair has findings");
         if let Some(conflict) = conflict {
             findings.call_conflicts.add(format!("{cause} {conflict}"), handled_ts);
@@ -232,11 +232,11 @@ impl LaneReplay<'_> {
     /// In a repair, notes a skipped timer that the version does not have, but whose unsafe call has been or may yet be sent. The
     /// version could set the same timer for another time, and that one would repeat the call with a new idempotency key.
     pub(super) fn check_absent_timer(&mut self, attempt: &Attempt) {
-        let (Action::Skip(reason), Some(original)) = (&attempt.action, &attempt.recorded) else {
+        let (Action::Skip(reason), Some(recorded)) = (&attempt.action, &attempt.recorded) else {
             return;
         };
-        let may_call = !self.job.record.version.version.settings.http().hosts.is_empty();
-        let conflict = if original.has_pinned_call {
+        let may_call = !self.job.settings().http().hosts.is_empty();
+        let conflict = if recorded.has_pinned_call {
             "has sent an unsafe call, but no longer fires then"
         } else if *reason == SkipReason::Unsettled && may_call {
             "may yet make a call, but no longer fires then; wait for its outcome"
@@ -246,7 +246,7 @@ impl LaneReplay<'_> {
 
         let cause = self.cause(&Subject::Attempt(attempt));
         if let Some(findings) = &mut self.findings {
-            findings.call_conflicts.add(format!("{cause} {conflict}"), original.commit.append_ts);
+            findings.call_conflicts.add(format!("{cause} {conflict}"), recorded.commit.append_ts);
         }
     }
 
@@ -272,8 +272,8 @@ impl LaneReplay<'_> {
         let new = replayed.map_or(Outcome::NOT_FIRED, Outcome::from);
         let Some(outputs_change) = compare(&old, &new) else {
             return match (before, replayed) {
-                (Before::Current(current), Some(replayed)) => {
-                    self.amend_if_misplaced(subject, current, replayed)
+                (Before::Effective(target), Some(replayed)) => {
+                    self.amend_if_misplaced(subject, target, replayed)
                 }
                 _ => Ok(()),
             };
@@ -297,13 +297,13 @@ impl LaneReplay<'_> {
             return Ok(());
         }
         let old_outputs = match before {
-            Before::Current(current) => self.read_current_outputs(subject, current.effective)?,
+            Before::Effective(target) => self.read_effective_outputs(subject, target.effective)?,
             Before::Baseline(_) => Vec::new(),
         };
 
         if is_example {
             let shown_before = match before {
-                Before::Current(_) => examples::from_recorded(old, &old_outputs),
+                Before::Effective(_) => examples::from_recorded(old, &old_outputs),
                 Before::Baseline(baseline) => examples::from_replayed(baseline),
             };
             let mut example =
@@ -311,10 +311,10 @@ impl LaneReplay<'_> {
             [example.before.verdict, example.after.verdict] = verdicts;
             self.keep_example(partition, example_number, example);
         }
-        if let Before::Current(current) = before
+        if let Before::Effective(target) = before
             && self.job.is_repair()
         {
-            self.amend(subject, current, old_outputs, replayed)?;
+            self.amend(subject, target, old_outputs, replayed)?;
         }
         Ok(())
     }
@@ -324,18 +324,18 @@ impl LaneReplay<'_> {
     fn amend_if_misplaced(
         &mut self,
         subject: &Subject<'_>,
-        current: Current<'_>,
+        target: AmendmentTarget<'_>,
         replayed: &ReplayedOutcome,
     ) -> Result<()> {
         if replayed.outputs.is_empty() || !self.job.is_repair() {
             return Ok(());
         }
-        let is_corrected = subject.original().is_none_or(|original| original.is_corrected);
-        if !is_corrected && subject.place_of(replayed) == current.effective.place {
+        let is_corrected = subject.recorded().is_none_or(|recorded| recorded.is_corrected);
+        if !is_corrected && subject.place_of(replayed) == target.effective.place {
             return Ok(());
         }
-        let old_outputs = self.read_current_outputs(subject, current.effective)?;
-        self.amend(subject, current, old_outputs, Some(replayed))
+        let old_outputs = self.read_effective_outputs(subject, target.effective)?;
+        self.amend(subject, target, old_outputs, Some(replayed))
     }
 
     /// The topic and partition of a record, or the lane's timers partition for a timer.
@@ -347,7 +347,7 @@ impl LaneReplay<'_> {
     }
 
     /// The outputs that a subject has today: those of the last repair that has changed it, or else the lane's.
-    fn read_current_outputs(
+    fn read_effective_outputs(
         &mut self,
         subject: &Subject<'_>,
         effective: &EffectiveOutcome,
@@ -355,9 +355,9 @@ impl LaneReplay<'_> {
         if effective.outcome.outputs == 0 {
             return Ok(Vec::new());
         }
-        match (&effective.corrected, subject.original()) {
+        match (&effective.corrected, subject.recorded()) {
             (Some(corrected), _) => Ok(corrected.clone()),
-            (None, Some(original)) => self.outputs.outputs(&original.commit, original.index),
+            (None, Some(recorded)) => self.outputs.outputs(&recorded.commit, recorded.index),
             (None, None) => Ok(Vec::new()),
         }
     }
@@ -399,15 +399,15 @@ impl LaneReplay<'_> {
         ));
     }
 
-    /// Adds the amendment that replaces a subject's `current` outcome, which has `old_outputs`, to the findings.
+    /// Adds the amendment that replaces a subject's `target` outcome, which has `old_outputs`, to the findings.
     fn amend(
         &mut self,
         subject: &Subject<'_>,
-        current: Current<'_>,
+        target: AmendmentTarget<'_>,
         old_outputs: Vec<RecordedOutput>,
         replayed: Option<&ReplayedOutcome>,
     ) -> Result<()> {
-        let Current { key, effective } = current;
+        let AmendmentTarget { key, effective } = target;
         let (_, partition) = self.source_of(subject);
         let cause = self.cause(subject);
         let outcome = replayed.map_or(Outcome::NOT_FIRED, Outcome::from);
@@ -454,10 +454,10 @@ impl LaneReplay<'_> {
             schedule_ids,
             dead_letter: replayed.and_then(|replayed| replayed.dead_letter.clone()),
         };
-        let open_letter = subject.original().and_then(|original| original.open_letter);
+        let open_dead_letter = subject.recorded().and_then(|recorded| recorded.open_dead_letter);
         let last_failure = replayed.and_then(|replayed| replayed.failures.last());
         let findings = self.findings.as_mut().expect("the replay of a repair has findings");
-        findings.add(amendment, open_letter, last_failure.map(|(failure, _)| failure))
+        findings.add(amendment, open_dead_letter, last_failure.map(|(failure, _)| failure))
     }
 
     /// Derives the corrections that turn the `old` outputs of the subject with this key into the `new` ones.

@@ -23,7 +23,7 @@ use logmill_wire::{ReplayDifference, ReplayTimer};
 use super::{LaneReplay, examples};
 use crate::backward::{BackwardReader, batch_bytes};
 use crate::replay::Result;
-use crate::replay::claims::ClaimOwners;
+use crate::replay::claims::SharedClaims;
 use crate::replay::compare::ReplayedOutcome;
 use crate::replay::events::input_of;
 use crate::replay::runner::{Purpose, Runner};
@@ -104,7 +104,7 @@ impl LaneReplay<'_> {
         self.commit()?;
         for runner in self.runners() {
             runner.replace_state(Arc::clone(&state));
-            runner.state().store.claims.owners = Arc::new(ClaimOwners::empty(0));
+            runner.state().store.claims.shared = Arc::new(SharedClaims::empty(0));
         }
 
         let is_stream = self.runner.consumer.stream.is_some();
@@ -131,7 +131,7 @@ impl LaneReplay<'_> {
     fn try_timers(&mut self, state: &LaneState, clocks: Clocks) -> Result<()> {
         let mut sample = Sample::default();
         for entry in entries(state, StateKey::PLAIN_END.into(), StateKey::MODULE_END.into()) {
-            self.job.check()?;
+            self.job.check_running()?;
             // Leaves room for the failures of records.
             if sample.is_full() || self.progress.counts.state_failures >= FAILURES_MAX / 2 {
                 break;
@@ -169,7 +169,7 @@ impl LaneReplay<'_> {
         let mut reader = BackwardReader::default();
         let mut bytes = 0;
         while !unread.is_empty() && !sample.is_full() && bytes < SEARCH_BYTES_MAX {
-            job.check()?;
+            job.check_running()?;
             let window = job.wait(reader.read(&job.db, source, unread.clone()))?;
             let offsets = window.start..unread.end;
             unread.end = window.start;
@@ -218,7 +218,7 @@ impl LaneReplay<'_> {
 
     /// Makes one attempt with the candidate and, if that fails, with the baseline.
     fn try_call(&mut self, call: impl Fn(&Runner) -> Option<Call>) -> Result<()> {
-        let rehearse = |runner: &mut Runner| {
+        let try_with = |runner: &mut Runner| {
             let Some(call) = call(runner) else { return Ok(None) };
             runner.call(call.clone(), Purpose::Trial).map(|handled| Some((call, handled)))
         };
@@ -226,10 +226,10 @@ impl LaneReplay<'_> {
             return Ok(());
         }
         *self.progress.counts.state_trials.get_or_insert(0) += 1;
-        if let Some((call, after)) = rehearse(&mut self.runner)?
+        if let Some((call, after)) = try_with(&mut self.runner)?
             && Severity::from(&after) > Severity::Handled
             && let Some(baseline) = &mut self.baseline
-            && let Some((_, before)) = rehearse(baseline)?
+            && let Some((_, before)) = try_with(baseline)?
             && Severity::from(&after) > Severity::from(&before)
         {
             self.report_failure(&call, &before, &after);

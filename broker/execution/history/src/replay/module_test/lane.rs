@@ -22,7 +22,7 @@ use logmill_wire::StateValue;
 use super::{TestedRecord, TestedTimer};
 use crate::Error;
 use crate::replay::Result;
-use crate::replay::claims::{ClaimOwners, ReplayClaims};
+use crate::replay::claims::{ReplayClaims, SharedClaims};
 use crate::replay::clocks::LaneClocks;
 use crate::replay::parked::HeldKeys;
 use crate::replay::runner::{Purpose, Runner};
@@ -65,7 +65,7 @@ impl TestLane {
         });
         let states: Vec<_> = inputs.iter().map(|_| LaneState::in_memory()).collect();
         let claims = ReplayClaims::new(
-            Arc::new(ClaimOwners::empty(spec.idempotency_window_ms)),
+            Arc::new(SharedClaims::empty(spec.idempotency_window_ms)),
             move |id| names[&id].clone(),
         );
         let mut runner =

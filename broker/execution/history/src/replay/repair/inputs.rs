@@ -101,7 +101,7 @@ pub(super) fn summarize(job: &Job, analysis: &Analysis, summary: &mut RepairSumm
 
     // Another repair has corrected a source meanwhile, or this one has an end.
     for (source, _) in corrected_sources(&job.db, job.record.deployment) {
-        let read_end = analysis.inputs.of(source).map_or(Offset::ZERO, |input| input.end);
+        let read_end = analysis.inputs.partition(source).map_or(Offset::ZERO, |input| input.end);
         if read_end < job.db.corrections.end_offset(source) {
             summary
                 .corrected_sources
@@ -125,7 +125,7 @@ pub(super) fn start_for_late(job: &Job, analysis: &Analysis) -> Result<Option<Ti
         let mut last_in_time = None;
         // Asking for one lane would make the shared scan copy all of this history, of which the replay needs only the end.
         while let Some(commit) = history.next_commit(None, |_| true)? {
-            job.check()?;
+            job.check_running()?;
             if commit.decisions.source != *source
                 || commit.decisions.history_ts != lane.late.history_ts
             {

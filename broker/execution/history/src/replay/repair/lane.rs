@@ -12,7 +12,7 @@ use logmill_wire::RepairSummary;
 use super::inputs::parked_uncorrected;
 use super::state::{LiveStateLoader, StateComparison};
 use crate::Error;
-use crate::replay::analysis::{LaneAnalysis, Window};
+use crate::replay::analysis::{AttemptSpan, LaneAnalysis};
 use crate::replay::events::{RestartPlace, Selection};
 use crate::replay::findings::{Findings, SharedFindings};
 use crate::replay::history::HistoryReader;
@@ -88,9 +88,9 @@ impl<'a> LaneRepair<'a> {
         analysis: &LaneAnalysis,
     ) -> Result<()> {
         let RoundContext { job, end, .. } = *context;
-        match (&self.comparison, &analysis.window) {
-            (None, Some(window)) => self.play_first_round(context, analysis, window)?,
-            _ => self.play(job, analysis)?,
+        match (&self.comparison, &analysis.span) {
+            (None, Some(span)) => self.replay_first_round(context, analysis, span)?,
+            _ => self.replay_commits(job, analysis)?,
         }
         self.follow_cursor(context)?;
         self.replay.complete()?;
@@ -103,7 +103,7 @@ impl<'a> LaneRepair<'a> {
         let mut comparison =
             StateComparison::advance(job, self.comparison.take(), lane, end, load)?;
         for input in &analysis.plan.inputs {
-            let Some(corrected) = analysis.inputs.of(input.source) else { continue };
+            let Some(corrected) = analysis.inputs.partition(input.source) else { continue };
             for record in parked_uncorrected(job, input.source, corrected)? {
                 self.findings().add_unsettled(record)?;
             }
@@ -124,17 +124,17 @@ impl<'a> LaneRepair<'a> {
     }
 
     /// Replays the whole range, and finds the state that it starts with but never touches.
-    fn play_first_round(
+    fn replay_first_round(
         &mut self,
         context: &RoundContext<'_>,
         analysis: &LaneAnalysis,
-        window: &Window,
+        span: &AttemptSpan,
     ) -> Result<()> {
-        let state_offset = self.replay.enter(analysis, window)?;
-        let commits = window.start.csn..=context.end;
+        let state_offset = self.replay.enter_span(analysis, span)?;
+        let commits = span.start.csn..=context.end;
         let samples = self.sample_updated_names(context.job, state_offset, commits)?;
         self.replay.runner.state().untouched = samples;
-        self.play(context.job, analysis)?;
+        self.replay_commits(context.job, analysis)?;
         self.replay.report_vanished_insertions(analysis)?;
 
         let untouched = std::mem::take(&mut self.replay.runner.state().untouched);
@@ -168,7 +168,7 @@ impl<'a> LaneRepair<'a> {
                 break;
             }
             history.changes(self.replay.id.source, step, |time, changes| {
-                job.check()?;
+                job.check_running()?;
                 if swaps.iter().any(|swap| swap.contains(&time)) {
                     return Ok(());
                 }
@@ -180,9 +180,9 @@ impl<'a> LaneRepair<'a> {
     }
 
     /// Replays the commits that are analyzed, and makes the restart points among them.
-    fn play(&mut self, job: &Job, analysis: &LaneAnalysis) -> Result<()> {
+    fn replay_commits(&mut self, job: &Job, analysis: &LaneAnalysis) -> Result<()> {
         loop {
-            self.replay.play(analysis, ReplayPeriod::Recorded)?;
+            self.replay.replay_period(analysis, ReplayPeriod::Recorded)?;
             let Some(place) = self.replay.events.pass_restart_point() else { return Ok(()) };
             self.add_restart_point(job, place)?;
         }

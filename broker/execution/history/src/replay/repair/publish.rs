@@ -26,7 +26,7 @@ use crate::replay::amendments::{Amendment, RepairEntry};
 use crate::replay::destinations::partition_of;
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::{Job, POLL_INTERVAL};
-use crate::replay::output_changes::{OutputCorrection, of_delayed};
+use crate::replay::output_changes::{OutputCorrection, delayed_correction};
 use crate::replay::outputs::RecordedOutput;
 use crate::replay::pages::read_page;
 use crate::replay::pending_commit::PendingCommit;
@@ -252,7 +252,7 @@ impl Publisher<'_> {
             return;
         };
         let identity = amendment.key.identity(self.job.lane(amendment.partition));
-        let correction = of_delayed(kind, (self.job.id.0, identity), output, due);
+        let correction = delayed_correction(kind, (self.job.id.0, identity), output, due);
         let key = output.record.as_ref().and_then(|record| record.key.as_deref());
         let partition = partition_of(&self.job.db, &topic, key, partition_seed(amendment));
         self.correct_output(pending, &topic, partition, &correction);
@@ -312,11 +312,11 @@ impl Publisher<'_> {
 }
 
 /// Makes the redrive of a dead letter need consent, because readers have got the outputs of its record once already.
-fn as_probable_duplicate(letter: &Record) -> Record {
-    let Some(failure) = DeadLetter::from_record(letter) else { return letter.clone() };
+fn as_probable_duplicate(dead_letter: &Record) -> Record {
+    let Some(failure) = DeadLetter::from_record(dead_letter) else { return dead_letter.clone() };
     let reason = FailureReason::ProbableDuplicate.as_str().to_owned();
     let detail = "it had outputs or requests before a repair made it fail, and a redrive would repeat them; repair again instead";
-    DeadLetter { reason, detail: detail.to_owned(), ..failure }.attach_to(letter)
+    DeadLetter { reason, detail: detail.to_owned(), ..failure }.attach_to(dead_letter)
 }
 
 /// The items of an entry, in the order of their publication.

@@ -54,11 +54,11 @@ struct IndexedRequest {
     /// The reason for which a repair has withheld it.
     withheld: Option<FailureReason>,
     /// Its latest dead letter.
-    letter: Option<IndexedLetter>,
+    dead_letter: Option<IndexedDeadLetter>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct IndexedLetter {
+struct IndexedDeadLetter {
     position: RecordPosition,
     csn: Csn,
     may_have_arrived: bool,
@@ -88,7 +88,7 @@ struct Decider<'a> {
     /// The cursor of the sender; `None` if the deployment may no longer make requests.
     cursor: Option<LaneCursor>,
     /// Reads the dead letters of requests.
-    letters: HistoryReader,
+    dead_letter_reader: HistoryReader,
     /// The offsets of the requests that this repair retracts.
     retracted: SpillMap<()>,
     /// By conflict key, the retracted requests of this repair that may have arrived, as text.
@@ -98,20 +98,21 @@ struct Decider<'a> {
 }
 
 impl IndexedRequest {
-    /// Whether any try may have arrived. `letter_status` is the current status of its dead letter.
+    /// Whether any try may have arrived. `dead_letter_status` is the current status of its dead letter.
     fn may_have_arrived(
         &self,
         progress: Progress,
-        letter_status: Option<DeadLetterStatus>,
+        dead_letter_status: Option<DeadLetterStatus>,
     ) -> bool {
-        let before_letter = self.letter.is_some_and(|letter| letter.may_have_arrived);
-        match (progress, letter_status) {
-            (Progress::Waiting, _) => before_letter,
+        let failed_try_may_have_arrived =
+            self.dead_letter.is_some_and(|dead_letter| dead_letter.may_have_arrived);
+        match (progress, dead_letter_status) {
+            (Progress::Waiting, _) => failed_try_may_have_arrived,
             // The sender tries a withheld request only after a redrive.
             (Progress::Uncertain, None) => self.withheld.is_none(),
             (Progress::Uncertain, Some(_)) => true,
             (Progress::Finished, Some(DeadLetterStatus::Open | DeadLetterStatus::Purged)) => {
-                before_letter
+                failed_try_may_have_arrived
             }
             (Progress::Finished, _) => true,
         }
@@ -149,7 +150,7 @@ impl RequestIndex {
             job,
             index: self,
             cursor: sender.map(|(_, cursor)| cursor),
-            letters: HistoryReader::new(job, Offset::ZERO, Offset::ZERO),
+            dead_letter_reader: HistoryReader::from_start(job),
             retracted: SpillMap::new(&job.db),
             arrived: SpillMap::new(&job.db),
             summary,
@@ -182,7 +183,7 @@ impl RequestIndex {
 
     fn read_dead_letters(&mut self, job: &Job) -> Result<()> {
         let catalog = job.db.views.catalog();
-        let settings = &job.record.version.version.settings;
+        let settings = job.settings();
         let Some(topic) = settings.dlq().and_then(|name| catalog.topic(name)) else {
             return Ok(());
         };
@@ -204,7 +205,7 @@ impl RequestIndex {
                 index.add(
                     source.offset,
                     record,
-                    Some(IndexedLetter { position, csn, may_have_arrived }),
+                    Some(IndexedDeadLetter { position, csn, may_have_arrived }),
                 )
             })?;
         }
@@ -220,13 +221,13 @@ impl RequestIndex {
         visit: impl Fn(&Self, Offset, Csn, &Record) -> Result<()>,
     ) -> Result<()> {
         let end = job.db.log.end_offset(partition);
-        let mut reader = HistoryReader::new(job, Offset::ZERO, Offset::ZERO);
+        let mut reader = HistoryReader::from_start(job);
         let mut offset = start;
         while offset < end
             && let Some((found, stored)) =
                 reader.first_from(RecordPosition { partition, offset })?
         {
-            job.check()?;
+            job.check_running()?;
             visit(self, found, stored.envelope.csn, &stored.record.to_record())?;
             offset = found.next();
         }
@@ -234,12 +235,17 @@ impl RequestIndex {
         Ok(())
     }
 
-    /// Adds the request at an offset of `_requests`. With a `letter`, the record is that dead letter.
-    fn add(&self, offset: Offset, record: &Record, letter: Option<IndexedLetter>) -> Result<()> {
+    /// Adds the request at an offset of `_requests`. With a `dead_letter`, the record is that dead letter.
+    fn add(
+        &self,
+        offset: Offset,
+        record: &Record,
+        dead_letter: Option<IndexedDeadLetter>,
+    ) -> Result<()> {
         let mut request = self.requests.get(&[offset.0])?.unwrap_or_default();
         request.withheld = Withheld::from_request(record).map(|withheld| withheld.reason);
-        if letter.map(|new| new.csn) >= request.letter.map(|known| known.csn) {
-            request.letter = letter;
+        if dead_letter.map(|new| new.csn) >= request.dead_letter.map(|known| known.csn) {
+            request.dead_letter = dead_letter;
         }
         self.requests.insert(&[offset.0], &request)?;
         if request.withheld.is_some() {
@@ -262,23 +268,23 @@ impl RequestIndex {
 
 impl Decider<'_> {
     fn retract(&mut self, mut request: RetractedRequest) -> Result<()> {
-        self.job.check()?;
+        self.job.check_running()?;
         let mut may_have_arrived = true;
         if let Some(offset) = self.find(&request)? {
             self.retracted.insert(&[offset.0], &())?;
             let indexed = self.index.requests.get(&[offset.0])?.unwrap_or_default();
             may_have_arrived =
-                indexed.may_have_arrived(self.progress(offset), self.letter_status(&indexed));
-            let letter = indexed.letter.map(|letter| letter.position);
+                indexed.may_have_arrived(self.progress(offset), self.dead_letter_status(&indexed));
+            let dead_letter = indexed.dead_letter.map(|dead_letter| dead_letter.position);
             // The swap purges the dead letter, which may be the last copy of the request.
             if request.record.is_none()
-                && let Some(letter) = letter
-                && let Some(stored) = self.letters.record(letter)?
+                && let Some(dead_letter) = dead_letter
+                && let Some(stored) = self.dead_letter_reader.record(dead_letter)?
             {
                 request.record = Some(DeadLetter::original(&stored.record.to_record()));
             }
             if let Some(steps) = &mut self.steps {
-                steps.swap.push(&SwapStep::Withdraw(offset, letter))?;
+                steps.swap.push(&SwapStep::Withdraw(offset, dead_letter))?;
             }
         }
         if !may_have_arrived {
@@ -315,7 +321,7 @@ impl Decider<'_> {
     }
 
     fn add(&mut self, request: AddedRequest, arrived_earlier: &SpillMap<String>) -> Result<()> {
-        self.job.check()?;
+        self.job.check_running()?;
         let conflict = find_conflict(&request, [&self.arrived, arrived_earlier])?;
 
         self.summary.remaining.withheld_requests += 1;
@@ -351,7 +357,7 @@ impl Decider<'_> {
         for offset in self.index.withheld.values(&[]) {
             let offset = offset?;
             let request = self.index.requests.get(&[offset.0])?.unwrap_or_default();
-            let is_open = match self.letter_status(&request) {
+            let is_open = match self.dead_letter_status(&request) {
                 Some(status) => status == DeadLetterStatus::Open,
                 None => self.progress(offset) != Progress::Finished && !withdrawn.contains(offset),
             };
@@ -381,8 +387,8 @@ impl Decider<'_> {
         }
     }
 
-    fn letter_status(&self, request: &IndexedRequest) -> Option<DeadLetterStatus> {
-        Some(self.job.db.views.dead_letters().status(request.letter?.position))
+    fn dead_letter_status(&self, request: &IndexedRequest) -> Option<DeadLetterStatus> {
+        Some(self.job.db.views.dead_letters().status(request.dead_letter?.position))
     }
 }
 
@@ -432,14 +438,14 @@ mod tests {
     fn failed(may_have_arrived: bool) -> IndexedRequest {
         let position =
             RecordPosition { partition: PartitionId::new(TopicId(40), 0), offset: Offset(0) };
-        let letter = IndexedLetter { position, csn: Csn(1), may_have_arrived };
-        IndexedRequest { withheld: None, letter: Some(letter) }
+        let dead_letter = IndexedDeadLetter { position, csn: Csn(1), may_have_arrived };
+        IndexedRequest { withheld: None, dead_letter: Some(dead_letter) }
     }
 
     #[test]
     fn a_request_has_certainly_not_arrived_only_if_none_of_its_tries_can_have() {
         let new = IndexedRequest::default;
-        let unsent = IndexedRequest { withheld: Some(FailureReason::Unsent), letter: None };
+        let unsent = IndexedRequest { withheld: Some(FailureReason::Unsent), dead_letter: None };
         for (case, request, progress, status, expected) in [
             ("refused connections", new(), Waiting, None, false),
             ("a timeout", new(), Uncertain, None, true),

@@ -82,7 +82,7 @@ impl StateComparison {
     ) -> Result<Self> {
         if let Some(Self { live, mut history, candidates: Some(candidates) }) = previous {
             let is_complete = history.changes(lane.source, Csn::ZERO..=end, |_, changes| {
-                job.check()?;
+                job.check_running()?;
                 add_keys(&candidates, changes.iter().map(|(key, _)| &key[..]))?;
                 Ok(live.restore(changes)?)
             })?;
@@ -119,7 +119,7 @@ impl StateComparison {
             .filter_ok(|values| values.live != values.repaired)
             .peekable();
         while differing.peek().is_some() {
-            job.check()?;
+            job.check_running()?;
             let mut page = Vec::new();
             let mut page_bytes = 0;
             while page_bytes < REPAIR_PAGE_BYTES as u64

@@ -44,9 +44,9 @@ use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::replay::Result;
 use crate::replay::claims::{ClaimLookup, ReplayClaims};
 use crate::replay::compare::{
-    InsertionResult, OriginalAttempt, Outcome, ReplayedOutcome, timer_hash, timer_identity,
+    InsertionResult, Outcome, RecordedDetails, ReplayedOutcome, timer_hash, timer_identity,
 };
-use crate::replay::downstream::{Standing, standing_for};
+use crate::replay::downstream::{WithholdReason, withhold_reason_for};
 use crate::replay::events::{Action, Attempt, Event, Insertion, Step};
 use crate::replay::history::is_dead_letter;
 use crate::replay::job::Job;
@@ -285,7 +285,7 @@ impl CallDriver {
 
     /// Makes this call the next one. The lane has no recorded attempt for it.
     pub(super) fn start_without_step(&mut self, call: Call, purpose: Purpose) {
-        self.state.store.claims.expect(None);
+        self.state.store.claims.begin_attempt(None);
         self.state.store.calls.accepts_changed = false;
         self.current = Some(CurrentCall { call, purpose, earlier: EarlierAttempts::default() });
     }
@@ -428,9 +428,9 @@ impl CallDriver {
         }
         if earlier.is_timer_absent
             && let Some(timer) = &attempt.timer
-            && attempt.recorded.as_ref().is_some_and(|original| original.effective.had_requests)
+            && attempt.recorded.as_ref().is_some_and(|recorded| recorded.effective.had_requests)
         {
-            self.state.mark_requests_sent(&timer.key, &timer.entry.name, timer.at)?;
+            self.state.note_requests_sent(&timer.key, &timer.entry.name, timer.at)?;
         }
 
         if let Some((own, recorded)) = matching.as_ref().zip(attempt.fired_timer())
@@ -441,7 +441,7 @@ impl CallDriver {
         }
 
         if attempt.applies_correction() {
-            self.state.store.claims.owners.note_decided_again(attempt.position)?;
+            self.state.store.claims.shared.note_reevaluated(attempt.position)?;
         }
         let Some(call) = self.call_for(attempt, &earlier, matching) else {
             if let Some(timer) = attempt.fired_timer() {
@@ -449,7 +449,7 @@ impl CallDriver {
             }
             return self.end_step_attempt(attempt, earlier);
         };
-        self.state.store.claims.expect(attempt.recorded.as_ref());
+        self.state.store.claims.begin_attempt(attempt.recorded.as_ref());
         self.state.store.calls.accepts_changed = attempt.accepts_changed_calls;
         self.current = Some(CurrentCall { call, purpose: Purpose::Step, earlier });
         Ok(())
@@ -557,11 +557,11 @@ impl CallDriver {
                 CallOutcome::Dropped(String::new())
             }
             Ok(CallOutcome::Waiting(_)) => match purpose {
-                Purpose::Single => return self.answer_from_test(),
+                Purpose::Single => return self.respond_from_test(),
                 // The module has read its state, which is all that a trial can show.
                 Purpose::Trial => CallOutcome::Dropped(String::new()),
                 Purpose::Step | Purpose::NewTimer => {
-                    if self.try_to_answer()? {
+                    if self.try_to_respond()? {
                         return Ok(());
                     }
                     CallOutcome::Failed(self.unrecorded_call(), None)
@@ -573,7 +573,7 @@ impl CallDriver {
     }
 
     /// Prepares the next run if the pending HTTP call has a fetched response, or may be sent. Returns whether there is such a run.
-    fn try_to_answer(&mut self) -> Result<bool> {
+    fn try_to_respond(&mut self) -> Result<bool> {
         let (Some(replay), Some(awaited)) = (&self.replay, self.state.store.calls.awaited()) else {
             return Ok(false);
         };
@@ -597,7 +597,7 @@ impl CallDriver {
             self.consumer.run_end(call, Decision::Done, self.reset_ts(), Vec::new()).origin;
         let unanswered = UnansweredCall { key, record, history, request: request.clone() };
         // The next run of a duplicate makes no call.
-        if !self.state.store.claims.is_contested(ClaimLookup::AllKeys)? {
+        if !self.state.store.claims.detect_conflict(ClaimLookup::AllKeys)? {
             self.unanswered = Some(Box::new(unanswered));
         }
         Ok(true)
@@ -628,7 +628,7 @@ impl CallDriver {
     }
 
     /// Stores the pending HTTP call as a lane would, and prepares the next run with the result that the test supplies.
-    fn answer_from_test(&mut self) -> Result<()> {
+    fn respond_from_test(&mut self) -> Result<()> {
         let history = self.store_test_history(Decision::Waiting)?;
         let StoredCall { name, line, is_safe, state, .. } =
             history.awaited().expect("a call is pending").clone();
@@ -689,18 +689,18 @@ impl CallDriver {
         let steps = Arc::clone(&self.steps);
         let purpose = self.current().purpose;
         let attempt = self.attempt_of_call(&steps);
-        let original = attempt.and_then(|attempt| attempt.recorded.as_ref());
+        let recorded = attempt.and_then(|attempt| attempt.recorded.as_ref());
         // The version's outcome is compared with the last recorded attempt only.
         let compared = match attempt {
-            Some(attempt) if !attempt.continues => original,
+            Some(attempt) if !attempt.continues => recorded,
             _ => None,
         };
 
         let lookup = self.claim_lookup(&result, compared);
-        let failure_may_stand = attempt.is_some_and(|attempt| attempt.failure_may_stand);
-        let may_stand = failure_may_stand && lookup == ClaimLookup::Acquire;
+        let may_be_withheld = attempt.is_some_and(|attempt| attempt.may_be_withheld);
+        let may_withhold = may_be_withheld && lookup == ClaimLookup::Acquire;
         // The keys are acquired only once it is certain that the attempt takes effect.
-        if self.state.store.claims.is_contested(if may_stand {
+        if self.state.store.claims.detect_conflict(if may_withhold {
             ClaimLookup::AllKeys
         } else {
             lookup
@@ -708,23 +708,23 @@ impl CallDriver {
             return Ok(());
         }
         let mut outcome = self.describe(result, compared);
-        if may_stand {
-            match self.standing(&outcome)? {
-                Some(standing) => outcome = self.standing_outcome(standing),
-                None if self.state.store.claims.is_contested(ClaimLookup::Acquire)? => {
+        if may_withhold {
+            match self.withhold_reason(&outcome)? {
+                Some(withhold_reason) => outcome = self.withheld_outcome(withhold_reason),
+                None if self.state.store.claims.detect_conflict(ClaimLookup::Acquire)? => {
                     return Ok(());
                 }
                 None => {}
             }
         }
-        if failure_may_stand && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
-            outcome = self.standing_outcome(Standing::MakesRequest);
+        if may_be_withheld && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
+            outcome = self.withheld_outcome(WithholdReason::MakesRequest);
         }
         if let Some(awaited) = self.state.store.calls.awaited().filter(|it| it.stored.is_safe) {
             outcome.unanswered_host = Some(awaited.stored.host.clone());
         }
         if let Some(step) = steps.get(self.next_step) {
-            outcome.place = self.place_in(step, original.is_some(), &outcome);
+            outcome.place = self.place_in(step, recorded.is_some(), &outcome);
         }
         if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
             self.end_test_attempt_with_calls(outcome.decision)?;
@@ -733,7 +733,7 @@ impl CallDriver {
             self.state.settle(outcome.decision)?;
         }
 
-        let has_recorded_retry = original.is_some_and(|original| original.decision.runs_again());
+        let has_recorded_retry = recorded.is_some_and(|recorded| recorded.decision.runs_again());
         let mut current = self.current.take().expect("an attempt has begun");
         if !outcome.is_final() && !has_recorded_retry && purpose != Purpose::Trial {
             current.earlier.outcome = Some(outcome);
@@ -775,20 +775,20 @@ impl CallDriver {
     }
 
     /// Why the recorded failure of the current call's record stands, although the version has had this outcome.
-    fn standing(&self, outcome: &ReplayedOutcome) -> Result<Option<Standing>> {
+    fn withhold_reason(&self, outcome: &ReplayedOutcome) -> Result<Option<WithholdReason>> {
         if self.state.store.claims.is_probable_duplicate()? {
-            return Ok(Some(Standing::ProbableDuplicate));
+            return Ok(Some(WithholdReason::ProbableDuplicate));
         }
         Ok(self
             .replay
             .as_ref()
-            .and_then(|replay| standing_for(&replay.record.outputs, &outcome.outputs)))
+            .and_then(|replay| withhold_reason_for(&replay.record.outputs, &outcome.outputs)))
     }
 
     /// The outcome of the current call if its record's failure stands. Like any dead letter, it has no effect.
-    fn standing_outcome(&self, standing: Standing) -> ReplayedOutcome {
+    fn withheld_outcome(&self, withhold_reason: WithholdReason) -> ReplayedOutcome {
         ReplayedOutcome {
-            standing: Some(standing),
+            withhold_reason: Some(withhold_reason),
             timer_value: self.timer_value(),
             ..ReplayedOutcome::new(Decision::DeadLettered(FailureReason::Rejected))
         }
@@ -815,7 +815,7 @@ impl CallDriver {
     fn claim_lookup(
         &self,
         result: &CallOutcome<Writes<'_>>,
-        compared: Option<&OriginalAttempt>,
+        compared: Option<&RecordedDetails>,
     ) -> ClaimLookup {
         let takes_effect = matches!(result, CallOutcome::Done(_) | CallOutcome::Dropped(_));
         if takes_effect && self.current().purpose != Purpose::Trial {
@@ -833,7 +833,7 @@ impl CallDriver {
         let is_repair =
             self.replay.as_ref().is_some_and(|replay| replay.record.mode == ReplayMode::Repair);
         match compared {
-            Some(original) if is_repair || original.effective.corrected.is_some() => {
+            Some(recorded) if is_repair || recorded.effective.corrected.is_some() => {
                 ClaimLookup::AllKeys
             }
             _ => ClaimLookup::UnrecordedKeys,
@@ -844,7 +844,7 @@ impl CallDriver {
     fn describe(
         &mut self,
         result: CallOutcome<Writes<'_>>,
-        compared: Option<&OriginalAttempt>,
+        compared: Option<&RecordedDetails>,
     ) -> ReplayedOutcome {
         let earlier = &mut self.current.as_mut().expect("an attempt has begun").earlier;
         let mut outcome = ReplayedOutcome::new(Decision::Done);
@@ -879,7 +879,7 @@ impl CallDriver {
         &self,
         outcome: &mut ReplayedOutcome,
         writes: Writes<'_>,
-        compared: Option<&OriginalAttempt>,
+        compared: Option<&RecordedDetails>,
     ) {
         outcome.output_count = u32::try_from(writes.count()).unwrap_or(u32::MAX);
         outcome.outputs_hash = writes.hash();
@@ -896,10 +896,10 @@ impl CallDriver {
         let needs_last_values =
             record.mode == ReplayMode::Repair && !record.outputs.compacted.is_empty();
         // The hash omits the place of the outputs, and the create time that they inherit from a corrected record.
-        let is_unchanged = compared.is_some_and(|original| {
-            original.effective.outcome == Outcome::from(&*outcome)
-                && original.effective.place.is_none()
-                && !original.is_corrected
+        let is_unchanged = compared.is_some_and(|recorded| {
+            recorded.effective.outcome == Outcome::from(&*outcome)
+                && recorded.effective.place.is_none()
+                && !recorded.is_corrected
         });
         if is_unchanged && !needs_last_values {
             return;

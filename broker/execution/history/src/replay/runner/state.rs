@@ -135,7 +135,7 @@ impl PrivateState {
 
     /// Accounts for a timer that fired `at` a time and sent HTTP requests, but that this version does not fire then. The
     /// version may only have postponed it, so the key's next timer of the same kind is marked, and its requests are withheld.
-    pub(in crate::replay) fn mark_requests_sent(
+    pub(in crate::replay) fn note_requests_sent(
         &mut self,
         key: &[u8],
         name: &str,

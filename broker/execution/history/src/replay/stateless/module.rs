@@ -187,7 +187,7 @@ fn done(outputs: Vec<RecordWrite>) -> ReplayedOutcome {
     }
 }
 
-/// The outcome of a record that fails. As in a module test, its verdict is `dead-letter`, although none is written.
+/// The outcome of a record that fails. As in a module test, its verdict is `dead-dead_letter`, although none is written.
 fn failed(failure: Failure) -> ReplayedOutcome {
     let decision = Decision::DeadLettered(failure.reason);
     ReplayedOutcome { failures: vec![(failure, None)], ..ReplayedOutcome::new(decision) }

@@ -7,20 +7,20 @@ use logmill_model::Offset;
 
 use crate::Error;
 
-/// [`Remaining::prune`] does nothing while there are fewer intervals than this.
-const PRUNED_FROM: usize = 1024;
+/// [`OffsetSet::prune`] does nothing while there are fewer intervals than this.
+const PRUNE_THRESHOLD: usize = 1024;
 
 /// A set of offsets. Its size is bounded by the records that the lane has parked, and by its resets.
-pub(super) struct Remaining {
+pub(super) struct OffsetSet {
     /// The start of each interval, by its end: taking offsets in order changes no key.
     intervals: BTreeMap<Offset, Offset>,
     prune_at: usize,
 }
 
-impl Remaining {
+impl OffsetSet {
     pub(super) fn new(range: Range<Offset>) -> Self {
         let interval = (range.start < range.end).then_some((range.end, range.start));
-        Self { intervals: interval.into_iter().collect(), prune_at: PRUNED_FROM }
+        Self { intervals: interval.into_iter().collect(), prune_at: PRUNE_THRESHOLD }
     }
 
     /// The lowest interval.
@@ -67,7 +67,7 @@ impl Remaining {
                 self.intervals.remove(&end);
             }
         }
-        self.prune_at = PRUNED_FROM.max(2 * self.intervals.len());
+        self.prune_at = PRUNE_THRESHOLD.max(2 * self.intervals.len());
         Ok(())
     }
 }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn each_offset_is_taken_once_in_any_order() {
-        let mut remaining = Remaining::new(Offset(2)..Offset(8));
+        let mut remaining = OffsetSet::new(Offset(2)..Offset(8));
         let taken = [1, 2, 4, 4, 7, 8, 2, 5].map(|offset| remaining.take(Offset(offset)));
         assert_eq!(taken, [false, true, true, false, true, false, false, true]);
         assert_eq!(remaining.first(), Some(Offset(3)..Offset(4)));
@@ -89,11 +89,11 @@ mod tests {
 
     #[test]
     fn the_gaps_of_a_compacted_partition_do_not_accumulate() {
-        let mut remaining = Remaining::new(Offset(0)..Offset(20_000));
+        let mut remaining = OffsetSet::new(Offset(0)..Offset(20_000));
         for offset in (2..20_000).step_by(2) {
             assert!(remaining.take(Offset(offset)));
             remaining.prune(|from| Ok(Some(Offset(from.0.next_multiple_of(2))))).unwrap();
-            assert!(remaining.intervals.len() <= PRUNED_FROM);
+            assert!(remaining.intervals.len() <= PRUNE_THRESHOLD);
         }
         assert!(remaining.take(Offset(0)), "a parked record remains");
     }

@@ -16,7 +16,7 @@ use crate::Error;
 use crate::limits::REPLAYS_KEPT;
 
 /// The shards that get a part of a replay, if its deployment runs in `shards`. Empty if that is only the controller.
-pub(super) fn parts(shards: &[ShardId]) -> Vec<ShardId> {
+pub(super) fn shards(shards: &[ShardId]) -> Vec<ShardId> {
     let all = BTreeSet::from_iter(shards.iter().copied().chain([ShardId::CONTROLLER]));
     if all.len() > 1 { Vec::from_iter(all) } else { Vec::new() }
 }
