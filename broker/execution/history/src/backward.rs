@@ -1,7 +1,8 @@
 //! Reads a partition from its newest record to its oldest.
 //!
-//! The log reads only forward, so a partition is read in windows that move toward its start.
-//! **Every window makes progress**, also past records that are corrupt or that retention has removed.
+//! The log can only be read forward, so a partition is read in *windows*: ranges of offsets that
+//! move toward its start. **Every window makes progress**, also past records that are corrupt or
+//! that retention has removed.
 
 use std::ops::Range;
 
@@ -11,50 +12,58 @@ use logmill_state::database::{Database, Isolation};
 
 use crate::{Error, StateError};
 
-/// The first window of a partition is small, because a topic may have thousands.
+/// The number of offsets in the first window of a partition. It is small, because a topic may have
+/// thousands of partitions.
 const WINDOW_OFFSETS_MIN: u64 = 16;
+/// The size of the first read of a partition, in bytes. Each further read is twice as large.
 const READ_BYTES_MIN: usize = 16 << 10;
+/// The size at which reads stop growing, in bytes.
 const READ_BYTES_MAX: usize = 512 << 10;
-/// A small read of compressed batches may have any amount of records.
+/// The maximum uncompressed size of a window with several batches, in bytes. Even a small read of
+/// compressed batches may expand to any size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 
-/// The read quota of the client that a search, a timeline or a trace scans for.
+/// The read quota of the client on whose behalf a search, a timeline or a trace scans the log.
 pub struct ScanQuota {
+    /// The bytes of keys, values and headers after which a page of results ends, provided that the
+    /// scan has made progress.
     pub bytes_max: usize,
     charge: Box<dyn Fn(usize) + Send + Sync>,
 }
 
 impl ScanQuota {
-    /// A page ends once it has scanned `bytes_max` bytes of keys, values and headers, and has made
-    /// progress. `charge` receives the bytes during the scan, so a request that fails or is canceled
-    /// also counts.
+    /// Creates a quota that ends a page after `bytes_max` scanned bytes. `charge` receives the
+    /// bytes during the scan, so a request that fails or is canceled also counts.
     pub fn new(bytes_max: usize, charge: impl Fn(usize) + Send + Sync + 'static) -> Self {
         Self { bytes_max, charge: Box::new(charge) }
     }
 
-    /// A quota that limits and charges nothing.
+    /// Creates a quota that has no limit and charges nothing.
     #[must_use]
     pub fn unlimited() -> Self {
         Self::new(usize::MAX, |_| {})
     }
 
+    /// Charges scanned bytes to the client.
     pub fn charge(&self, bytes: usize) {
         (self.charge)(bytes);
     }
 }
 
-/// The bytes of a scanned record that count against a [`ScanQuota`].
+/// Returns the bytes of a scanned record that count against a [`ScanQuota`]: its key, value and
+/// headers.
 pub fn record_bytes(record: RecordRef<'_>) -> usize {
     let headers: usize = record.headers().map(|(name, value)| name.len() + value.len()).sum();
     headers + record.key.unwrap_or_default().len() + record.value.unwrap_or_default().len()
 }
 
-/// The offsets from `start` to the end of the range that was requested.
+/// The result of one backward read: the offsets from `start` up to the end of the requested range.
 pub struct Window {
     pub start: Offset,
-    /// Its batches, oldest first. The first and the last may extend past it.
+    /// The batches that cover the window, oldest first. The first and the last may extend beyond
+    /// it.
     pub batches: Vec<StoredBatch>,
-    /// Whether it has no batches because they are corrupt.
+    /// Whether the window has no batches because they are corrupt.
     pub is_corrupt: bool,
 }
 
@@ -67,8 +76,8 @@ impl Window {
         Self { is_corrupt: true, ..Self::empty(start) }
     }
 
-    /// The window of a read that covers `offsets`. It starts later if its records would exceed
-    /// [`WINDOW_BYTES_MAX`], but keeps at least one batch.
+    /// Creates the window for a read that covers `offsets`. The window starts later if its records
+    /// would exceed [`WINDOW_BYTES_MAX`], but keeps at least one batch.
     fn new(offsets: Range<Offset>, mut batches: Vec<StoredBatch>) -> Self {
         batches.retain(|stored| stored.envelope.base_offset < offsets.end);
         let mut start = offsets.start;
@@ -83,7 +92,8 @@ impl Window {
     }
 }
 
-/// The size of a batch. A compressed one counts with the size of its records.
+/// Returns the size of a batch in bytes. A compressed batch counts with the size of its
+/// uncompressed records.
 pub(crate) fn batch_bytes(stored: &StoredBatch) -> usize {
     stored.bytes().max(stored.batch.records_bytes())
 }
@@ -93,7 +103,7 @@ pub(crate) fn batch_bytes(stored: &StoredBatch) -> usize {
 pub struct BackwardReader {
     /// The number of offsets in the next window.
     offsets: u64,
-    /// The size of the next read.
+    /// The size of the next read, in bytes.
     read_bytes: usize,
 }
 
@@ -104,12 +114,18 @@ impl Default for BackwardReader {
 }
 
 impl BackwardReader {
-    /// A reader whose first window has this many offsets, if they fit into a read of this size.
+    /// Creates a reader whose first window has this many offsets, if they fit into a read of
+    /// `read_bytes`.
     pub fn new(offsets: u64, read_bytes: usize) -> Self {
         Self { offsets, read_bytes }
     }
 
-    /// Reads the window at the end of `unread`. Shrinks it until a single read covers it.
+    /// Reads the window at the end of the offsets `unread`. The window shrinks until a single read
+    /// covers it.
+    ///
+    /// # Errors
+    ///
+    /// Any error of the log, except for corrupt and removed records, which yield an empty window.
     pub async fn read(
         &mut self,
         db: &Database,
@@ -134,6 +150,7 @@ impl BackwardReader {
             match read.await.map(|(batches, _)| batches) {
                 Ok(batches) => match batches.last().map(|last| last.envelope.end_offset()) {
                     Some(reached) if reached < end => {
+                        // The read did not reach the end, so the window shrinks by at least half.
                         let fitting = from.distance_to(reached).min(from.distance_to(end) / 2);
                         from = Offset(end.0 - fitting.max(1));
                     }
@@ -153,15 +170,14 @@ impl BackwardReader {
                 Err(error) => return Err(error.into()),
             }
         };
-        self.resize(window.start.distance_to(end), window.start == planned);
-        Ok(window)
-    }
 
-    /// Sizes the next window, given the offsets of this one. It grows unless this one had to shrink, so
-    /// that compacted ranges take few reads.
-    fn resize(&mut self, offsets: u64, grows: bool) {
-        self.offsets = offsets.saturating_mul(if grows { 2 } else { 1 });
+        // The next window doubles unless this one had to shrink, so that compacted ranges take few
+        // reads.
+        let offsets = window.start.distance_to(end);
+        let had_to_shrink = window.start != planned;
+        self.offsets = if had_to_shrink { offsets } else { offsets.saturating_mul(2) };
         self.read_bytes = (2 * self.read_bytes).min(READ_BYTES_MAX);
+        Ok(window)
     }
 }
 

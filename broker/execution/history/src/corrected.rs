@@ -1,12 +1,19 @@
-//! The *corrected view* of a partition: its records as they would be without the bugs that repairs have fixed.
+//! The *corrected view* of a partition: its records as they would be without the bugs that repairs
+//! have fixed.
 //!
-//! The log is never rewritten, so a repair writes [corrections](logmill_model::Correction) to the same partition of
-//! `TOPIC.corrections`. They come in the order of the repairs, not of the records, and a later one may supersede an earlier
-//! one. So they are first gathered in an index, which has the latest correction of each record, and the
-//! order of the records that were added or moved. Two kinds of readers use that index:
+//! **Problem.** The log is never rewritten, so a repair writes
+//! [corrections](logmill_model::Correction) to the same partition of `TOPIC.corrections`. They come
+//! in the order of the repairs, not of the records, and a later one may supersede an earlier one.
+//!
+//! **Approach.** The corrections are first gathered in an *index*, which has the latest correction
+//! of each record, and the order of the records that were added or moved. Two kinds of readers use
+//! that index:
 //!
 //! - A [`CorrectedReader`] merges it with the log, for clients.
 //! - The replay of a later stage merges it with that stage's recorded attempts.
+//!
+//! **Invariant.** An index covers a fixed range of corrections, and never changes once it is built.
+//! So all readers of that range can share it.
 
 mod index;
 mod reader;
@@ -25,17 +32,25 @@ use crate::limits::{CORRECTION_INDEX_BUILDS_MAX, CORRECTION_INDEXES_KEPT};
 pub(crate) use index::{CorrectedRecord, CorrectionIndex, InsertionKey, for_each_correction};
 pub use reader::{CorrectedPosition, CorrectedReader};
 
-/// The offsets of a partition's corrections that an index covers.
-type Coverage = (PartitionId, Offset, Offset);
+/// The corrections that an index covers, which identify the index in the cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Coverage {
+    /// A partition of `TOPIC.corrections`.
+    corrections: PartitionId,
+    start: Offset,
+    /// The offset after the last covered correction.
+    end: Offset,
+}
 
-/// An index that the first of its readers builds, while the others wait.
+/// The cache entry of one index. The first reader builds the index, while the others wait.
 type Slot = Arc<OnceCell<Arc<CorrectionIndex>>>;
 
-/// Keeps the indexes that were used last, so that successive reads of a partition build only one.
+/// A cache of the most recently used correction indexes, so that successive reads of a partition
+/// build only one.
 pub struct CorrectionIndexes {
-    /// The most recently used one is last.
+    /// The cached indexes, from the least to the most recently used.
     recent: Mutex<VecDeque<(Coverage, Slot)>>,
-    /// Limits the indexes that are built at once, since any reader can ask for another one.
+    /// Limits how many indexes are built at once, since any client can request another one.
     builds: Semaphore,
 }
 
@@ -46,7 +61,8 @@ impl Default for CorrectionIndexes {
 }
 
 impl CorrectionIndexes {
-    /// The index of a local partition's retained corrections before the offset `end`.
+    /// Returns the index of a local partition's retained corrections before the offset `end` of
+    /// `TOPIC.corrections`. Builds it unless it is cached.
     pub(crate) async fn get(
         &self,
         db: &Database,
@@ -61,7 +77,7 @@ impl CorrectionIndexes {
             return Ok(Arc::default());
         }
 
-        let slot = self.slot((corrections, start, end));
+        let slot = self.slot(Coverage { corrections, start, end });
         let build = async || {
             let _permit = self.builds.acquire().await.expect("the semaphore is never closed");
             CorrectionIndex::build(db, corrections, start..end).await.map(Arc::new)
@@ -69,6 +85,8 @@ impl CorrectionIndexes {
         Ok(Arc::clone(slot.get_or_try_init(build).await?))
     }
 
+    /// Returns the cache entry for these corrections, and makes it the most recently used. Creates
+    /// it if necessary, which may evict the least recently used one.
     fn slot(&self, coverage: Coverage) -> Slot {
         let mut recent = self.recent.lock();
         let known = recent.iter().position(|(other, _)| *other == coverage);
@@ -82,10 +100,11 @@ impl CorrectionIndexes {
         slot
     }
 
-    /// Forgets the indexes that have corrections which retention has removed, or whose topic was deleted.
+    /// Evicts the indexes that include corrections which retention has removed, or whose topic was
+    /// deleted.
     pub fn forget_removed(&self, db: &Database) {
         let catalog = db.views.catalog();
-        self.recent.lock().retain(|((corrections, start, _), _)| {
+        self.recent.lock().retain(|(Coverage { corrections, start, .. }, _)| {
             catalog.topic_name(corrections.topic).is_some()
                 && db.log.start_offset(*corrections) == *start
         });

@@ -7,9 +7,10 @@ use logmill_wire::{ErrorCode, Fault};
 
 use crate::{CatalogError, RuntimeError, StateError};
 
-/// Why history cannot be read or repeated.
+/// The error of a replay, a repair, a trace or a corrected read.
 ///
-/// The conversion flattens nested errors, so an unknown topic is always [`Error::Catalog`].
+/// Conversions from lower layers flatten nested errors, so an unknown topic is always
+/// [`Error::Catalog`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A definition is missing, or does not allow the request.
@@ -24,31 +25,34 @@ pub enum Error {
     /// The replay request is invalid, or the replay could not continue.
     #[error("replay request rejected: {0}")]
     ReplayRejected(String),
-    /// Retention or compaction has removed history that a replay needs.
+    /// Retention or compaction has removed history that a replay needs. `earliest` is the earliest
+    /// start that would work.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     HistoryGone { why: String, earliest: Timestamp },
-    /// A repair's range includes commits that its version cannot repeat: they had other settings, or made other HTTP calls.
+    /// A repair's range includes commits that its version cannot repeat, because they were made
+    /// with other settings or other HTTP calls. `earliest` is the first start after those commits.
     #[error("{why}; the earliest possible start is `--from {}`", StartPosition::Time(*earliest))]
     StartTooEarly { why: String, earliest: Timestamp },
     /// The deployment has changed in a way that invalidates a replay's work, so the replay starts over. This error
     /// never reaches a client.
     #[error("the deployment has changed during the replay")]
     Outdated,
-    /// A partition has corrections that cannot be applied.
+    /// A corrected view cannot be read, because its partition has a correction that cannot be
+    /// applied.
     #[error("{0}")]
     Uncorrectable(String),
-    /// A parameter is outside its range.
+    /// A parameter of the request is invalid.
     #[error("{0}")]
     InvalidParameter(String),
 }
 
 impl Error {
-    /// Creates an [`Error::HistoryGone`].
     pub(crate) fn history_gone(why: impl Into<String>, earliest: Timestamp) -> Self {
         Self::HistoryGone { why: why.into(), earliest }
     }
 
-    /// The error of a replay that cannot make its next call. A lane would wait or halt for this reason.
+    /// Converts the reason why a module cannot be called into the error that ends a replay. A lane
+    /// would wait or halt for the same reason.
     pub(crate) fn blocked(blocker: impl Into<Blocker>) -> Self {
         match blocker.into() {
             Blocker::Canceled => Self::State(StateError::ShuttingDown),
@@ -56,7 +60,8 @@ impl Error {
         }
     }
 
-    /// The earliest possible start of a replay, if its start is the cause.
+    /// Returns the earliest start that would work, if the replay failed because its start was too
+    /// early.
     pub(crate) fn earliest_start(&self) -> Option<Timestamp> {
         match self {
             Self::HistoryGone { earliest, .. } | Self::StartTooEarly { earliest, .. } => {
@@ -66,8 +71,8 @@ impl Error {
         }
     }
 
-    /// Returns the [redacted](Self::redacted) message, and logs the whole one if it differs. For a text
-    /// that is shown to every caller alike, such as the reason why a replay has failed.
+    /// Returns the [redacted](Self::redacted) message, and logs the full message if it differs. Use
+    /// this for text that is shown to all callers, such as the reason why a replay has failed.
     #[must_use]
     pub(crate) fn log_and_redact(&self) -> String {
         let redacted = self.redacted();
@@ -77,7 +82,8 @@ impl Error {
         redacted
     }
 
-    /// See [`StateError::redacted`].
+    /// Returns the message that a client may see, which omits the location of corrupt data. See
+    /// [`StateError::redacted`].
     #[must_use]
     pub fn redacted(&self) -> String {
         match self {

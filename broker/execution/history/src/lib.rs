@@ -1,8 +1,15 @@
-//! Reads and repeats what the lanes of one shard have done.
+//! Replays, repairs and traces: the features that read the recorded history of one shard.
 //!
-//! Each commit of a lane records its decisions. A [`trace`] shows them for one record, and a [`replay`] runs a
-//! module on them again and compares the outcomes. A repair is a replay whose result is applied. The
-//! [`corrected`] view of a topic shows its records as repairs have corrected them.
+//! Each commit of a lane records its *decisions* in the internal topic `_decisions`: the attempts
+//! that the lane made, in order, with their clocks, their verdicts and a hash of their outputs.
+//!
+//! - A [`trace`] uses the decisions to show what happened to one record, or to one key.
+//! - A [`replay`] runs a module on the recorded attempts again, and compares the outcomes. A
+//!   *repair* is a replay whose result is applied to the deployment.
+//! - The [`corrected`] view of a topic shows its records with the corrections that repairs have
+//!   written.
+//!
+//! Start with [`replay`]. `broker/docs/internals/replay.md` follows one repair through the code.
 
 #![forbid(unsafe_code)]
 

@@ -1,95 +1,121 @@
-//! The limits of replays, repairs and traces.
+//! The limits of searches, traces, timelines, replays and repairs.
+//!
+//! A *trace* shows what deployments did with one record, and a *timeline* shows the events of one
+//! key. Both read *decisions*: the attempts and outcomes that each commit of a lane records.
 
 use std::time::Duration;
 
-/// Bytes of keys, values and headers that a search scans for one page.
+/// The maximum bytes of keys, values and headers that a search of a topic scans for one page of
+/// results.
 pub const SEARCH_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes of a deployment's decisions that a trace reads: some millions of decisions.
+/// The maximum bytes of one deployment's decisions that a trace reads. That is a few million
+/// decisions.
 pub const TRACE_BYTES_MAX: usize = 64 << 20;
-/// Bytes of decisions that it reads at once.
+/// The size of each read of the log in a trace, in bytes.
 pub const TRACE_READ_BYTES: usize = 1 << 20;
-/// How many requests a trace sends to other shards.
+/// The maximum number of requests that one trace sends to other shards.
 pub(crate) const TRACE_REQUESTS_MAX: usize = 256;
-/// How many equal records of one commit a trace finds in another shard.
+/// The maximum number of identical records from one commit that a trace looks for in another shard.
 pub(crate) const TRACE_EQUAL_MAX: u64 = 1000;
-/// How many partitions of topics a trace searches for the time of a commit.
+/// The maximum number of partitions that a trace searches to find the time of a commit.
 pub(crate) const TRACE_PARTITIONS_MAX: usize = 256;
-/// How long before the arrival of a record a trace looks for its commit, if it cannot find that time.
+/// How long a trace assumes that forwarding a record to another shard took, in milliseconds, if it
+/// cannot find the time of the commit that wrote the record.
 pub(crate) const TRACE_FORWARD_DELAY_MS: u64 = 10_000;
-/// How long before its commit a trace begins to look for a forwarded record, since clocks differ.
+/// How long before its commit a trace begins to look for a forwarded record, in milliseconds. This
+/// allows for the clock skew between shards.
 pub(crate) const TRACE_CLOCK_SKEW_MS: u64 = 1000;
 
-/// Bytes of uncompressed batches that one request for a timeline searches.
+/// The maximum bytes of uncompressed batches that one timeline request scans.
 pub(crate) const TIMELINE_BYTES_MAX: usize = 256 << 20;
-/// The time that it searches.
+/// The maximum time that one timeline request scans for events.
 pub(crate) const TIMELINE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Bytes that it reads at once to look up the key of a record.
+/// The size of the first read with which a timeline looks up the key of a record, in bytes.
 pub(crate) const TIMELINE_READ_BYTES: usize = 64 << 10;
-/// Events that it holds. A page has all events of its oldest millisecond, up to this number.
+/// The maximum number of events that a timeline request keeps in memory. A page includes all events
+/// of its oldest millisecond, up to this number.
 pub(crate) const TIMELINE_EVENTS_HELD_MAX: usize = 4000;
-/// Positions of records with the key after which it looks up no more records.
+/// A timeline request stops looking up records once it has found this many with the requested key.
 pub(crate) const TIMELINE_KEYED_RECORDS_MAX: usize = 500_000;
-/// Bytes of earlier state that it then searches for replaced values.
+/// The maximum bytes of older state changes that a timeline scans to find the values that its
+/// events replaced.
 pub(crate) const TIMELINE_EARLIER_BYTES_MAX: usize = 32 << 20;
-/// The time for that, and again for looking up the writers of its records.
+/// The time limit for each of the two lookups that complete a timeline page: of replaced state
+/// values, and of the writers of its records.
 pub(crate) const TIMELINE_LOOKUP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Bytes of corrections that are read at once.
+/// The size of each read of `TOPIC.corrections`, in bytes.
 pub(crate) const CORRECTIONS_READ_BYTES: usize = 1 << 20;
-/// The indexes of corrections that are kept for further reads. Each is in the state cache, which moves it to disk if necessary.
+/// The number of correction indexes that stay cached for further reads. Their memory counts toward
+/// the state cache, which moves them to disk if necessary.
 pub(crate) const CORRECTION_INDEXES_KEPT: usize = 16;
-/// The indexes of corrections that are built at the same time.
+/// The maximum number of correction indexes that are built concurrently.
 pub(crate) const CORRECTION_INDEX_BUILDS_MAX: usize = 2;
 
 /// Bytes that a replay reads ahead in each partition.
 pub(crate) const REPLAY_READ_BYTES: usize = 256 << 10;
-/// Bytes of decisions or state changes that a replay reads at once for all its lanes.
+/// The size of a block of decisions or state changes, which a replay reads once for all its lanes,
+/// in bytes.
 pub(crate) const REPLAY_BLOCK_BYTES: usize = 1 << 20;
-/// Bytes of changes that a replay collects before it applies them to its copy of the state.
+/// The bytes of state changes that a replay buffers before it applies them to its copy of the
+/// state. This also bounds the records and outputs that it holds for one batch of module calls.
 pub(crate) const REPLAY_CHANGES_BYTES: usize = 1 << 20;
 /// How often a replay commits its progress.
 pub(crate) const REPLAY_COMMIT_EVERY: Duration = Duration::from_secs(1);
-/// Bytes of outputs that an example of a difference keeps, for each of its two outcomes.
+/// The maximum bytes of outputs that a stored example of a difference keeps, for each of the old
+/// and the new outcome.
 pub(crate) const REPLAY_OUTPUTS_BYTES_MAX: usize = 32 << 10;
-/// Finished replays that are retained.
+/// The number of finished replays whose results are retained.
 pub(crate) const REPLAYS_KEPT: usize = 20;
-/// Replays that run at once.
+/// The maximum number of replays that run concurrently in one shard.
 pub(crate) const REPLAYS_RUNNING_MAX: usize = 16;
 
-/// Events that a replay passes to a module at once, and outcomes that it collects.
+/// The maximum number of events that a replay passes to a module in one batch, and of outcomes that
+/// it buffers.
 pub(crate) const REPLAY_STEPS_MAX: usize = 1024;
-/// Milliseconds after which a replay ends a batch call to report the outcomes.
+/// The time after which a replay ends a batch of module calls to report their outcomes, in
+/// milliseconds.
 pub(crate) const REPLAY_CALL_MS: u32 = 100;
-/// How often a replay repeats an interrupted read, and how often a repair starts over before it stops the lanes to succeed.
-/// It then has as many tries again.
+/// How many times a replay retries an interrupted read.
+///
+/// This is also how many times a repair starts over because running lanes have outdated its result.
+/// It then tries as many times again with the lanes stopped, and fails after that.
 pub(crate) const REPLAY_TRIES_MAX: u32 = 3;
-/// Milliseconds that an error adds to the earliest possible start, because retention continues while the user reads it.
+/// The margin that an error message adds to the earliest possible start, in milliseconds. Retention
+/// keeps removing history while the user reads the message.
 pub(crate) const REPLAY_START_MARGIN_MS: u64 = 5 * 60_000;
-/// The size at which a page of a repair ends.
+/// The size at which a repair closes a page of its logged changes and begins the next, in bytes.
 pub(crate) const REPAIR_PAGE_BYTES: usize = 512 << 10;
 /// How long the result of a repair awaits confirmation.
 pub(crate) const REPAIR_CONFIRM_WAIT: Duration = Duration::from_secs(60 * 60);
-/// How long an uncommitted repair may make no progress before it fails, which ends its hold on the history.
+/// How long an uncommitted repair may make no progress before it fails. Retention cannot remove the
+/// history that the repair reads until then.
 pub(crate) const REPAIR_STALL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// How often a confirmed repair catches up with the running lanes before it stops them, at most.
+/// The maximum number of rounds in which a confirmed repair catches up with the running lanes
+/// before it stops them.
 pub(crate) const REPAIR_ROUNDS_MAX: usize = 4;
-/// A repair stops the lanes for its final round as soon as a round has had at most this many records, and has
-/// logged at most one page per lane.
+/// A repair stops the lanes for its final round once a catch-up round has replayed at most this
+/// many records, and has logged at most one page per lane.
 pub(crate) const REPAIR_LAST_ROUND_RECORDS: u64 = 1000;
-/// How long a repair waits for a lane that has yet to read corrected records, and makes no progress.
+/// How long a repair waits for a lane that has not read all corrected records yet and makes no
+/// progress. The repair then fails.
 pub(crate) const REPAIR_BACKLOG_WAIT: Duration = Duration::from_secs(30);
-/// How long a confirmed repair waits for the HTTP calls of the records and timers whose content it changes.
+/// How long a confirmed repair delays stopping the lanes while records or timers whose content it
+/// changes are waiting for HTTP responses.
 pub(crate) const REPAIR_CALLS_WAIT: Duration = Duration::from_secs(15);
-/// How long a repair waits for one of its own HTTP calls while the lanes are stopped.
+/// How long a repair waits for the response to an HTTP call of its own while the lanes are stopped.
+/// The repair then fails.
 pub(crate) const REPAIR_STOPPED_CALL_WAIT: Duration = Duration::from_secs(30);
-/// How long a repair reuses the responses that an earlier one has got without being committed, in milliseconds.
+/// The maximum age of an HTTP response that a repair reuses from an earlier, uncommitted repair, in
+/// milliseconds.
 pub(crate) const REPAIR_RESPONSE_AGE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// How far the clocks of two shards are assumed to differ when a correction is applied, in milliseconds.
 pub(crate) const CORRECTION_SKEW_MS: u64 = 1000;
-/// The added, moved and late records that may wait behind parked records in one replayed lane.
+/// The maximum number of added, moved and late records that may wait behind parked records in one
+/// replayed lane.
 pub(crate) const INSERTIONS_BLOCKED_MAX: usize = 1_000_000;
-/// Bytes that are kept of each state value in the examples of a repair's preview.
+/// The length to which a state value is truncated in the examples of a repair's preview, in bytes.
 pub(crate) const REPAIR_EXAMPLE_BYTES: usize = 1024;
 
 const _: () = assert!(TIMELINE_EVENTS_HELD_MAX > logmill_wire::TimelineQuery::EVENTS_MAX as usize);

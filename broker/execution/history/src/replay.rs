@@ -1,4 +1,14 @@
-//! Replays run a deployment's records through a module again, independently of its lanes.
+//! Replays run a deployment's past records through a module again, independently of its lanes.
+//!
+//! **Problem.** A difference between a replayed and a recorded outcome proves something only if the
+//! module gets exactly the inputs that the lane gave it: the same order, clocks, state, table rows
+//! and claims.
+//!
+//! **Approach.** Each commit of a lane records its *decisions*: its attempts in order, with their
+//! clocks and outcomes. A replay repeats these attempts on a private copy of the state of that
+//! time.
+//!
+//! **Invariant.** An unchanged version finds no difference on unchanged input.
 //!
 //! ```text
 //! request ──▶ plan ──▶ analysis ──▶ events ──▶ runner, one per version ──▶ lane ──▶ differences, shadow topics, repair
@@ -13,12 +23,16 @@
 //! | Compare | `lane` | Counts and examples, and for a repair its `amendments` and `output_changes` |
 //! | Apply | `repair` | The new state and `last_values`, closed dead letters, withheld requests and corrections |
 //!
-//! A client repairs the later stages of a `pipeline` in the same way, one after the other.
+//! A replay has one of three modes. A *dry run* only reports the differences. A *shadow replay*
+//! also writes the replayed outputs to *shadow topics*, named `TOPIC.replay-ID`. A *repair* applies
+//! its result to the deployment; `repair.rs` defines its terms. A client repairs the later stages
+//! of a `pipeline` in the same way, one after the other.
 //!
-//! Routers and filters have no recorded history. After the first step, `stateless` replays them.
+//! Routers and filters record no decisions. After the first step, `stateless` replays them.
 //!
-//! `_replays` stores the definition, progress and results of a replay, so it resumes after a broker restart.
-//! `broker/docs/internals/replay.md` follows an example through all steps.
+//! The internal topic `_replays` stores the definition, progress and results of a replay, so the
+//! replay resumes after a broker restart. `broker/docs/internals/replay.md` follows an example
+//! through all steps.
 
 mod amendments;
 mod analysis;
@@ -32,6 +46,7 @@ mod downstream;
 mod driver;
 mod events;
 mod findings;
+mod hash;
 mod history;
 mod inputs;
 mod job;
@@ -78,21 +93,23 @@ use crate::{Error, StateError};
 use job::Job;
 use records::ReplayRecords;
 
-/// Starts, describes and controls replays.
+/// Starts, describes and controls the replays of one shard.
 pub struct Replays {
     db: Arc<Database>,
     records: ReplayRecords,
     supervisor: Arc<Supervisor>,
-    /// Whether a replay creates its shadow topics.
+    /// Whether a shadow replay creates its missing shadow topics. If not, the replay is rejected
+    /// until an operator creates them.
     create_topics: bool,
-    /// Shared with the corrected reads of clients.
+    /// The cache of correction indexes, which replays share with the clients that read a corrected
+    /// view.
     indexes: Arc<CorrectionIndexes>,
     running: Mutex<BTreeMap<ReplayId, Running>>,
     /// Locked while a replay is started, paused, resumed, confirmed or canceled.
     control: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The handle of a started replay.
+/// The handle of a started replay, with which it can be observed and stopped.
 struct Running {
     stop: CancelFlag,
     task: JoinHandle<()>,
@@ -100,7 +117,8 @@ struct Running {
 }
 
 impl Replays {
-    /// Creates the replays of one shard. None runs until [`resume_all`](Self::resume_all) is called.
+    /// Creates the manager of one shard's replays. No stored replay runs until
+    /// [`resume_all`](Self::resume_all) is called.
     pub fn new(supervisor: Arc<Supervisor>, create_topics: bool) -> Self {
         let db = Arc::clone(&supervisor.db);
         Self {
@@ -114,25 +132,29 @@ impl Replays {
         }
     }
 
-    /// The indexes of this shard's corrections.
+    /// Returns this shard's cache of correction indexes, for reads of a corrected view.
     pub fn correction_indexes(&self) -> &Arc<CorrectionIndexes> {
         &self.indexes
     }
 
     /// Resumes the replays that were running when the broker stopped.
     pub fn resume_all(&self) {
-        self.db.views.replays().all().for_each(|(id, ..)| self.start(id));
+        for (id, ..) in self.db.views.replays().all() {
+            self.start(id);
+        }
     }
 
-    /// Starts the thread of a replay, unless it is paused or has ended. A paused repair gets one too, which limits how long
-    /// it holds the history.
+    /// Starts the thread of a replay, unless the replay is paused or has ended.
+    ///
+    /// A paused repair does get a thread. It keeps retention from removing its history, so the
+    /// thread fails it if it stays paused for a day.
     fn start(&self, id: ReplayId) {
-        let record = self.db.views.replays().record(id);
-        let Some(record) = record else { return };
+        let Some(record) = self.db.views.replays().record(id) else { return };
         let is_paused_repair = record.state == ReplayState::Paused && record.hold.is_some();
         if !is_active(record.state) && !is_paused_repair {
             return;
         }
+
         let db = Arc::clone(&self.db);
         let records = self.records.clone();
         let name = record.name.clone();
@@ -161,13 +183,15 @@ impl Replays {
         running.insert(id, Running { stop, task, status });
     }
 
-    /// Why a running replay waits, if it does.
+    /// Returns the reason why a replay is waiting, or `None` if it is making progress or is not
+    /// running.
     #[must_use]
     pub fn wait_reason(&self, id: ReplayId) -> Option<WaitReason> {
         self.running.lock().get(&id)?.status.get().waiting
     }
 
-    /// The running replays that wait, by id.
+    /// Lists the running replays that are waiting, in the order of their IDs. `format` turns each
+    /// reason into text.
     pub fn waiting(&self, format: FormatReason<'_>) -> Vec<WaitingReplay> {
         let replays = self.db.views.replays();
         replays
@@ -180,7 +204,8 @@ impl Replays {
             .collect()
     }
 
-    /// The history that unfinished repairs keep from retention and compaction.
+    /// Lists the unfinished repairs, each with the time from which it keeps retention and
+    /// compaction from removing its deployment's history.
     pub fn holds(&self) -> Vec<HistoryHold> {
         let holds = history_holds(&self.db.views).into_iter();
         holds
@@ -188,7 +213,8 @@ impl Replays {
             .collect()
     }
 
-    /// Stops the threads of a replay. Its progress is durable.
+    /// Stops the threads of a replay, and waits until they have exited. The replay keeps its
+    /// committed progress.
     pub async fn stop(&self, id: ReplayId) {
         let Some(Running { stop, task, .. }) = self.running.lock().remove(&id) else { return };
         stop.cancel();
@@ -199,7 +225,9 @@ impl Replays {
     /// Stops the threads of all replays, for a shutdown.
     pub async fn stop_all(&self) {
         let running = std::mem::take(&mut *self.running.lock());
-        running.values().for_each(|replay| replay.stop.cancel());
+        for replay in running.values() {
+            replay.stop.cancel();
+        }
         for Running { task, .. } in running.into_values() {
             let _ = task.await;
         }
@@ -215,22 +243,25 @@ fn is_active(state: ReplayState) -> bool {
     !state.has_ended() && state != ReplayState::Paused
 }
 
+/// Creates an [`Error::ReplayRejected`] with this explanation for the user.
 fn rejected(why: impl Into<String>) -> Error {
     Error::ReplayRejected(why.into())
 }
 
-/// The module of a replayed version.
+/// Returns the digest of a version's module. Fails for a version without a module, such as a queue.
 fn module_of(version: &VersionRecord) -> Result<ModuleDigest> {
     version.digest.ok_or_else(|| rejected("the version has no module"))
 }
 
-/// The module and settings of a replayed version.
+/// Returns the module digest and the consumer settings of a version. Fails if the version is not a
+/// consumer.
 fn consumer_of(version: &VersionRecord) -> Result<(ModuleDigest, &ConsumerSpec)> {
     let consumer = version.digest.zip(version.settings.consumer());
     consumer.ok_or_else(|| rejected("the version is not a consumer"))
 }
 
-/// The topic that a shadow replay writes to instead of another one.
+/// Returns the name of the topic to which the shadow replay `id` writes the outputs that are meant
+/// for `topic`. Fails if that name is invalid.
 fn shadow_topic(topic: &TopicName, id: ReplayId) -> Result<TopicName> {
     Ok(format!("{topic}.replay-{id}").parse()?)
 }

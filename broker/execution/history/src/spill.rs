@@ -1,4 +1,7 @@
-//! A sorted map that moves to disk when it is large, for whatever grows with the length of a replay or the number of corrections.
+//! A sorted map that spills to temporary files when it outgrows the memory.
+//!
+//! It holds all data that grows with the length of a replay or with the number of corrections. It
+//! is built on a scratch [`LaneState`], the key-value store that also holds module state.
 
 use std::iter::once;
 use std::marker::PhantomData;
@@ -18,11 +21,11 @@ use crate::limits::{REPLAY_READ_BYTES, REPLAY_STEPS_MAX};
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// The lowest encoded key after all keys of a map.
+/// An exclusive upper bound for all encoded keys, each of which begins with a zero byte.
 const KEYS_END: &[u8] = &[1];
 
-/// A map whose keys are sequences of numbers, and whose values are stored encoded. It has one writer at a time, and all
-/// methods may block on the disk.
+/// A sorted map from sequences of numbers to serialized values, which spills to disk when it is
+/// large. It supports one writer at a time, and all its methods may block on disk IO.
 pub(crate) struct SpillMap<V> {
     state: Arc<LaneState>,
     value: PhantomData<V>,
@@ -55,14 +58,14 @@ impl<V: Serialize + DeserializeOwned> SpillMap<V> {
         Ok(Some(value))
     }
 
-    /// The values of the keys that begin with `prefix`, in order.
+    /// Iterates over the values whose keys begin with `prefix`, in key order.
     pub(crate) fn values(&self, prefix: &[u64]) -> impl Iterator<Item = Result<V>> + use<'_, V> {
         let start = encode(prefix);
         let end = StateKey::prefix_end(&start).expect("a key begins with zero");
         entries(&self.state, start, end.into()).map(|entry| decode(&entry?.1))
     }
 
-    /// The values of the keys from `start` up to `end`, in order.
+    /// Iterates over the values whose keys are in `start..end`, in key order.
     pub(crate) fn range(
         &self,
         start: &[u64],
@@ -71,7 +74,7 @@ impl<V: Serialize + DeserializeOwned> SpillMap<V> {
         entries(&self.state, encode(start), encode(end)).map(|entry| decode(&entry?.1))
     }
 
-    /// The value of the lowest key that is `start` or higher.
+    /// Returns the value of the lowest key that is at least `start`.
     pub(crate) fn first_from(&self, start: &[u64]) -> Result<Option<V>> {
         if self.is_empty() {
             return Ok(None);
@@ -84,15 +87,16 @@ impl<V: Serialize + DeserializeOwned> SpillMap<V> {
 }
 
 impl<V: Serialize + DeserializeOwned> SpillMap<Vec<V>> {
-    /// Changes the list of a key, which is empty at first. `change` must not empty a list that has items.
+    /// Applies `change` to the list that is stored under `key`, or to an empty list if there is
+    /// none. An empty result is not stored, so `change` must not empty a list that has items.
     pub(crate) fn update(&self, key: &[u64], change: impl FnOnce(&mut Vec<V>)) -> Result<()> {
-        let mut all = self.get(key)?.unwrap_or_default();
-        change(&mut all);
-        if all.is_empty() { Ok(()) } else { self.insert(key, &all) }
+        let mut list = self.get(key)?.unwrap_or_default();
+        change(&mut list);
+        if list.is_empty() { Ok(()) } else { self.insert(key, &list) }
     }
 }
 
-/// A map without a database, which stays in memory.
+/// Creates a map that needs no database and never spills to disk.
 impl<V> Default for SpillMap<V> {
     fn default() -> Self {
         Self { state: LaneState::in_memory(), value: PhantomData }
@@ -109,12 +113,13 @@ fn encode(key: &[u64]) -> Bytes {
     once(0).chain(key.iter().flat_map(|number| number.to_be_bytes())).collect()
 }
 
-/// The key of a record in a [`SpillMap`].
+/// Converts the position of a record into a [`SpillMap`] key: its topic ID, partition and offset.
 pub(crate) fn key_of(RecordPosition { partition, offset }: RecordPosition) -> [u64; 3] {
     [partition.topic.0, partition.index.into(), offset.0]
 }
 
-/// The keys of a state from `start` up to `end`, in order, with their values.
+/// Iterates over the keys in `start..end` of a key-value store and their values, in key order.
+/// Reads one page at a time.
 pub(crate) fn entries(
     state: &LaneState,
     start: Bytes,

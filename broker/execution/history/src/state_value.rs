@@ -7,7 +7,8 @@ use logmill_wire::{StateLane, StateValue};
 
 use crate::Error;
 
-/// The lane that reads a partition. `stream` is set for a stream module.
+/// Returns the name by which clients know the lane that reads a partition of `topic`. `stream` has
+/// the settings of a stream module, and is `None` for any other consumer.
 pub fn lane_label(stream: Option<&StreamSpec>, topic: &TopicName, partition: u32) -> StateLane {
     match stream {
         Some(stream) => StateLane::Stream { lane: stream.lane_of(partition) },
@@ -15,7 +16,12 @@ pub fn lane_label(stream: Option<&StreamSpec>, topic: &TopicName, partition: u32
     }
 }
 
-/// Decodes a plain key or an entry of a lane.
+/// Decodes a stored key and value of a lane's state, which is either a plain key-value pair or an
+/// entry of a stream module.
+///
+/// # Errors
+///
+/// Fails if the stored entry is malformed.
 pub fn decode_value(lane: &StateLane, key: &Bytes, value: Bytes) -> Result<StateValue, Error> {
     let (key, name, value, due) = match StateKey::decode(key) {
         Some(StateKey::Entry { key, name }) => {

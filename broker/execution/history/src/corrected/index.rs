@@ -1,4 +1,9 @@
-//! The latest correction of each record of one partition.
+//! An index of the corrections of one partition, which has the latest correction of each record.
+//!
+//! A correction names its record by an *ID*: the offset of a record in the log, or a hash for a
+//! record that a repair has added. A record that was added or moved is an *insertion*. It belongs
+//! before a certain offset of the log, and an [`InsertionKey`] orders it among the other
+//! insertions.
 
 use std::ops::Range;
 
@@ -14,53 +19,54 @@ use crate::limits::CORRECTIONS_READ_BYTES;
 use crate::spill::SpillMap;
 use crate::{Error, StateError};
 
-/// Orders the records that were added or moved: the following offset of the log, the time, the three numbers of
-/// [`Place::Inserted::order`], and the record's ID.
+/// The sort key of an added or moved record in the corrected view. Its parts are the offset of the
+/// following record of the log, the record's time, the three numbers of [`Place::Inserted::order`],
+/// and the record's ID.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct InsertionKey([u64; 6]);
 
 impl InsertionKey {
-    /// The lowest key of the records that are inserted before this offset.
+    /// Returns the lowest key that a record which is inserted directly before `offset` can have.
     pub(crate) fn first_before(offset: Offset) -> Self {
         Self([offset.0, 0, 0, 0, 0, 0])
     }
 
-    /// The offset of the log's record that follows.
+    /// Returns the offset of the log before which the record is inserted.
     pub(crate) fn before(self) -> Offset {
         Offset(self.0[0])
     }
 
-    /// The lowest key after this one.
+    /// Returns the lowest key that is greater than this one.
     pub(crate) fn next(mut self) -> Self {
         self.0[5] += 1;
         self
     }
 }
 
-/// What the corrected view has for one ID.
+/// A record as its latest correction describes it: replaced, added, moved or retracted.
 #[derive(Debug, Clone)]
 pub(crate) struct CorrectedRecord {
     pub(crate) id: Offset,
-    /// The offset of its latest correction.
+    /// The offset of the record's latest correction in `TOPIC.corrections`.
     pub(crate) corrected_at: Offset,
-    /// See [`Correction::time`].
+    /// When the record was appended, or should have been.
     pub(crate) time: Timestamp,
-    /// Never [`Place::Unknown`].
+    /// The record's position in the partition. Never [`Place::Unknown`].
     place: Place,
     hops: u8,
-    /// An [`EncodedRecord`]; `None` if it is retracted.
+    /// The bytes of the corrected [`EncodedRecord`], or `None` if the record is retracted.
     content: Option<Bytes>,
 }
 
 serialize_as_array!(CorrectedRecord [id, corrected_at, time, place, hops, content]);
 
 impl CorrectedRecord {
-    /// Its content; `None` if it is retracted.
+    /// Returns the corrected record, or `None` if it is retracted.
     pub(crate) fn content(&self) -> Option<EncodedRecord> {
         self.content.clone().map(EncodedRecord::from_own_bytes)
     }
 
-    /// Its place, if it was added or moved.
+    /// Returns the record's position among the insertions, or `None` unless it was added or moved.
     pub(crate) fn insertion(&self) -> Option<InsertionKey> {
         match self.place {
             Place::Inserted { before, order: [first, second, third] } if self.content.is_some() => {
@@ -70,7 +76,8 @@ impl CorrectedRecord {
         }
     }
 
-    /// The envelope of a batch that has only this record, without the fields that describe the batch's bytes.
+    /// Returns the envelope of a batch that has only this record, without the fields that describe
+    /// the batch's bytes.
     pub(crate) fn envelope(&self) -> Envelope {
         Envelope { hops: self.hops, ..Envelope::without_batch(self.id, self.time) }
     }
@@ -82,12 +89,13 @@ pub(crate) struct CorrectionIndex {
     by_id: SpillMap<CorrectedRecord>,
     /// The IDs of the records that were added or moved, by [`InsertionKey`].
     insertions: SpillMap<Offset>,
-    /// The time of the latest record whose correction has no known place, and the reason. Such corrections are left out.
+    /// The time of the latest record whose correction has no known position in the partition, and
+    /// the reason. The index leaves such corrections out.
     pub(crate) last_unplaceable: Option<(Timestamp, Unplaceable)>,
 }
 
 impl CorrectionIndex {
-    /// Reads these offsets of a partition of `TOPIC.corrections`.
+    /// Builds the index of the corrections at these offsets of a partition of `TOPIC.corrections`.
     pub(super) async fn build(
         db: &Database,
         corrections: PartitionId,
@@ -102,8 +110,9 @@ impl CorrectionIndex {
         while !unread.is_empty() {
             let page = read_page(&db.reader, corrections, &mut unread).await?;
             let adding = tokio::task::spawn_blocking(move || {
-                page.into_iter()
-                    .try_for_each(|(offset, correction)| index.add(offset, correction))?;
+                for (offset, correction) in page {
+                    index.add(offset, correction)?;
+                }
                 Ok::<_, Error>(index)
             });
             index = adding
@@ -113,7 +122,8 @@ impl CorrectionIndex {
         Ok(index)
     }
 
-    /// Adds the correction at an offset of `TOPIC.corrections`. Corrections must be added in their order.
+    /// Adds the correction at an offset of `TOPIC.corrections`, which supersedes any earlier one of
+    /// the same ID. Corrections must be added in offset order.
     fn add(&mut self, offset: Offset, correction: Correction) -> Result<(), Error> {
         let Correction { kind, id, time, place, hops, content, .. } = correction;
         if let Place::Unknown(why) = place {
@@ -135,8 +145,12 @@ impl CorrectionIndex {
             self.insertions.remove(&superseded.0)?;
         }
 
-        let content = content.filter(|_| kind != CorrectionKind::Retract);
-        let content = content.map(|record| EncodedRecord::new(&record).into_bytes());
+        let content = match content {
+            Some(record) if kind != CorrectionKind::Retract => {
+                Some(EncodedRecord::new(&record).into_bytes())
+            }
+            _ => None,
+        };
         let record = CorrectedRecord { id, corrected_at: offset, time, place, hops, content };
         if let Some(key) = record.insertion() {
             self.insertions.insert(&key.0, &id)?;
@@ -153,7 +167,7 @@ impl CorrectionIndex {
         !self.insertions.is_empty()
     }
 
-    /// The records that were added or moved, in their order.
+    /// Iterates over the records that were added or moved, in the order of the corrected view.
     pub(crate) fn insertions(
         &self,
     ) -> impl Iterator<Item = Result<(InsertionKey, CorrectedRecord), Error>> {
@@ -165,12 +179,12 @@ impl CorrectionIndex {
         Ok((record.insertion().expect("its record is inserted"), record))
     }
 
-    /// The record with this ID, if it has a correction.
+    /// Returns the corrected record with this ID, or `None` if it has no correction.
     pub(crate) fn get(&self, id: Offset) -> Result<Option<CorrectedRecord>, Error> {
         self.by_id.get(&[id.0])
     }
 
-    /// The corrected records whose IDs are in a range, in the order of their IDs.
+    /// Iterates over the corrected records whose IDs are in a range, in the order of their IDs.
     pub(crate) fn in_range(
         &self,
         ids: Range<Offset>,
@@ -178,12 +192,12 @@ impl CorrectionIndex {
         self.by_id.range(&[ids.start.0], &[ids.end.0])
     }
 
-    /// The first corrected record whose ID is this one or higher.
+    /// Returns the corrected record with the lowest ID that is at least `id`.
     pub(crate) fn first_from(&self, id: Offset) -> Result<Option<CorrectedRecord>, Error> {
         self.by_id.first_from(&[id.0])
     }
 
-    /// The first added or moved record whose key is this one or higher.
+    /// Returns the first added or moved record whose key is at least `key`.
     pub(crate) fn first_insertion_from(
         &self,
         key: InsertionKey,
@@ -207,7 +221,8 @@ pub(crate) async fn for_each_correction(
     Ok(())
 }
 
-/// Reads the first corrections of a range, and removes their offsets from it.
+/// Reads the next corrections in the offsets `unread`, and advances that range past them. Returns
+/// each with its offset.
 async fn read_page(
     reader: &Reader,
     corrections: PartitionId,

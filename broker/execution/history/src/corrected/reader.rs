@@ -1,4 +1,13 @@
-//! Merges the log of a partition with its corrections.
+//! Reads the corrected view of a partition for a client, by merging the log with an index of its
+//! corrections.
+//!
+//! A replaced record keeps its offset, and a retracted one is left out. An added or moved record is
+//! an *insertion*, which comes before a certain offset of the log. Batches without corrections are
+//! passed on as they are stored.
+//!
+//! A read covers a *snapshot*: the records and corrections that exist when it begins. **It never
+//! shows a part of a repair**, and a client can resume it by passing the same snapshot and the ID
+//! of the last record that it got.
 
 use std::sync::Arc;
 
@@ -13,17 +22,18 @@ use logmill_wire::{CorrectedRead, CorrectedSnapshot};
 use super::{CorrectedRecord, CorrectionIndex, CorrectionIndexes, InsertionKey};
 use crate::{Error, StateError};
 
-/// A place in a corrected view.
+/// A position in a corrected view, from which a [`CorrectedReader`] continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CorrectedPosition {
-    /// The first offset of the log that is still to come.
+    /// The first offset of the log that has not been returned yet.
     offset: Offset,
-    /// The lowest key of the added and moved records that are still to come.
+    /// The lowest key of the added and moved records that have not been returned yet.
     insertion: InsertionKey,
 }
 
 impl CorrectedPosition {
-    /// The place before the records that are inserted before an offset.
+    /// Returns the position before `offset`, and before all records that are inserted directly
+    /// before it.
     fn before(offset: Offset) -> Self {
         Self { offset, insertion: InsertionKey::first_before(offset) }
     }
@@ -36,17 +46,20 @@ pub struct CorrectedReader {
     partition: PartitionId,
     index: Arc<CorrectionIndex>,
     snapshot: CorrectedSnapshot,
-    /// The offset after the last one of the log that is read.
+    /// The offset of the log at which the read ends, exclusively.
     log_end: Offset,
-    /// No record from this key on is inserted.
+    /// The key of the added and moved records at which the read ends, exclusively.
     insertions_end: InsertionKey,
 }
 
 impl CorrectedReader {
-    /// Begins or resumes a read of a local partition of `topic`, and returns its first position.
+    /// Begins or resumes a read of a local partition of `topic`, and returns the reader with its
+    /// first position.
     ///
     /// # Errors
-    /// [`StateError::CorrectionsPending`] while a repair writes corrections; [`Error::Uncorrectable`];
+    ///
+    /// [`StateError::CorrectionsPending`] while a repair is writing corrections,
+    /// [`Error::Uncorrectable`] if the range has a correction that cannot be applied, or
     /// [`StateError::OffsetOutOfRange`].
     pub async fn open(
         db: &Arc<Database>,
@@ -90,15 +103,16 @@ impl CorrectedReader {
         Ok((reader, position))
     }
 
-    /// What a client needs to resume the read.
+    /// Returns the snapshot that the read covers, which a client passes back to resume the read.
     pub fn snapshot(&self) -> CorrectedSnapshot {
         self.snapshot
     }
 
-    /// The position after the record with this ID.
+    /// Returns the position just after the record with this ID.
     ///
     /// # Errors
-    /// If the index cannot be read.
+    ///
+    /// Fails if the index of corrections cannot be read.
     pub async fn position_after(&self, id: Offset) -> Result<CorrectedPosition, Error> {
         let index = Arc::clone(&self.index);
         let corrected = blocking(move || index.get(id)).await?;
@@ -108,11 +122,13 @@ impl CorrectedReader {
         })
     }
 
-    /// Reads about `bytes_max` bytes. Returns the batches, which may be none, and the position after them, which is `None` at
-    /// the end.
+    /// Reads about `bytes_max` bytes from `position`. Returns the batches, of which there may be
+    /// none, and the position after them. That position is `None` at the end of the read.
     ///
     /// # Errors
-    /// [`StateError::OffsetOutOfRange`] if retention has overtaken the read; those of the log.
+    ///
+    /// [`StateError::OffsetOutOfRange`] if retention has overtaken the read, or any error of the
+    /// log.
     pub async fn read(
         &self,
         position: CorrectedPosition,
@@ -130,11 +146,15 @@ impl CorrectedReader {
                 bytes_max,
             );
             let (batches, permit) = reading.await?;
-            (stored, _permit) = (batches, Some(permit));
+            stored = batches;
+            // The permit limits the memory of reads, so it is held during the merge.
+            _permit = Some(permit);
         }
+
         let read_end = match stored.last() {
             Some(last) => last.envelope.end_offset(),
-            // The offsets up to there were lost, and an operator has accepted that.
+            // If the next offsets were lost and an operator has accepted that, the read continues
+            // after them.
             None => match db.log.after_accepted(self.partition, position.offset) {
                 after if after > position.offset => after,
                 _ => self.log_end,
@@ -151,14 +171,14 @@ impl CorrectedReader {
     }
 }
 
-/// Fixes the records of a new read.
+/// Takes the snapshot of a new read: the range of the log and the corrections that it covers.
 async fn take_snapshot(
     db: &Database,
     topic: &TopicName,
     partition: PartitionId,
     from: StartPosition,
 ) -> Result<CorrectedSnapshot, Error> {
-    // Corrections that arrive during the check may be a part of a repair.
+    // Corrections that arrive during the check may be only a part of a repair.
     let corrections_end = db.corrections.end_offset(partition);
     db.corrections.require_delivered(topic, None).await?;
     if db.corrections.end_offset(partition) != corrections_end {
@@ -179,7 +199,8 @@ async fn take_snapshot(
     Ok(CorrectedSnapshot { start, since: requested.max(retained), end, corrections_end })
 }
 
-/// A lower bound for the times of the records that are inserted before an offset; zero if no record precedes it.
+/// Returns a lower bound for the times of the records that are inserted directly before `offset`.
+/// It is derived from the preceding record, and is zero if there is none.
 async fn time_of_predecessor(
     reader: &Reader,
     partition: PartitionId,
@@ -192,7 +213,10 @@ async fn time_of_predecessor(
     }
     let batches = reader.read(partition, Offset(offset.0 - 1), 1).await?;
     let previous = batches.first().filter(|first| first.envelope.base_offset < offset);
-    Ok(previous.map_or(Timestamp::ZERO, |it| it.envelope.append_ts.minus_ms(FORWARDING_MS_MAX)))
+    Ok(match previous {
+        Some(previous) => previous.envelope.append_ts.minus_ms(FORWARDING_MS_MAX),
+        None => Timestamp::ZERO,
+    })
 }
 
 async fn blocking<T: Send + 'static>(
@@ -209,9 +233,10 @@ struct Merge<'a> {
     /// The first added or moved record from `position` on, unless the read ends before it.
     next_insertion: Option<(InsertionKey, CorrectedRecord)>,
     merged: Vec<StoredBatch>,
-    /// The batch that is being filled, and the envelope of the stored one that its records are from.
+    /// The batch that is being filled, and the envelope of the stored batch that its records come
+    /// from.
     open: Option<(Envelope, BatchBuilder)>,
-    /// The bytes that may still be added.
+    /// The number of bytes that may still be added to the result.
     room: usize,
 }
 
@@ -235,7 +260,8 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    /// Merges the batches, which have all records of the log before `read_end`.
+    /// Merges `batches`, which hold all records of the log from the current position up to the
+    /// offset `read_end`. Stops early if the result is full.
     fn run(&mut self, batches: &[StoredBatch], read_end: Offset) -> Result<(), Error> {
         for stored in batches.iter().filter(|stored| stored.envelope.base_offset < read_end) {
             if !self.add_batch(stored)? {
@@ -248,7 +274,8 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    /// Adds a stored batch with its corrections. Returns false if there is no room for all of it.
+    /// Adds a stored batch to the result, with its corrections applied. Returns `false` if there is
+    /// no room for all of it.
     fn add_batch(&mut self, stored: &StoredBatch) -> Result<bool, Error> {
         let envelope = stored.envelope;
         let wanted = self.position.offset.max(envelope.base_offset)
@@ -261,6 +288,7 @@ impl<'a> Merge<'a> {
         let mut corrected = index.in_range(wanted.clone());
         let mut next_corrected = corrected.next().transpose()?;
         let is_whole = wanted == (envelope.base_offset..envelope.end_offset());
+        // A batch that no correction affects is passed on without decompressing it.
         if is_whole && next_corrected.is_none() && self.next_insertion_offset() >= wanted.end {
             if envelope.records > 0 {
                 self.push(stored.clone());
@@ -283,11 +311,13 @@ impl<'a> Merge<'a> {
             {
                 return Ok(false);
             }
+
             while next_corrected.as_ref().is_some_and(|next| next.id < offset) {
                 next_corrected = corrected.next().transpose()?;
             }
             match next_corrected.as_ref().filter(|next| next.id == offset) {
                 None => self.builder(&envelope, record.encoded().len()).copy(&record),
+                // A moved record is returned at its new position instead.
                 Some(moved) if moved.insertion().is_some() => {}
                 Some(correction) => {
                     if let Some(content) = correction.content() {
@@ -303,13 +333,15 @@ impl<'a> Merge<'a> {
         Ok(true)
     }
 
-    /// The offset before which the next record is inserted.
+    /// Returns the offset before which the next added or moved record belongs, or the highest
+    /// offset if there is none.
     #[inline]
     fn next_insertion_offset(&self) -> Offset {
         self.next_insertion.as_ref().map_or(Offset(u64::MAX), |(key, _)| key.before())
     }
 
-    /// Adds the records that are inserted before an offset or earlier. Returns false if there is no room for more.
+    /// Adds the pending records that are inserted before `offset` or before an earlier offset. Each
+    /// gets its own batch. Returns `false` if there is no room for more.
     fn add_insertions_before(&mut self, offset: Offset) -> Result<bool, Error> {
         while self.room > 0
             && let Some((key, record)) =
@@ -329,7 +361,9 @@ impl<'a> Merge<'a> {
         Ok(self.room > 0)
     }
 
-    /// The batch to which a record of this size is added.
+    /// Returns the builder to which a record of `bytes` bytes must be added, and charges that size.
+    /// Starts a new batch with this envelope if none is open, or if the open one would become too
+    /// large.
     #[inline]
     fn builder(&mut self, envelope: &Envelope, bytes: usize) -> &mut BatchBuilder {
         if self
@@ -344,6 +378,7 @@ impl<'a> Merge<'a> {
         builder
     }
 
+    /// Moves the batch that is being filled, if any, to the result.
     fn close_batch(&mut self) {
         if let Some((envelope, builder)) = self.open.take() {
             let batch = builder.seal();
@@ -361,10 +396,13 @@ impl<'a> Merge<'a> {
         self.merged.push(stored);
     }
 
+    /// Returns the merged batches, and the position after them, which is `None` at the end of the
+    /// read.
     fn finish(mut self) -> (Vec<StoredBatch>, Option<CorrectedPosition>) {
         self.close_batch();
         let is_at_end =
             self.position.offset >= self.reader.log_end && self.next_insertion.is_none();
-        (self.merged, (!is_at_end).then_some(self.position))
+        let next = if is_at_end { None } else { Some(self.position) };
+        (self.merged, next)
     }
 }

@@ -1,107 +1,123 @@
-//! The changes that a repair makes to recorded outcomes.
+//! Amendments: the changes that a repair makes to recorded outcomes.
 //!
-//! Decisions are never rewritten. Instead, a repair logs an *amendment* in `_repairs` for each outcome that differs. Its
-//! corrections are derived from the amendments, and later replays compare with the amended outcomes, so that repeating a
-//! repair finds no difference.
+//! The outcomes that a lane has recorded, its *decisions*, are never rewritten. Instead, a repair
+//! logs an *amendment* in the internal topic `_repairs` for each outcome that differs. Its
+//! corrections are derived from the amendments, and later replays compare with the amended
+//! outcomes, so that repeating a repair finds no difference.
+//!
+//! A *new timer* is one that fires in the replay, but that the lane did not fire. An *inserted
+//! attempt* is one that the lane never made, at an added, moved or late record. An output is
+//! *retracted* if the previous outcome had it and the new one does not. A *last value* is a keyed
+//! output to a compacted topic. A lane is identified by its source partition.
 
 use itertools::Itertools as _;
 use logmill_model::{
-    CallResponse, CorrectionCause, LaneId, Offset, PartitionId, Place, ScheduleId, Timer,
-    Timestamp, serialize_as_array,
+    CallResponse, CorrectionCause, LaneId, PartitionId, Place, ScheduleId, Timer, Timestamp,
+    serialize_as_array,
 };
 use logmill_runtime::modules::outputs::OutputsHash;
 use logmill_state::internal::{RecordPosition, RecordWrite};
-use logmill_state::seed::key_hash;
 use logmill_wire::{Decision, ReplayTimer};
 use serde::{Deserialize, Serialize};
 
 use super::claims::Claimant;
 use super::compare::{EffectiveOutcome, Outcome, timer_hash};
 use super::findings::ConflictKey;
+use super::hash::hash_numbers;
 use super::history::RecordedCommit;
 use super::output_changes::{CorrectedOutputs, OutputCorrection};
 use super::outputs::RecordedOutput;
 use super::place::LanePlace;
 use super::refetch::CallKey;
 
-/// Identifies an outcome within a lane's history. Keys sort by the time of their commits.
+/// Identifies an outcome within a lane's history. A key has no commit number or offset, since a
+/// restore or a split changes those.
 ///
-/// The parts are the commit's time, its [hash](RecordedCommit::hash), the kind of outcome, the index of an attempt in the
-/// commit, and the hash of a new timer. A key has no commit number or offset, since a restore or a split changes those.
+/// | Part | In a recorded commit | For an inserted attempt |
+/// |---|---|---|
+/// | 0 | The commit's time, by which keys sort | [`INSERTED`](Self::INSERTED) |
+/// | 1 | The commit's [hash](RecordedCommit::hash) | A hash of the record's partition and of the lane's pass over it |
+/// | 2 | The kind of outcome | The kind of outcome |
+/// | 3 | The index of the attempt in the commit | The record's ID |
+/// | 4 | The hash of a new timer, or 0 | The hash of a new timer, or 0 |
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct AmendmentKey([u64; 5]);
 
 impl AmendmentKey {
+    /// The kind of outcome in the key of an attempt.
     const ATTEMPT: u64 = 0;
+    /// The kind of outcome in the key of a new timer.
     const NEW_TIMER: u64 = 1;
-    /// The first part of the keys that belong to an inserted attempt, and so to no commit. The others are a hash of the
-    /// record's partition and of the lane's pass over it, the kind of outcome, the record's ID, and the hash of a new timer.
+    /// The first part of all keys that belong to an inserted attempt, in place of a commit's time.
     pub(super) const INSERTED: u64 = u64::MAX;
 
-    /// The key of the attempt with this index in a commit.
+    /// Returns the key of the attempt with this index in a commit.
     pub(super) fn for_attempt(commit: &RecordedCommit, index: usize) -> Self {
         Self([commit.decisions.time.0, commit.hash, Self::ATTEMPT, index as u64, 0])
     }
 
-    /// The key of a timer that the lane has not fired, and that fires before the attempt with this index.
+    /// Returns the key of a new timer that fires before the attempt with this index in a commit.
     pub(super) fn for_new_timer(commit: &RecordedCommit, index: usize, timer: &Timer) -> Self {
         let [time, hash, kind] = Self::new_timers_prefix(commit);
         Self([time, hash, kind, index as u64, timer_hash(timer)])
     }
 
-    /// The key of an inserted attempt at a record. `pass_ts` is when the lane began to read its partition, or was last reset.
+    /// Returns the key of an inserted attempt at a record. `pass_ts` is when the lane began to read
+    /// the record's partition, or was last reset.
     pub(super) fn for_addition(record: RecordPosition, pass_ts: Timestamp) -> Self {
         let pass = [record.partition.topic.0, record.partition.index.into(), pass_ts.0];
-        Self([Self::INSERTED, hash_of(pass), Self::ATTEMPT, record.offset.0, 0])
+        Self([Self::INSERTED, hash_numbers(pass), Self::ATTEMPT, record.offset.0, 0])
     }
 
-    /// The key of a timer that the lane has not fired, and that fires before the inserted attempt with this key.
+    /// Returns the key of a new timer that fires before the inserted attempt whose key is `self`.
     pub(super) fn for_new_timer_before(self, timer: &Timer) -> Self {
         let [inserted, pass, _, id, _] = self.0;
         Self([inserted, pass, Self::NEW_TIMER, id, timer_hash(timer)])
     }
 
-    /// A number that no outcome of any other lane or deployment has.
+    /// Hashes the key together with its lane, which identifies the outcome among those of all lanes
+    /// and deployments.
     pub(super) fn identity(&self, lane: LaneId) -> u64 {
         let LaneId { deployment, source } = lane;
-        hash_of([deployment.0, source.topic.0, source.index.into(), hash_of(self.0)])
+        hash_numbers([deployment.0, source.topic.0, source.index.into(), hash_numbers(self.0)])
     }
 
-    /// The first parts of the keys of all new timers in a commit.
+    /// Returns the prefix that the keys of all new timers in a commit share.
     pub(super) fn new_timers_prefix(commit: &RecordedCommit) -> [u64; 3] {
         [commit.decisions.time.0, commit.hash, Self::NEW_TIMER]
     }
 
-    /// The time that the module saw in the commit; `None` for a key that belongs to an inserted attempt.
+    /// Returns the time that the module saw in the key's commit, or `None` if the key belongs to an
+    /// inserted attempt.
     pub(super) fn commit_time(&self) -> Option<Timestamp> {
         (self.0[0] != Self::INSERTED).then_some(Timestamp(self.0[0]))
     }
 
-    /// The key for a [`SpillMap`](crate::spill::SpillMap).
+    /// Returns the key in the form that a [`SpillMap`](crate::spill::SpillMap) takes.
     pub(super) fn parts(&self) -> &[u64] {
         &self.0
     }
 }
 
-fn hash_of<const N: usize>(numbers: [u64; N]) -> u64 {
-    key_hash(Some(numbers.map(u64::to_be_bytes).as_flattened()), Offset::ZERO)
-}
-
-/// An item in a repair's pages of amendments. A [`PartitionId`] is the source of a lane.
+/// A value that a repair logs in `_repairs`, to publish it afterward or for later replays to read.
 #[derive(Serialize, Deserialize)]
 pub(super) enum RepairEntry {
-    /// An outcome that the repair has changed.
+    /// An outcome that the repair has changed, with the source partition of its lane.
     Outcome(PartitionId, Box<Amendment>),
-    /// The hash of an idempotency key that the repair has claimed, in any lane.
+    /// An idempotency key that the repair has claimed in any lane: the hash of the key, and the
+    /// record that has claimed it.
     Claim(u64, Claimant),
-    /// An HTTP request with the header that makes the sender turn it into a dead letter.
+    /// An HTTP request that must not be sent without an operator's decision. It has a header that
+    /// makes the broker turn it into a dead letter.
     Request(Box<RecordWrite>),
-    /// A retracted request that may have arrived: its key, and a description.
+    /// A retracted HTTP request that may have reached its receiver: the hashes that identify its
+    /// record, and a description for the operator.
     MayHaveArrived(ConflictKey, String),
-    /// A late record that the repair has inserted, and that later replays insert too.
+    /// A late record that the repair has admitted, with the source partition of its lane. Later
+    /// replays admit it too.
     Admitted(PartitionId, RecordPosition),
-    /// The response to a safe call that the repair has sent.
+    /// The response to a safe HTTP call that the repair has sent, which later replays reuse.
     Response(CallKey, Box<CallResponse>),
 }
 
@@ -112,28 +128,34 @@ pub(super) struct Amendment {
     pub cause: CorrectionCause,
     /// The partition of the record or timer.
     pub partition: PartitionId,
-    /// Set for a timer that the lane has not fired.
+    /// The key, name and time of the timer, if the outcome belongs to a new timer.
     pub new_timer: Option<ReplayTimer>,
-    /// The previous decision; `None` for a timer that had not fired.
+    /// The decision that the amendment replaces. `None` if there was none, as for a timer that had
+    /// not fired.
     pub replaced: Option<Decision>,
     pub outcome: Outcome,
-    /// Whether it had HTTP requests before.
+    /// Whether the record or timer made HTTP requests before this amendment.
     pub had_requests: bool,
-    /// Whether a reset has made the lane process it again, so that it may have had its added effects since.
+    /// Whether a reset has since made the lane process the record again. The effects that the
+    /// amendment adds may then have happened already.
     pub was_processed_again: bool,
     /// Whether the module got the value of an edited dead letter.
     pub is_edited: bool,
-    /// Where it takes effect, unless that is its last recorded attempt.
+    /// The point of the lane's history at which the outcome takes effect. `None` if that is the
+    /// record's last recorded attempt.
     pub place: Option<LanePlace>,
-    /// Its outputs in the corrected views of their topics.
+    /// The outputs that the record or timer has in the corrected views of its topics after this
+    /// amendment.
     pub outputs: CorrectedOutputs,
-    /// The corrections that lead to those.
+    /// The corrections that turn the previous outputs into [`outputs`](Self::outputs).
     pub corrections: Vec<OutputCorrection>,
-    /// How its other outputs change: its requests, delayed outputs and last values.
+    /// The changes to the outputs that have no place in a corrected view: HTTP requests, delayed
+    /// outputs and last values.
     pub others: OutputsDiff,
-    /// The IDs that the delayed outputs that it adds get if they are scheduled, in the same order.
+    /// One reserved ID for each delayed output in `others.added`, in the same order. The output
+    /// gets that ID if it is scheduled.
     pub schedule_ids: Vec<ScheduleId>,
-    /// Set if the new outcome is a dead letter.
+    /// The dead letter to write, if the new outcome is a failure.
     pub dead_letter: Option<Box<RecordWrite>>,
 }
 
@@ -143,7 +165,8 @@ serialize_as_array!(Amendment [
 ]);
 
 impl Amendment {
-    /// Whether it is of a timer that neither the lane nor an earlier repair has fired.
+    /// Whether the amendment belongs to a timer that neither the lane nor an earlier repair has
+    /// fired.
     pub(super) fn is_of_new_timer(&self) -> bool {
         self.new_timer.is_some() && self.replaced.is_none()
     }
@@ -167,7 +190,8 @@ impl From<Amendment> for EffectiveOutcome {
     }
 }
 
-/// An output that a repair has added, as a later replay sees it.
+/// Converts an output that a repair has added into the form in which a later replay compares with
+/// it.
 impl From<RecordWrite> for RecordedOutput {
     fn from(write: RecordWrite) -> Self {
         Self {
@@ -187,7 +211,7 @@ impl From<RecordWrite> for RecordedOutput {
     }
 }
 
-/// The hash by which decisions identify one output.
+/// Returns the hash under which a lane's decisions record an output.
 pub(super) fn output_hash(write: &RecordWrite) -> u32 {
     OutputsHash::default().add(write)
 }
@@ -241,7 +265,7 @@ impl OutputsDiff {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use logmill_model::{Record, TopicId};
+    use logmill_model::{Offset, Record, TopicId};
 
     use super::*;
 

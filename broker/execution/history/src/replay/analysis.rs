@@ -1,12 +1,25 @@
-//! The first of a replay's two passes over a deployment's decisions.
+//! The analysis: the first of a replay's two passes over a deployment's *decisions*, the attempts
+//! and outcomes that each commit of a lane records.
 //!
-//! How an attempt is replayed depends on what happened later. For example, a failed attempt is skipped if its dead letter
-//! was purged afterward. So the analysis reads ahead, without calling a module, and finds for each lane:
+//! **Problem.** How an attempt is replayed depends on what happened later. For example, a failed
+//! attempt is skipped if its dead letter was purged afterward.
 //!
-//! - The [`AttemptSpan`]: the attempts from the first to the last one in the replay's range.
+//! **Approach.** The analysis reads ahead, without calling a module, and finds for each lane:
+//!
+//! - The *span* ([`AttemptSpan`]): the lane's attempts from the first to the last one in the
+//!   replay's range.
 //! - The [`FailureHistory`] of each record that became a dead letter.
 //! - The [late records](late) that the replay admits.
-//! - The amendments of earlier repairs, which replace recorded outcomes.
+//! - The *amendments* of earlier repairs, which replace recorded outcomes.
+//!
+//! **Invariant.** An attempt is replayed only after the analysis has passed it. A repair advances
+//! the analysis in *rounds* while the lanes keep running, and starts over if a later round changes
+//! the fate of a record that it has already replayed.
+//!
+//! A lane's *plan* has the offsets to replay. A lane *begins by time* if the replay may *insert*
+//! attempts that the lane never made, at added, moved or late records; its span then opens at a
+//! time instead of an offset. A *restart point* is a place within an earlier repair from which a
+//! replay can start. A *swap* is the step in which a repair replaced the state.
 
 mod failures;
 mod late;
@@ -38,7 +51,7 @@ use super::job::Job;
 use super::pages::read_page;
 use super::place::LanePlace;
 use super::plan::has_state;
-use super::refetch::{Responses, call_key};
+use super::refetch::{Refetch, Responses, call_key};
 use super::version::Version;
 use crate::Error;
 use crate::corrected::InsertionKey;
@@ -49,7 +62,7 @@ use late::LateRecords;
 pub(super) use failures::{FailureHistory, LatestDeadLetter};
 pub(super) use late::LateRecord;
 
-/// The place of an attempt in a lane's history. Later attempts compare greater.
+/// The position of an attempt in a lane's history. Later attempts compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AttemptPoint {
     pub(super) csn: Csn,
@@ -57,30 +70,37 @@ pub(super) struct AttemptPoint {
     pub(super) index: usize,
 }
 
-/// What a replay knows about all lanes of its deployment, up to one commit.
+/// The results of analyzing all lanes of a deployment, up to one commit.
 pub(super) struct Analysis {
-    /// By the lane's source, which is the timers partition for a stream module.
+    /// The analysis of each lane, by the lane's source partition. For a stream module, that is its
+    /// timers partition.
     pub(super) lanes: BTreeMap<PartitionId, LaneAnalysis>,
     pub(super) inputs: Arc<CorrectedInputs>,
-    /// Whether it has yet to advance for the first time. Only then does it open windows by time and look for late records, since
-    /// a later round cannot insert anything into the history that is already replayed.
+    /// Whether the analysis has not advanced yet. Only the first round looks for late records and
+    /// prepares inserted attempts, since a later round cannot insert anything into history that is
+    /// already replayed.
     is_first_round: bool,
+    /// Whether any lane has made a commit within its span with another version than the replayed
+    /// one.
     has_other_versions: bool,
-    /// The first commit of any lane that it has read.
+    /// The first commit that the analysis has read, of any lane.
     first_commit: Option<Csn>,
     /// The last commit that was analyzed.
     pub(super) end: Csn,
     /// The number of redriven records and timers that have had a final outcome up to `end`.
     pub(super) redrives: u64,
-    /// By [conflict key](super::findings::ConflictKey), the requests that earlier repairs have retracted and that may
-    /// have arrived, as text.
+    /// Descriptions of the HTTP requests that earlier repairs have retracted and that may have
+    /// reached their receiver, by [conflict key](super::findings::ConflictKey).
     pub(super) arrived_requests: SpillMap<String>,
-    /// In a repair, whether the lanes have made no attempt before their windows.
+    /// Whether this is a repair that covers the deployment's whole history: no lane has made an
+    /// attempt before its span.
     pub(super) is_from_beginning: bool,
-    /// In a repair, the error for the last commit that was made without a setting of the active version.
+    /// In a repair, the error for the latest commit whose tables or event time conflict with the
+    /// active version's.
     settings_conflict: Option<Error>,
     history: HistoryReader,
-    /// For each replayed version, the responses that it gets besides those of the attempt that it repeats.
+    /// The cache of HTTP responses of each replayed version. The analysis adds the recorded
+    /// responses that inserted attempts will need.
     responses: Vec<Arc<Responses>>,
     /// The partitions that may have dead letters of the deployment, each with the next offset to read there. That is
     /// `None` before the first read.
@@ -89,21 +109,24 @@ pub(super) struct Analysis {
     initial_statuses: DeadLetterIndex,
 }
 
-/// What a replay knows about one lane.
+/// The results of analyzing one lane.
 pub(super) struct LaneAnalysis {
     pub(super) plan: ReplayLane,
     pub(super) inputs: Arc<CorrectedInputs>,
     pub(super) late: LateRecords,
+    /// Looks up whether a correction has changed a record of the lane's sources.
     corrections: CorrectionLookup,
-    /// Set from the first moved or late record with HTTP calls on.
+    /// The lane's recorded HTTP calls. `None` until the analysis reaches a moved or late record
+    /// that has made calls.
     call_histories: Option<RecordedHistories>,
-    /// The place after the last attempt that was analyzed.
+    /// The position in the lane's history after the last attempt that was analyzed.
     place: LanePlace,
-    /// A stream lane's clocks and the start of its history when the analysis began.
-    initial_clocks: Option<(Clocks, Timestamp)>,
-    /// The records that have left the lane without a final outcome, through a reset. Only for a lane that begins by time.
+    /// The clocks of a stream module's lane when the analysis began. `None` for other modules.
+    initial_clocks: Option<InitialClocks>,
+    /// The parked records that a reset has removed from the lane without a final outcome. Filled
+    /// only for a lane that begins by time.
     abandoned: HashSet<RecordPosition>,
-    /// `None` if the lane has made no attempt in the planned ranges.
+    /// The attempts to replay. `None` if the lane has made no attempt in the planned ranges.
     pub(super) span: Option<AttemptSpan>,
     /// For each input of the plan, the lowest offset in its range that had an attempt.
     pub(super) lowest: Vec<Option<Offset>>,
@@ -115,45 +138,61 @@ pub(super) struct LaneAnalysis {
     pub(super) parked: HashMap<RecordPosition, Csn>,
     /// For each parked record that has made HTTP calls, the commit of its last call.
     last_calls: HashMap<RecordPosition, Csn>,
-    /// By record, oldest first. A record has several if resets have made the lane process it again.
+    /// The failure histories of each record, oldest first. A record has several if resets have made
+    /// the lane process it again.
     failures: SpillMap<Vec<FailureHistory>>,
     /// The amendments of earlier repairs, by [`Amendment::key`]. The replay removes those of timers once it has compared them.
     pub(super) amendments: SpillMap<Amendment>,
-    /// By record, the commits with failed attempts that a retry has followed up with success.
+    /// For each record that has succeeded in a retry, the range of commits from its first attempt
+    /// to the successful one.
     successful_retries: SpillMap<Vec<Range<Csn>>>,
     /// The offsets that earlier repairs have covered.
     repaired: Vec<ReplayRange>,
-    /// Whether the window begins at the plan's restart point.
+    /// Whether the span has opened at the plan's restart point.
     is_at_restart_point: bool,
 }
 
-/// A lane's attempts from the first to the last one in any of the planned ranges. Attempts at other records may lie
-/// between them, and are replayed too if they can change state.
+/// The clocks that the cursor of a stream module's lane had when the analysis began.
+#[derive(Clone, Copy)]
+struct InitialClocks {
+    clocks: Clocks,
+    /// When a reset last cleared the lane's state and clocks. Zero if none has.
+    history_ts: Timestamp,
+}
+
+/// A lane's span: its attempts from the first to the last one in any of the planned ranges.
+/// Attempts at other records may lie between them, and are replayed too if they can change state.
 pub(super) struct AttemptSpan {
+    /// The first attempt.
     pub(super) start: AttemptPoint,
-    /// Exclusive.
+    /// The exclusive end. Its index is `usize::MAX` if the span extends to the end of the analyzed
+    /// history.
     pub(super) end: AttemptPoint,
-    /// The offset of the first commit in `_decisions`.
+    /// The offset of the span's first commit in `_decisions`.
     pub(super) decisions_offset: Offset,
-    /// The time of the first commit.
+    /// The append time of the span's first commit.
     pub(super) start_ts: Timestamp,
-    /// The commit before which the lane had the state that the replay begins with, and its time. That is the first commit,
-    /// unless the swap of a repair precedes it within the window.
+    /// The replay begins with the state that the lane had before this commit, which was made at
+    /// this time. It is the span's first commit, unless an earlier repair swapped the state between
+    /// the requested start and that commit.
     pub(super) state_before: (Csn, Timestamp),
-    /// Whether the lane had state then.
+    /// Whether the lane had any state before the commit `state_before`.
     pub(super) had_state: bool,
-    /// The place before the first commit.
+    /// The position in the lane's history before the span's first commit.
     pub(super) place: LanePlace,
-    /// A stream lane's clocks before the first commit.
+    /// The clocks of a stream module's lane before the span's first commit. `None` for other
+    /// modules.
     pub(super) clocks: Option<Clocks>,
-    /// No attempt of the window is part of this commit or an earlier one.
+    /// A commit that precedes all attempts of the span. Set only for a lane that begins by time.
     pub(super) previous_commit: Csn,
-    /// For each source, the first record that has had its first attempt in the window.
+    /// For each source partition, the offset of the first record whose first attempt is in the
+    /// span.
     first_attempted: BTreeMap<PartitionId, Offset>,
 }
 
 impl AttemptSpan {
-    /// An empty window before the attempt with this index in a commit. `place` is the one before the commit.
+    /// Creates an empty span that starts at the attempt with this index in a commit. `place` is the
+    /// lane's position before that commit.
     fn new(commit: &RecordedCommit, index: usize, place: LanePlace) -> Self {
         let point = AttemptPoint { csn: commit.csn, index };
         Self {
@@ -170,32 +209,35 @@ impl AttemptSpan {
         }
     }
 
-    /// The first record of a source that has had its first attempt in the window.
+    /// Returns the offset of the first record of a source partition whose first attempt is in the
+    /// span.
     pub(super) fn first_attempted(&self, source: PartitionId) -> Option<Offset> {
         self.first_attempted.get(&source).copied()
     }
 }
 
 impl Analysis {
-    /// Reads the earlier repairs, but no decision yet. Also returns the replayed version and then any baseline, which
-    /// know the idempotency keys that those repairs have claimed, and the responses that they have fetched.
+    /// Creates an analysis that has read the earlier repairs, but no decisions yet.
+    ///
+    /// Also returns the compiled versions: the replayed one, followed by the one that it is
+    /// compared with, if any. They know the idempotency keys that the earlier repairs have claimed,
+    /// and the HTTP responses that those have fetched.
     pub(super) fn new(job: &Job, corrections: CorrectionScope) -> Result<(Self, Vec<Version>)> {
         let Job { db, record, .. } = job;
         let since = record.order.since;
         let inputs = Arc::new(CorrectedInputs::load(job, corrections)?);
-        // A later stage first checks that it does not differ without its new corrections. That must send nothing.
+
+        // A later stage is first replayed without its new corrections, to check that its version
+        // alone changes nothing. That check must not send any HTTP call.
         let is_check = record.options.is_later_stage && corrections == CorrectionScope::Applied;
+        let refetch =
+            if record.options.refetch && !is_check { Refetch::Allowed } else { Refetch::Forbidden };
         let mut versions = Vec::new();
         for version in once(&record.version).chain(&record.baseline) {
-            versions.push(Version::new(
-                job,
-                version,
-                &inputs,
-                record.options.refetch && !is_check,
-            )?);
+            versions.push(Version::new(job, version, &inputs, refetch)?);
         }
-        if job.is_repair() && !is_check && !record.version.version.settings.http().hosts.is_empty()
-        {
+        let may_call = !job.settings().http().hosts.is_empty();
+        if job.is_repair() && !is_check && may_call {
             versions[0].responses.load_uncommitted(job)?;
         }
 
@@ -231,7 +273,8 @@ impl Analysis {
         Ok((analysis, versions))
     }
 
-    /// Continues the analysis up to the commit `end`.
+    /// Continues the analysis up to and including the commit `end`. Fails if history is missing, or
+    /// if a repair's range has a commit with conflicting settings.
     pub(super) fn advance(&mut self, job: &Job, end: Csn) -> Result<()> {
         self.end = end;
         // A repair must see every redrive. Other replays with an end position stop at their last outcome.
@@ -242,6 +285,7 @@ impl Analysis {
             job.check_running()?;
             self.add_commit(job, &commit)?;
         }
+
         if let Some(conflict) = self.settings_conflict.take() {
             return Err(conflict);
         }
@@ -273,6 +317,7 @@ impl Analysis {
         Ok(())
     }
 
+    /// Analyzes the next commit of any lane, and adds its attempts to that lane's analysis.
     fn add_commit(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
         self.first_commit.get_or_insert(commit.csn);
         let Some(lane) = self.lanes.get_mut(&commit.decisions.source) else {
@@ -281,6 +326,7 @@ impl Analysis {
                 || commit.decisions.attempts().next().is_none();
             return Ok(());
         };
+
         lane.place = lane.place.advanced_to(commit.append_ts);
         lane.begin_at_restart_point(commit);
         lane.begin_by_time(commit);
@@ -331,7 +377,7 @@ impl Analysis {
                 Some(next) => next,
                 // A split has moved the partition to another shard, and left only a copy of its earlier records.
                 None if catalog.forwarded_to(partition).is_some() => Offset::ZERO,
-                None => job.wait(job.db.log.offset_at(partition, job.record.order.since))?,
+                None => job.block_on(job.db.log.offset_at(partition, job.record.order.since))?,
             };
             while let Some((found, stored)) =
                 self.history.first_from(RecordPosition { partition, offset })?
@@ -361,7 +407,8 @@ impl Analysis {
         Ok(())
     }
 
-    /// Whether a lane has made a commit in its window with another version than the replayed one.
+    /// Whether any lane has made a commit within its span with another version than the replayed
+    /// one.
     pub(super) fn has_other_versions(&self) -> bool {
         self.has_other_versions
     }
@@ -377,7 +424,8 @@ impl Analysis {
         })
     }
 
-    /// Gives the lanes the amendments of the repairs that can affect their attempts, and the versions their claims.
+    /// Loads the amendments, claims and HTTP responses of the earlier repairs that can affect this
+    /// replay, into the lanes and the `versions`.
     fn read_earlier_repairs(&self, job: &Job, versions: &[Version]) -> Result<()> {
         let oldest_claim = job.record.order.since.minus_ms(versions[0].claims.window_ms);
         // A retracted request conflicts with the later ones of its key, however old it is.
@@ -397,6 +445,7 @@ impl Analysis {
         Ok(())
     }
 
+    /// Passes one value that an earlier repair has logged to the lane or the versions that need it.
     fn add_repair_entry(&self, entry: RepairEntry, versions: &[Version]) -> Result<()> {
         match entry {
             RepairEntry::Outcome(lane, mut amendment) => {
@@ -407,9 +456,9 @@ impl Analysis {
                     lane.amendments.insert(amendment.key.parts(), &amendment)?;
                 }
             }
-            RepairEntry::Claim(hash, owner) => {
+            RepairEntry::Claim(hash, claimant) => {
                 for version in versions {
-                    version.claims.add_earlier(hash, owner)?;
+                    version.claims.add_earlier(hash, claimant)?;
                 }
             }
             RepairEntry::MayHaveArrived(conflict_key, request) => {
@@ -431,8 +480,9 @@ impl Analysis {
     }
 }
 
-/// Whether the lanes have made an attempt before a time, or their decisions no longer show that. Earlier commits alone prove
-/// nothing, since a lane copies its tables before its first record.
+/// Whether the lanes have made an attempt before `time`, or retention has removed the decisions
+/// that would show it. An earlier commit alone proves nothing, since a lane copies its tables
+/// before its first record.
 fn may_have_attempts_before(job: &Job, time: Timestamp) -> Result<bool> {
     let Some(partition) = PartitionId::decisions_of(job.record.deployment) else {
         return Ok(false);
@@ -450,7 +500,8 @@ fn may_have_attempts_before(job: &Job, time: Timestamp) -> Result<bool> {
     Ok(false)
 }
 
-/// Why a repair cannot cover a commit, given the settings with which the lane made it. `None` if it can.
+/// Explains why a repair cannot cover a commit, given the settings with which the lane made it.
+/// Returns `None` if it can.
 fn settings_conflict(job: &Job, commit: &RecordedCommit) -> Option<String> {
     let active = &job.record.version;
     if commit.decisions.version == active.number {
@@ -459,7 +510,8 @@ fn settings_conflict(job: &Job, commit: &RecordedCommit) -> Option<String> {
     settings::conflict(active.version.settings.stream()?, &recorded_stream_settings(job, commit)?)
 }
 
-/// The settings with which a stream module's lane has made a commit.
+/// Returns the stream settings with which a lane made a commit, or `None` if it is not a stream
+/// module's.
 fn recorded_stream_settings(job: &Job, commit: &RecordedCommit) -> Option<StreamSpec> {
     let catalog = job.db.views.catalog();
     if let Some(version) = catalog.version(&job.record.name, commit.decisions.version) {
@@ -473,8 +525,9 @@ fn recorded_stream_settings(job: &Job, commit: &RecordedCommit) -> Option<Stream
     Some(StreamSpec { tables, ..oldest.settings.stream()?.clone() })
 }
 
-/// The lane and the position of the record that a dead letter stands for. `None` if another deployment wrote the dead
-/// letter, or if the record's topic was deleted since.
+/// Finds the record that a dead letter stands for, and returns the source partition of its lane and
+/// its position. Returns `None` if another deployment wrote the dead letter, or if the record's
+/// topic was deleted since.
 fn failed_record(
     job: &Job,
     catalog: &Catalog,
@@ -507,13 +560,18 @@ impl LaneAnalysis {
         let cursor = if stream.is_some() { db.views.cursor(job.lane(plan.source)) } else { None };
         let initial_clocks = cursor.map(|cursor| {
             let clocks = cursor.record.stream.as_ref().map(|progress| progress.clocks);
-            (clocks.unwrap_or_default(), cursor.record.history_ts())
+            InitialClocks {
+                clocks: clocks.unwrap_or_default(),
+                history_ts: cursor.record.history_ts(),
+            }
         });
+
         let replays = db.views.replays();
         let repaired =
             replays.repairs_of(job.record.deployment).flat_map(|(_, repair)| &repair.ranges);
         let is_input =
             |range: &&ReplayRange| plan.inputs.iter().any(|input| input.source == range.source);
+
         Self {
             plan: plan.clone(),
             inputs: Arc::clone(inputs),
@@ -541,8 +599,8 @@ impl LaneAnalysis {
         }
     }
 
-    /// Opens the window with a commit if that is the one at the plan's restart point. It may have only retries of earlier
-    /// records, which would not open it.
+    /// Opens the span with a commit if it is the commit at the plan's restart point. That commit
+    /// may have only retries of earlier records, which would not open the span by themselves.
     fn begin_at_restart_point(&mut self, commit: &RecordedCommit) {
         let Some(point) = &self.plan.restart else { return };
         if self.span.is_none() && point.commit_hash == commit.hash {
@@ -551,7 +609,8 @@ impl LaneAnalysis {
         }
     }
 
-    /// Opens the window with a commit if that is the first one since the time at which the plan begins.
+    /// Opens the span with a commit if it is the lane's first commit at or after the plan's start
+    /// time.
     fn begin_by_time(&mut self, commit: &RecordedCommit) {
         let has_begun = self.plan.begins_at.is_some_and(|time| commit.append_ts >= time);
         if has_begun && self.span.is_none() && self.plan.restart.is_none() {
@@ -559,16 +618,18 @@ impl LaneAnalysis {
         }
     }
 
-    /// Opens the window of a lane that has made no commit up to the commit `end`, since records may be added to it all the same.
+    /// Opens an empty span for a lane that has made no commit between the plan's start time and the
+    /// commit `end`. Corrections may still add records to such a lane.
     fn begin_without_commit(&mut self, job: &Job, end: Csn, decisions_offset: Offset) {
         let has_insertions = |input: &ReplayInput| {
             self.inputs.partition(input.source).is_some_and(|input| input.index.has_insertions())
         };
-        if self.span.is_some() || !(job.is_repair() || self.plan.inputs.iter().any(has_insertions))
-        {
+        let needs_span = job.is_repair() || self.plan.inputs.iter().any(has_insertions);
+        if self.span.is_some() || !needs_span {
             return;
         }
-        if let Some((clocks, history_ts)) = self.initial_clocks {
+
+        if let Some(InitialClocks { clocks, history_ts }) = self.initial_clocks {
             self.late.begin_without_commit(history_ts, clocks.watermark);
         }
         let start = AttemptPoint { csn: end.next(), index: 0 };
@@ -581,13 +642,15 @@ impl LaneAnalysis {
             state_before: (start.csn, start_ts),
             had_state: has_state(&job.db, job.record.deployment, job.settings()),
             place: self.place,
-            clocks: self.initial_clocks.map(|(clocks, _)| clocks),
+            clocks: self.initial_clocks.map(|initial| initial.clocks),
             previous_commit: Csn::ZERO,
             first_attempted: BTreeMap::new(),
         });
     }
 
-    /// Completes the analysis of a lane that begins by time, after its first round.
+    /// Prepares a lane that begins by time for inserted attempts, once the first round has analyzed
+    /// it. Finds the state that it must start from, the parked records that a reset has abandoned,
+    /// and the added records that are late.
     fn prepare_insertions(&mut self, job: &Job, previous_commit: Csn) -> Result<()> {
         let Some(span) = &mut self.span else { return Ok(()) };
         self.call_histories = None;
@@ -601,16 +664,19 @@ impl LaneAnalysis {
 
         for &record in self.parked.keys() {
             let cursor = job.db.views.cursor(job.lane(record.partition));
-            if cursor.is_none_or(|it| {
-                it.record.resets > 0 && it.parked_records.get(record.offset).is_none()
-            }) {
+            let has_left_lane = cursor.is_none_or(|cursor| {
+                cursor.record.resets > 0 && cursor.parked_records.get(record.offset).is_none()
+            });
+            if has_left_lane {
                 self.abandoned.insert(record);
             }
         }
         self.admit_late_additions(job)
     }
 
-    /// Lets the added records be inserted before the watermark passes them, if they are admitted and their place is later.
+    /// Treats the records that corrections have added as late records, if the replay admits them
+    /// regardless of the grace. Each is then inserted before the watermark passes its event time,
+    /// if that comes before its place in the topic.
     fn admit_late_additions(&mut self, job: &Job) -> Result<()> {
         let (Some(event_time), Some(begins_at)) = (event_time_of(job), self.plan.begins_at) else {
             return Ok(());
@@ -618,19 +684,19 @@ impl LaneAnalysis {
         if !self.late.admits_any_regardless_of_grace() {
             return Ok(());
         }
+
         let inputs = Arc::clone(&self.inputs);
         for partition in Vec::from_iter(self.plan.inputs.iter().map(|input| input.source)) {
-            for insertion in
-                inputs.partition(partition).into_iter().flat_map(|input| input.index.insertions())
-            {
+            let Some(input) = inputs.partition(partition) else { continue };
+            for insertion in input.index.insertions() {
                 let (key, record) = insertion?;
                 let position = RecordPosition { partition, offset: record.id };
                 if Correction::is_added_id(record.id)
                     && record.time >= begins_at
                     && self.would_have_read(partition, key, record.time)
                     && self.late.admits_regardless_of_grace(position)?
-                    && let Some(Ok(Some(event_ts))) =
-                        record.content().map(|it| event_time.extract(&it))
+                    && let Some(content) = record.content()
+                    && let Ok(Some(event_ts)) = event_time.extract(&content)
                 {
                     self.late.admit(position, event_ts)?;
                 }
@@ -639,7 +705,8 @@ impl LaneAnalysis {
         Ok(())
     }
 
-    /// Notes the records of a commit in the window that were late and are admitted.
+    /// Passes the event times and watermarks of a commit within the span to [`LateRecords`], which
+    /// decides which of its records the replay admits.
     fn find_late_records(
         &mut self,
         job: &Job,
@@ -653,6 +720,7 @@ impl LaneAnalysis {
         if self.span.is_none() || self.plan.begins_at.is_none() {
             return Ok(());
         }
+
         let grace_ms =
             recorded_stream_settings(job, commit).map_or(u64::MAX, |recorded| recorded.grace_ms);
         self.late.begin_commit(
@@ -677,10 +745,8 @@ impl LaneAnalysis {
                 |stored: Option<StoredRecord>| event_time.extract(&stored?.record).ok()?;
             let mut event_ts = time_of(history.record(attempt.position)?);
             if let Some(corrected) = corrected {
-                let recorded_ts = std::mem::replace(
-                    &mut event_ts,
-                    time_of(StoredRecord::from_corrected(&corrected)),
-                );
+                let recorded_ts = event_ts;
+                event_ts = time_of(StoredRecord::from_corrected(&corrected));
                 // The watermark of an earlier stage does not depend on the records that it writes.
                 if let Some(recorded_ts) = recorded_ts
                     && event_ts < Some(recorded_ts)
@@ -697,8 +763,9 @@ impl LaneAnalysis {
         Ok(())
     }
 
-    /// Keeps the responses to the safe calls that a commit's moved and late records have made. Their inserted attempts precede
-    /// the recorded ones, and must not send the same calls again.
+    /// Copies the recorded responses to the safe HTTP calls of a commit's moved and late records
+    /// into the response cache of each version. The inserted attempts at these records precede the
+    /// recorded ones, and must not send the same calls again.
     fn keep_responses(
         &mut self,
         job: &Job,
@@ -709,13 +776,14 @@ impl LaneAnalysis {
         {
             return Ok(());
         }
+
         for attempt in commit.decisions.attempts() {
             let record = attempt.position;
             if attempt.calls.is_none() || attempt.decision.runs_again() {
                 continue;
             }
-            let has_moved =
-                self.corrections.get(record)?.is_some_and(|it| it.insertion().is_some());
+            let corrected = self.corrections.get(record)?;
+            let has_moved = corrected.is_some_and(|corrected| corrected.insertion().is_some());
             if !has_moved && !self.late.is_admitted(record)? {
                 continue;
             }
@@ -734,7 +802,9 @@ impl LaneAnalysis {
         Ok(())
     }
 
-    /// Whether the lane would have read a record that is inserted at this place and time. It has skipped those before its start.
+    /// Whether the lane would have read an added or moved record that has this position and append
+    /// time in a source partition. It would not have read one that precedes the offset at which it
+    /// began.
     pub(super) fn would_have_read(
         &self,
         source: PartitionId,
@@ -748,17 +818,18 @@ impl LaneAnalysis {
             || (key.before() == start && time >= input.progress.reads_since)
     }
 
-    /// Whether a record has left the lane while it awaited a retry.
+    /// Whether a reset has removed a record from the lane while the record awaited a retry.
     pub(super) fn is_abandoned(&self, record: RecordPosition) -> bool {
         self.abandoned.contains(&record)
     }
 
-    /// The latest failure history of a record, if it has ever been a dead letter.
+    /// Returns the latest failure history of a record, or `None` if it has none.
     pub(super) fn last_failure(&self, record: RecordPosition) -> Result<Option<FailureHistory>> {
-        Ok(self.failures.get(&key_of(record))?.and_then(|mut all| all.pop()))
+        Ok(self.failures.get(&key_of(record))?.and_then(|mut histories| histories.pop()))
     }
 
-    /// Accounts for the attempt with this index in a commit. Attempts must be added in their recorded order.
+    /// Analyzes the attempt with this index in a commit: extends the span, and updates the parked
+    /// records and failure histories. Attempts must be added in their recorded order.
     fn add_attempt(
         &mut self,
         commit: &RecordedCommit,
@@ -789,12 +860,14 @@ impl LaneAnalysis {
         {
             if is_first_after_reset(attempt) {
                 let abandoned = FailureHistory::abandoned(parked_since, Csn(commit.csn.0 - 1));
-                self.failures.update(&key_of(attempt.position), |all| all.push(abandoned))?;
+                let key = key_of(attempt.position);
+                self.failures.update(&key, |histories| histories.push(abandoned))?;
             } else {
                 first_attempt = parked_since;
                 is_retry = true;
             }
         }
+
         if attempt.decision == Decision::Waiting {
             self.last_calls.insert(attempt.position, commit.csn);
         }
@@ -804,19 +877,18 @@ impl LaneAnalysis {
         }
         if is_retry && takes_effect(attempt.decision) {
             let failed = first_attempt..commit.csn.next();
-            self.successful_retries.update(&key_of(attempt.position), |all| all.push(failed))?;
+            let key = key_of(attempt.position);
+            self.successful_retries.update(&key, |retries| retries.push(failed))?;
         }
 
         let amendment = self.amendments.get(AmendmentKey::for_attempt(commit, index).parts())?;
+        let last_call = self.last_calls.remove(&attempt.position);
         let series = AttemptSeries {
             first_attempt,
             last_attempt: commit.csn,
             decision: attempt.decision,
             is_redriven: attempt.is_redriven,
-            last_call: self
-                .last_calls
-                .remove(&attempt.position)
-                .filter(|csn| *csn >= first_attempt),
+            last_call: last_call.filter(|csn| *csn >= first_attempt),
             amendment: amendment.as_ref(),
         };
         // Processing a record again supersedes its earlier failures. One that has expired was not processed.
@@ -828,8 +900,8 @@ impl LaneAnalysis {
         Ok(())
     }
 
-    /// Extends the window to an attempt if its record is in a planned range. `reached` is the offset after the highest
-    /// attempted one in the record's partition.
+    /// Extends the span to include an attempt if its record is in a planned range. `reached` is the
+    /// offset after the highest attempted one in the record's partition.
     fn extend_span(
         &mut self,
         commit: &RecordedCommit,
@@ -858,10 +930,10 @@ impl LaneAnalysis {
         }
     }
 
-    /// Whether a retry has succeeded after a record's failed attempt in the commit `csn`.
+    /// Whether a record's failed attempt in the commit `csn` was followed by a successful retry.
     pub(super) fn is_retried_successfully(&self, record: RecordPosition, csn: Csn) -> Result<bool> {
-        let all = self.successful_retries.get(&key_of(record))?.unwrap_or_default();
-        Ok(all.iter().any(|commits| commits.contains(&csn)))
+        let retries = self.successful_retries.get(&key_of(record))?.unwrap_or_default();
+        Ok(retries.iter().any(|commits| commits.contains(&csn)))
     }
 
     /// Whether an earlier repair has covered a record.
@@ -874,14 +946,14 @@ impl LaneAnalysis {
             .any(|range| range.source == partition && (range.from..range.to).contains(&offset))
     }
 
-    /// The failure history that includes a record's attempt in the commit `csn`, if any.
+    /// Returns the failure history that includes a record's attempt in the commit `csn`, if any.
     pub(super) fn failure_at(
         &self,
         record: RecordPosition,
         csn: Csn,
     ) -> Result<Option<FailureHistory>> {
-        let all = self.failures.get(&key_of(record))?.unwrap_or_default();
-        Ok(all.into_iter().find(|history| history.includes(csn)))
+        let histories = self.failures.get(&key_of(record))?.unwrap_or_default();
+        Ok(histories.into_iter().find(|history| history.includes(csn)))
     }
 }
 
@@ -891,18 +963,24 @@ fn is_first_after_reset(attempt: &RecordedAttempt<'_>) -> bool {
     is_first_attempt(attempt) && attempt.decision.reason() != Some(FailureReason::Expired)
 }
 
+/// Whether an attempt is the module's first run at its record: no retry, no redrive, and no
+/// continuation after an HTTP call.
 fn is_first_attempt(attempt: &RecordedAttempt<'_>) -> bool {
     attempt.attempt == 1 && !attempt.is_redriven && !attempt.is_resumed()
 }
 
-/// Where the replayed version finds the event time of a record; `None` if it has none.
+/// Returns the setting that tells the replayed version where a record's event time is, or `None` if
+/// the version uses no event time.
 fn event_time_of(job: &Job) -> Option<&EventTime> {
     let stream = job.settings().stream()?;
-    Some(&stream.event_time).filter(|event_time| !event_time.is_none())
+    if stream.event_time.is_none() { None } else { Some(&stream.event_time) }
 }
 
-/// The first commit of the earliest swap that has changed a lane's state between its beginning and its first commit, and the time
-/// of that swap. The replay repeats what that repair has inserted, so it needs the state from before.
+/// Finds the earliest repair that swapped a lane's state between the plan's start time and the
+/// span's first commit. Returns the first commit of that swap, and the repair's time.
+///
+/// The replay repeats the attempts that this repair has inserted, so it needs the state from before
+/// the swap.
 fn first_swap_before(
     job: &Job,
     plan: &ReplayLane,
@@ -919,10 +997,11 @@ fn first_swap_before(
     else {
         return Ok(None);
     };
-    let offset = job.wait(db.log.offset_at(state, repair.applied_ts))?;
+
+    let offset = job.block_on(db.log.offset_at(state, repair.applied_ts))?;
     if offset >= db.log.end_offset(state) {
         return Ok(None);
     }
-    let first = job.wait(db.reader.read(state, offset, 1))?;
+    let first = job.block_on(db.reader.read(state, offset, 1))?;
     Ok(first.first().map(|first| (first.envelope.csn, repair.applied_ts)))
 }

@@ -1,8 +1,14 @@
-//! The recorded HTTP calls of a lane, from which a replay answers `http.fetch`. Only [`refetch`](super::refetch) sends any.
+//! The recorded HTTP calls of a lane, which supply the responses to `http.fetch` in a replay. Only
+//! [`refetch`](super::refetch) sends any call.
 //!
-//! A lane logs each call history as part of its state. This module follows those changes commit by commit. At an attempt that
-//! has ended, the record's history has the results of all calls that the attempt has used, including the last one: a lane
-//! deletes a finished history only in a later commit. The runs that ended with a pending call are not repeated.
+//! A lane stores the *call history* of each record, its requests and their results, as part of its
+//! state. This module follows those state changes commit by commit. At an attempt that has ended,
+//! the record's history has the results of all calls that the attempt has used, including the last
+//! one, because a lane deletes a finished history only in a later commit. The runs of a handler
+//! that ended with a pending call are not repeated.
+//!
+//! A *call conflict* is a record or timer whose calls differ in a way that a repair cannot fix,
+//! since it can neither make a call in the past nor undo one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +30,7 @@ use crate::spill::entries;
 /// The call histories of one lane, as of one of its commits.
 pub(super) struct RecordedHistories {
     lane: PartitionId,
-    /// Has only the keys of call histories.
+    /// A copy of the part of the lane's state that holds call histories.
     state: Arc<LaneState>,
     changes: HistoryReader,
     /// The first commit whose changes `state` lacks.
@@ -32,7 +38,7 @@ pub(super) struct RecordedHistories {
 }
 
 impl RecordedHistories {
-    /// Loads the histories that the lane had before a commit.
+    /// Loads the call histories that a lane had before one of its commits.
     pub(super) fn before(job: &Job, commit: &RecordedCommit) -> Result<Self> {
         let lane = commit.decisions.source;
         let (whole, offset) = job.state_before(job.lane(lane), commit.csn, commit.append_ts)?;
@@ -42,14 +48,16 @@ impl RecordedHistories {
             let (key, value) = entry?;
             state.restore([(key, Some(value))])?;
         }
+
         let changes = HistoryReader::new(job, Offset::ZERO, offset);
         Ok(Self { lane, state, changes, next: commit.csn })
     }
 
-    /// Applies the changes up to and including a commit.
+    /// Applies the changes of the call histories up to and including a commit.
     ///
     /// # Errors
-    /// [`Error::HistoryGone`] if compaction may have removed some.
+    ///
+    /// [`Error::HistoryGone`] if compaction may have removed some of those changes.
     pub(super) fn advance(&mut self, job: &Job, commit: &RecordedCommit) -> Result<()> {
         if self.next > commit.csn {
             return Ok(());
@@ -70,7 +78,8 @@ impl RecordedHistories {
         Ok(())
     }
 
-    /// Copies the history of a record. Returns `None` if it has none.
+    /// Returns a copy of a record's call history with its requests and responses, or `None` if the
+    /// record has none.
     pub(super) fn get(&self, record: RecordPosition) -> Result<Option<OpenHistory>> {
         let get = |key: &[u8]| self.state.get(key, &mut DiskReads::default());
         let Some(stored) = get(&CallHistory::key(record))? else { return Ok(None) };
@@ -83,13 +92,14 @@ impl RecordedHistories {
         Ok(Some(OpenHistory::recorded(history, chunks)))
     }
 
-    /// The safe calls of a record that have got a response.
+    /// Returns the safe calls of a record that have received a response, each with that response.
     pub(super) fn safe_responses(
         &self,
         record: RecordPosition,
     ) -> Result<Vec<(StoredCall, CallResponse)>> {
         let get = |key: &[u8]| Ok::<_, Error>(self.state.get(key, &mut DiskReads::default())?);
         let Some(stored) = get(&CallHistory::key(record))? else { return Ok(Vec::new()) };
+
         let mut found = Vec::new();
         for call in CallHistory::decode(&stored)?.calls {
             if call.is_safe && matches!(call.state, CallState::Responded { .. }) {
@@ -106,13 +116,15 @@ impl RecordedHistories {
     }
 }
 
-/// The records and timers that a repair cannot cover, because their calls cannot be made or undone in the past.
+/// The call conflicts of one lane: the records and timers that a repair cannot cover, because their
+/// calls cannot be made or undone in the past.
 #[derive(Debug, Default)]
 pub(super) struct CallConflicts {
     count: u64,
     /// Descriptions of the first few conflicts, each naming its record or timer.
     examples: Vec<String>,
-    /// When the lane handled the latest record or timer with a conflict. A repair must start after that.
+    /// The latest time at which the lane handled a record or timer with a conflict. A repair must
+    /// start after it.
     last_ts: Timestamp,
 }
 

@@ -1,30 +1,42 @@
 //! The idempotency keys that a replayed module sees.
 //!
-//! If a repair makes a failed payment succeed, and the customer has meanwhile paid again with the same key, the payment
-//! must not count twice. So a replay cannot decide claims in the order of time, as a lane does:
+//! A record *claims* an idempotency key when it takes effect, and is then the key's *claimant*. For
+//! the length of the idempotency *window*, the key is *taken*, and other records with it are
+//! duplicates. A key is either *declared*, which means that the broker extracts it from the record,
+//! or is chosen by the module.
 //!
-//! - An attempt that took effect in the lane gets its recorded results.
-//! - For any other attempt, **a key is taken if another record took effect with it within the window, before or after**.
-//! - A sender may have given up on a failed record, and sent it again after the window. So a failed record is a *probable
-//!   duplicate*, and is not repaired, if any later record took effect with its key, or a repair has given the key to another.
+//! **Problem.** If a repair makes a failed payment succeed, and the customer has meanwhile paid
+//! again with the same key, the payment must not count twice. So a replay cannot decide claims in
+//! the order of time, as a lane does.
 //!
-//! - A claim that was made with content which a correction has superseded is *void*. Otherwise a record whose key was corrected
-//!   would be a duplicate of the retracted one. So the claims of corrected records are decided again, as are their duplicates.
-//!   A repair releases the void claims, so that the lanes do not drop a later record for them.
+//! **Approach.** An attempt that took effect in the lane gets its recorded results. For any other
+//! attempt, **a key is taken if another record took effect with it within the window, before or
+//! after**. There are three special cases:
 //!
-//! - A claim that an earlier version made for a record, and that the replayed one does not make, is *obsolete*. A repair keeps
-//!   it, since a later repair with another version may rely on it. It reports such claims, and the records that they block.
+//! - A sender may have given up on a failed record, and sent it again after the window. So a failed
+//!   record is a *probable duplicate*, and is not repaired, if any later record took effect with
+//!   its key, or a repair has given the key to another.
+//! - A claim is *invalidated* if a correction has superseded the content with which it was made.
+//!   Otherwise a record whose key was corrected would be a duplicate of the retracted one. So the
+//!   claims of corrected records are *reevaluated*, as are their duplicates. A repair releases the
+//!   invalidated claims, so that the lanes do not drop a later record because of them.
+//! - A claim is *obsolete* if an earlier version made it for a record, and the replayed version
+//!   does not. A repair keeps it, since a later repair with another version may rely on it. It
+//!   reports such claims, and the records that they block.
 //!
-//! Looking a key up may read days of history, which takes longer than a call may. So a call is optimistic: it gets the
-//! recorded result, or else the key, and the lookup follows the call. If another record turns out to own the key, the
-//! call is *contested*, and is made again. Because the first call gets the recorded results, an unchanged module fails in
-//! the same way as it did in the lane.
+//! Looking a key up may read days of history, which takes longer than a call may. So claims are
+//! optimistic: a call gets the recorded result, or else *tentatively* gets the key, and the lookup
+//! follows the call. If the key turns out to be taken, the call has a *conflict*, and is made
+//! again. Because the first call gets the recorded results, an unchanged module fails in the same
+//! way as it did in the lane.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use logmill_model::{ConsumerSpec, Correction, RecordSource, Timestamp, TopicId};
+use logmill_model::{
+    ConsumerSpec, Correction, RecordSource, Timestamp, TopicId, serialize_as_array,
+};
 use logmill_runtime::lanes::call::Consumer;
 use logmill_runtime::lanes::claims::HELD_OVERHEAD_BYTES;
 use logmill_runtime::lanes::store::{CALL_FULL, CallClaims, ClaimCheck, ClaimWait};
@@ -46,39 +58,56 @@ use super::job::Job;
 use crate::spill::{SpillMap, key_of};
 use crate::{Error, StateError};
 
-/// A record that took effect with an idempotency key, and the time when it did.
-pub(super) type Claimant = (RecordPosition, Timestamp);
+/// A record that claims an idempotency key, and the time at which it does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Claimant {
+    pub(super) record: RecordPosition,
+    pub(super) time: Timestamp,
+}
 
-/// The owners of all idempotency keys, as one replayed version sees them. All its lanes share this.
+serialize_as_array!(Claimant [record, time]);
+
+impl Claimant {
+    /// Whether the claim was made less than `window_ms` before or after `time`.
+    fn is_within(&self, window_ms: u64, time: Timestamp) -> bool {
+        self.time.0.abs_diff(time.0) < window_ms
+    }
+}
+
+/// The claims of all idempotency keys, as one replayed version sees them. All lanes of that version
+/// share this.
 #[derive(Default)]
 pub(super) struct SharedClaims {
-    /// The version's idempotency window.
+    /// The version's idempotency window, in milliseconds.
     pub(super) window_ms: u64,
-    /// The numbers of the versions with other idempotency settings. Their recorded results say nothing about the keys
-    /// that the broker would claim for the replayed version.
+    /// The numbers of the versions with other idempotency settings. Their recorded results do not
+    /// apply to the declared keys of the replayed version.
     incomparable_versions: BTreeSet<u32>,
     inputs: Arc<CorrectedInputs>,
-    /// The replay repeats the attempts from this time on.
+    /// The time from which the replay repeats attempts.
     since: Timestamp,
-    /// Extracts the key that the broker claims for a record. `None` if only the module claims keys.
+    /// Extracts the declared key of a record. `None` if only the module claims keys.
     consumer: Option<Consumer>,
     index: Mutex<ClaimantIndex>,
     /// The keys that the replay has claimed, by time and hash. Changed only while the index is locked.
     new: SpillMap<NewClaim>,
-    /// The keys of the failed records that were found to be no probable duplicates, by time and hash. A lane that takes
-    /// one of them outdates that finding. Changed only while the index is locked.
+    /// The keys of the failed records that were found not to be probable duplicates, by time and
+    /// hash. If a lane claims one of them later, the repair's result is outdated. Changed only
+    /// while the index is locked.
     watched: SpillMap<NewClaim>,
-    /// The corrected records whose claims the replay has decided again.
+    /// The set of corrected records whose claims the replay has reevaluated.
     reevaluated: SpillMap<()>,
-    /// The records that are still duplicates of a replaced record in another partition, by hash and duplicate. Each value is
-    /// the hash and that claimant.
+    /// The duplicates whose claimant is a replaced record in another partition, and which may
+    /// therefore be false duplicates. Maps the key's hash and the duplicate to the key's hash and
+    /// the claimant.
     duplicates_of_replaced: SpillMap<(u64, RecordPosition)>,
-    /// The unexpired claims of corrected records, which may have to be released. They are [listed](Self::find_live_corrected) once.
+    /// The claims of corrected records that are still within the lanes' window, and that may have
+    /// to be released. [`find_live_corrected`](Self::find_live_corrected) fills it once.
     live_corrected: SpillMap<(Fingerprint, Claimant)>,
     /// The obsolete claims, by hash and record. Changed only while the index is locked.
     obsolete: SpillMap<Claimant>,
-    /// The hash of each key that a replayed call has found taken, and that call, by hash and record. Changed only while the
-    /// index is locked.
+    /// The keys that replayed calls have found taken. Maps the key's hash and the call's record to
+    /// the key's hash and that record with its time. Changed only while the index is locked.
     found_taken: SpillMap<(u64, Claimant)>,
 }
 
@@ -90,15 +119,16 @@ struct NewClaim {
     claimant: Claimant,
 }
 
-/// Who has chosen an idempotency key.
+/// The origin of an idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum KeySource {
-    /// The broker has extracted it from the record, as the deployment declares.
+    /// The broker has extracted the key from the record, as the deployment declares.
     Declared,
+    /// The module has chosen the key.
     Module,
 }
 
-/// An idempotency key that is looked up.
+/// An idempotency key whose claimants are looked up.
 #[derive(Clone, Copy)]
 struct LookupKey {
     fingerprint: Fingerprint,
@@ -111,39 +141,48 @@ impl NewClaim {
     }
 }
 
-/// The records that took effect with a key.
+/// The records that took effect with one key within the window.
 #[derive(Default)]
 struct Claimants {
+    /// The records whose claim still counts.
     valid: Vec<RecordPosition>,
-    /// The records whose claim of the key a correction has made void.
+    /// The records whose claim a correction has invalidated.
     invalidated: Vec<RecordPosition>,
 }
 
-/// Finds the owners of a key.
+/// Finds the claimants of a key: among the lanes' claims, and among those of this replay and of
+/// earlier repairs.
 #[derive(Default)]
 struct ClaimantIndex {
-    /// By [`Fingerprint::hash`], the owners whose claims in a lane have left the window.
+    /// The claims that the lanes made and that have left their window, by the
+    /// [hash](Fingerprint::hash) of the key.
     expired: SpillMap<Vec<Claimant>>,
-    /// By [`Fingerprint::hash`], the owners that got their key from this replay or from an earlier repair.
+    /// The claims that this replay or an earlier repair has made, by the [hash](Fingerprint::hash)
+    /// of the key.
     replayed: SpillMap<Vec<Claimant>>,
-    /// The keys that corrected records have claimed with their new content, by hash and record.
+    /// The set of keys that records have claimed in this replay, by hash and record. It shows which
+    /// claims of corrected records are valid again, and is filled only if the sources have
+    /// corrections.
     reclaimed: SpillMap<()>,
-    /// `None` in a module test and in a trial.
+    /// The claims of the deployment's lanes. `None` in a module test, and when a version is tried
+    /// on the current state.
     deployment: Option<DeploymentClaims>,
 }
 
-/// The claims that the deployment's lanes have made. Recent ones are in memory, and older ones are read from decisions.
+/// The claims that the deployment's lanes have made. Those within the window are in memory, and
+/// older ones are read from the lanes' recorded commits.
 struct DeploymentClaims {
     db: Arc<Database>,
     /// The claims within the window; `None` if the deployment was deleted.
     live: Option<Arc<KeyWindow>>,
-    /// Positioned at the first commit whose claims are not in the index yet.
+    /// Reads the lanes' commits, from the first one whose claims are not in the index yet.
     history: HistoryReader,
     stop: CancelFlag,
 }
 
 impl SharedClaims {
-    /// Creates the owners for a replay of these inputs.
+    /// Creates the claims of a version with these `settings`. `consumer` extracts its declared
+    /// keys, and `inputs` has the corrections of its sources.
     pub(super) fn new(
         job: &Job,
         settings: &ConsumerSpec,
@@ -193,7 +232,8 @@ impl SharedClaims {
         })
     }
 
-    /// Creates the owners for a module that runs without a deployment, so that no key is taken at first.
+    /// Creates the claims for a module that runs without a deployment, so that no key is taken at
+    /// first.
     pub(super) fn empty(window_ms: u64) -> Self {
         Self { window_ms, ..Self::default() }
     }
@@ -203,18 +243,18 @@ impl SharedClaims {
         self.index.lock().add(hash, claimant)
     }
 
-    /// Passes each key that the replay has claimed to `visit`.
+    /// Passes each key that the replay has claimed to `visit`, with its claimant.
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if a lane has claimed one of them since.
+    /// [`Error::Outdated`] if a lane has claimed one of the keys for another record since.
     pub(super) fn for_each_new(
         &self,
         mut visit: impl FnMut(Bytes, Claimant) -> Result<()>,
     ) -> Result<()> {
         for claim in self.new.values(&[]) {
             let claim = claim?;
-            let (record, time) = claim.claimant;
+            let Claimant { record, time } = claim.claimant;
             let claimants = self.index.lock().find(self, claim.lookup_key(), time)?;
             if claimants.valid.iter().any(|other| *other != record) {
                 return Err(Error::Outdated);
@@ -224,41 +264,51 @@ impl SharedClaims {
         Ok(())
     }
 
-    /// Notes that the replay has made an attempt with the corrected content of a record, or has left out a retracted one.
+    /// Records that the replay has reevaluated a corrected record: it has made an attempt with the
+    /// new content, or has left out a retracted record.
     pub(super) fn note_reevaluated(&self, record: RecordPosition) -> Result<()> {
         self.reevaluated.insert(&key_of(record), &())
     }
 
-    /// Lists the claims of corrected records that the lanes know. They must have read those records.
+    /// Collects the claims of corrected records that are still within the lanes' window, as
+    /// candidates for release. The lanes must have read those records.
     pub(super) fn find_live_corrected(&self) -> Result<()> {
-        let live = self.index.lock().deployment.as_ref().and_then(|it| it.live.clone());
-        let Some(live) = live.filter(|_| !self.inputs.is_empty()) else { return Ok(()) };
+        if self.inputs.is_empty() {
+            return Ok(());
+        }
+        let live = self.index.lock().deployment.as_ref().and_then(|claims| claims.live.clone());
+        let Some(live) = live else { return Ok(()) };
+
         let mut corrections = CorrectionLookup::new(Arc::clone(&self.inputs));
         for (StoredKey { fingerprint, record, time }, number) in live.scan().zip(0..) {
             if time >= self.since && corrections.get(record)?.is_some() {
-                self.live_corrected.insert(&[number], &(fingerprint, (record, time)))?;
+                self.live_corrected.insert(&[number], &(fingerprint, Claimant { record, time }))?;
             }
         }
         Ok(())
     }
 
-    /// Passes each key to `visit` that the lanes consider taken by a record which, with its correction, no longer claims it.
+    /// Passes each key to `visit` that a repair must release: the lanes consider it taken, but its
+    /// claimant no longer claims it after its correction.
     pub(super) fn for_each_invalidated(
         &self,
         mut visit: impl FnMut(Fingerprint) -> Result<()>,
     ) -> Result<()> {
         for claim in self.live_corrected.values(&[]) {
-            let (fingerprint, claimant @ (record, _)) = claim?;
+            let (fingerprint, claimant) = claim?;
+            let record = claimant.record;
             let index = self.index.lock();
             let live_claimant = index
                 .deployment
                 .as_ref()
-                .and_then(|it| it.live_claimant(fingerprint, it.db.entry_time()));
+                .and_then(|claims| claims.live_claimant(fingerprint, claims.db.entry_time()));
+
             // An added record that is retracted has no attempt in the replay.
             let is_reevaluated = self.reevaluated.get(&key_of(record))?.is_some()
                 || (Correction::is_added_id(record.offset)
-                    && self.inputs.get(record)?.is_some_and(|it| it.content().is_none()));
-            // The claim does not show who has chosen its key.
+                    && self.inputs.get(record)?.is_some_and(|added| added.content().is_none()));
+
+            // A stored claim does not show whether its key was declared or chosen by the module.
             let is_invalidated_for =
                 |source| index.is_invalidated(self, LookupKey { fingerprint, source }, claimant);
             if live_claimant == Some(claimant)
@@ -273,39 +323,47 @@ impl SharedClaims {
         Ok(())
     }
 
-    /// The number of records that have stayed duplicates, although their claimant's new content no longer claims the key.
+    /// Counts the records that have stayed duplicates, although the corrected content of their
+    /// claimant no longer claims the key.
     pub(super) fn false_duplicates(&self) -> Result<u64> {
         let mut count = 0;
         for duplicate in self.duplicates_of_replaced.values(&[]) {
             let (hash, claimant) = duplicate?;
             let is_reclaimed =
                 self.index.lock().reclaimed.get(&claim_key(hash, claimant))?.is_some();
-            count += u64::from(!is_reclaimed && self.reevaluated.get(&key_of(claimant))?.is_some());
+            if !is_reclaimed && self.reevaluated.get(&key_of(claimant))?.is_some() {
+                count += 1;
+            }
         }
         Ok(count)
     }
 
-    /// The number of obsolete claims that are still within the window at the time `now`.
+    /// Counts the obsolete claims that are still within the window at the time `now`.
     pub(super) fn count_obsolete(&self, now: Timestamp) -> Result<u64> {
         let mut count = 0;
-        for claim in self.obsolete.values(&[]) {
-            let (_, claimed) = claim?;
-            count += u64::from(claimed.plus_ms(self.window_ms) > now);
+        for claimant in self.obsolete.values(&[]) {
+            if claimant?.time.plus_ms(self.window_ms) > now {
+                count += 1;
+            }
         }
         Ok(count)
     }
 
-    /// How often a replayed record has found a key taken by an obsolete claim of another record.
+    /// Counts how often a replayed record has found a key taken by an obsolete claim of another
+    /// record.
     pub(super) fn count_blocked_by_obsolete(&self) -> Result<u64> {
         if self.obsolete.is_empty() {
             return Ok(0);
         }
+
         let mut count = 0;
-        for denial in self.found_taken.values(&[]) {
-            let (hash, (record, time)) = denial?;
-            for claim in self.obsolete.values(&[hash]) {
-                let (claimant, claimed) = claim?;
-                if claimant != record && claimed.0.abs_diff(time.0) < self.window_ms {
+        for taken in self.found_taken.values(&[]) {
+            let (hash, blocked) = taken?;
+            for claimant in self.obsolete.values(&[hash]) {
+                let claimant = claimant?;
+                if claimant.record != blocked.record
+                    && claimant.is_within(self.window_ms, blocked.time)
+                {
                     count += 1;
                     break;
                 }
@@ -314,11 +372,11 @@ impl SharedClaims {
         Ok(count)
     }
 
-    /// Checks that no failed record has become a probable duplicate since it was replayed.
+    /// Checks that no repaired record has become a probable duplicate since it was replayed.
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if a lane has claimed the key of one.
+    /// [`Error::Outdated`] if a lane has claimed the key of such a record for another one.
     pub(super) fn check_watched_keys(&self) -> Result<()> {
         for claim in self.watched.values(&[]) {
             let claim = claim?;
@@ -339,41 +397,39 @@ impl ClaimantIndex {
         Ok(self.replayed.get(&[key.hash()])?.unwrap_or_default())
     }
 
-    /// The records that took effect with a key less than a window before or after the time `now`.
+    /// Finds the records that took effect with a key less than a window before or after the time
+    /// `now`.
     fn find(
         &mut self,
         version: &SharedClaims,
         key: LookupKey,
         now: Timestamp,
     ) -> Result<Claimants> {
-        let mut all = self.replayed_claimants(key.fingerprint)?;
-        all.extend(self.lane_claimants(
-            version,
-            key.fingerprint,
-            now,
-            now.plus_ms(version.window_ms),
-        )?);
+        let window_end = now.plus_ms(version.window_ms);
+        let mut candidates = self.replayed_claimants(key.fingerprint)?;
+        candidates.extend(self.lane_claimants(version, key.fingerprint, now, window_end)?);
 
         let mut claimants = Claimants::default();
-        for claimant @ (record, time) in all {
-            if time.0.abs_diff(now.0) >= version.window_ms {
+        for claimant in candidates {
+            if !claimant.is_within(version.window_ms, now) {
                 continue;
             }
             if self.is_invalidated(version, key, claimant)? {
-                claimants.invalidated.push(record);
+                claimants.invalidated.push(claimant.record);
             } else {
-                claimants.valid.push(record);
+                claimants.valid.push(claimant.record);
             }
         }
         Ok(claimants)
     }
 
-    /// Whether a correction has superseded the content with which a record has claimed a key.
+    /// Whether a record's claim of a key is invalidated: a correction has retracted the record, or
+    /// its new content is not known to claim that key.
     fn is_invalidated(
         &self,
         version: &SharedClaims,
         key: LookupKey,
-        (record, time): Claimant,
+        Claimant { record, time }: Claimant,
     ) -> Result<bool> {
         let Some(corrected) = version.inputs.get(record)? else { return Ok(false) };
         let Some(content) = corrected.content() else { return Ok(true) };
@@ -390,24 +446,25 @@ impl ClaimantIndex {
         })
     }
 
-    /// Whether a lane has let another record take effect with a key, at any time after this one was handled.
+    /// Whether a lane has let another record take effect with a key, at any time after `own` was
+    /// handled.
     fn is_taken_later_in_lane(
         &mut self,
         version: &SharedClaims,
         key: LookupKey,
-        (record, handled): Claimant,
+        own: Claimant,
     ) -> Result<bool> {
-        for claimant @ (other, time) in
-            self.lane_claimants(version, key.fingerprint, handled, Timestamp(u64::MAX))?
-        {
-            if other != record && time > handled && !self.is_invalidated(version, key, claimant)? {
+        for other in self.lane_claimants(version, key.fingerprint, own.time, Timestamp(u64::MAX))? {
+            let is_later = other.record != own.record && other.time > own.time;
+            if is_later && !self.is_invalidated(version, key, other)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// The owners that got a key in a lane. They include all from a window before the time `now` up to the time `until`.
+    /// Returns records that have claimed a key in a lane. The result includes at least all claims
+    /// from a window before the time `now` up to the time `until`.
     fn lane_claimants(
         &mut self,
         version: &SharedClaims,
@@ -428,19 +485,21 @@ impl ClaimantIndex {
     }
 }
 
-/// The key of a [`SpillMap`] for a record's claim of the idempotency key with this hash.
+/// Returns the [`SpillMap`] key for a record's claim of the idempotency key with this hash.
 fn claim_key(hash: u64, record: RecordPosition) -> [u64; 4] {
     let [topic, partition, offset] = key_of(record);
     [hash, topic, partition, offset]
 }
 
 impl DeploymentClaims {
+    /// Returns the claimant that the lanes' in-memory window has for a key at the time `now`.
     fn live_claimant(&self, key: Fingerprint, now: Timestamp) -> Option<Claimant> {
         let claim = self.live.as_ref()?.get(key, now)?;
-        Some((claim.record, claim.time))
+        Some(Claimant { record: claim.record, time: claim.time })
     }
 
-    /// Adds the claims that have left the live window to `expired`, as far as they were made `until` a time.
+    /// Reads further commits of the lanes, and adds their claims to `expired`. Stops at the time
+    /// `until`, or at the first claims that are still within the lanes' window.
     fn read_expired(
         &mut self,
         version: &SharedClaims,
@@ -466,15 +525,16 @@ impl DeploymentClaims {
                 };
                 let acquired = attempt.claims.iter().filter(|claim| claim.claimant().is_none());
                 for hash in acquired.map(|claim| claim.key).chain(declared) {
-                    expired
-                        .update(&[hash], |all| all.push((attempt.position, commit.append_ts)))?;
+                    let claimant = Claimant { record: attempt.position, time: commit.append_ts };
+                    expired.update(&[hash], |claimants| claimants.push(claimant))?;
                 }
             }
         }
         Ok(())
     }
 
-    /// The hash of the key that the broker claimed in an attempt. Decisions omit it, since it follows from the record.
+    /// Returns the hash of the declared key that a recorded attempt claimed, or `None` if it had
+    /// none. Commits do not record that key, so it is extracted from the record again.
     fn declared_key(
         &mut self,
         version: &SharedClaims,
@@ -502,23 +562,26 @@ pub(super) enum ClaimLookup {
     UnrecordedKeys,
 }
 
-/// The claims of one version's calls in one lane.
+/// The claims of one version's calls in one lane. It gives each call its keys optimistically, and
+/// looks them up afterward.
 pub(super) struct ReplayClaims {
     pub(super) shared: Arc<SharedClaims>,
-    /// Names the topic of a key's owner for the module.
+    /// Returns the name of a claimant's topic, which the module sees for a taken key.
     topic_name: Box<dyn Fn(TopicId) -> String + Send>,
-    /// The current record, and the time at which it is handled.
+    /// The record of the current call, and the time at which it is handled.
     call: Option<Claimant>,
     recorded: RecordedResults,
-    /// The keys that the current call has got without a lookup.
+    /// The keys that the current call has got tentatively, without a lookup.
     tentative: HashMap<Fingerprint, TentativeClaim>,
-    /// The size of those keys, in bytes.
+    /// The memory that the tentative keys count for, in bytes.
     tentative_bytes: usize,
-    /// The keys that lookups have found taken during the current attempt, with their owners.
+    /// The keys that lookups have found taken during the current attempt, each with its claimant.
     taken: HashMap<Fingerprint, RecordPosition>,
-    /// The replaced records of other partitions that the current call has found to own its keys, with the hashes of those.
+    /// The keys of the current call whose claimant is a replaced record in another partition: the
+    /// hash of each key, and that claimant.
     replaced_claimants: Vec<(u64, RecordPosition)>,
-    /// The hashes of the keys that the lane's attempt has acquired for the module, and the current call has not claimed so far.
+    /// The hashes of the keys that the module claimed in the recorded attempt, and that the current
+    /// call has not claimed so far. Those that remain become obsolete.
     unclaimed: Vec<u64>,
     /// The hashes of the keys that the current call has found taken.
     found_taken: Vec<u64>,
@@ -526,30 +589,34 @@ pub(super) struct ReplayClaims {
     pub(super) has_new: bool,
 }
 
-/// The results that the lane got in the current attempt. Empty if it did not make that attempt.
+/// The results of the claims that the lane recorded for the current attempt. Empty if the lane did
+/// not make that attempt, or made it with other content.
 #[derive(Default)]
 struct RecordedResults {
-    /// For the key that the broker claims. `None` if the lane's version had other idempotency settings.
+    /// The result for the declared key. `None` if the lane's version had other idempotency
+    /// settings.
     declared: Option<ClaimCheck>,
-    /// For the keys that the module claimed itself.
+    /// The results for the keys that the module chose.
     by_module: Vec<RecordedClaim>,
-    /// Whether the attempt took effect, so that the keys that were free are its own.
+    /// Whether the recorded attempt took effect, so that it has claimed the keys that were free.
     took_effect: bool,
 }
 
+/// A key that the current call has got without a lookup.
 struct TentativeClaim {
     key: Bytes,
     source: KeySource,
     prior: PriorResult,
 }
 
-/// What the lane's attempt shows about a key.
+/// The result that the recorded attempt had for a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PriorResult {
+    /// The key was free.
     Free,
-    /// The lane did not claim this key.
+    /// The recorded attempt did not claim this key, or its result does not apply.
     Unknown,
-    /// Another record had it. It stays taken unless the claim of that record is void.
+    /// The key was taken. It stays taken unless that claim is invalidated.
     Taken,
 }
 
@@ -573,8 +640,8 @@ impl ReplayClaims {
         }
     }
 
-    /// Begins an attempt. Its calls get the results of the `details` one, if the lane has made it
-    /// with the same content.
+    /// Begins an attempt. Its calls get the claim results in `details`, unless the lane did not
+    /// make the attempt or a correction has changed its record.
     pub(super) fn begin_attempt(&mut self, details: Option<&RecordedDetails>) {
         self.taken.clear();
         let recorded = &mut self.recorded;
@@ -593,10 +660,12 @@ impl ReplayClaims {
         recorded.took_effect = takes_effect(details.decision);
     }
 
-    /// Looks up the keys of a call that has ended. Returns whether another record owns one. The call must then be made
-    /// again, and will find that key taken.
+    /// Looks up the tentative keys of a call that has ended, and acquires them if `lookup` says so.
+    /// Returns `true` if another record has one of them. The call must then be made again, and will
+    /// find that key taken.
     pub(super) fn detect_conflict(&mut self, lookup: ClaimLookup) -> Result<bool> {
-        let Some((record, now)) = self.call else { return Ok(false) };
+        let Some(own) = self.call else { return Ok(false) };
+        let Claimant { record, time: now } = own;
         for (hash, claimant) in self.replaced_claimants.drain(..) {
             self.shared
                 .duplicates_of_replaced
@@ -621,7 +690,8 @@ impl ReplayClaims {
                 Some(claimant) => {
                     self.taken.insert(fingerprint, *claimant);
                 }
-                // The owner is no longer known. The module never learns which record that was.
+                // The claimant is no longer known. The record itself stands in, since the module
+                // never learns the claimant of a declared key.
                 None if *prior == PriorResult::Taken && invalidated.is_empty() => {
                     self.taken.insert(fingerprint, record);
                 }
@@ -639,8 +709,8 @@ impl ReplayClaims {
                     index.reclaimed.insert(&claim_key(fingerprint.hash(), record), &())?;
                 }
                 if !was_own {
-                    index.add(fingerprint.hash(), (record, now))?;
-                    let claim = NewClaim { key: key.clone(), source, claimant: (record, now) };
+                    index.add(fingerprint.hash(), own)?;
+                    let claim = NewClaim { key: key.clone(), source, claimant: own };
                     self.shared.new.insert(&[now.0, fingerprint.hash()], &claim)?;
                 }
             }
@@ -648,9 +718,11 @@ impl ReplayClaims {
         Ok(false)
     }
 
-    /// Notes the obsolete claims of an attempt that has its final outcome, and the keys that it has found taken.
+    /// Records the obsolete claims of an attempt that has ended with this decision, and the keys
+    /// that it has found taken.
     pub(super) fn note_outcome(&self, decision: Decision) -> Result<()> {
-        let Some(call @ (record, _)) = self.call else { return Ok(()) };
+        let Some(call) = self.call else { return Ok(()) };
+        let record = call.record;
         if self.unclaimed.is_empty() && self.found_taken.is_empty() {
             return Ok(());
         }
@@ -668,15 +740,17 @@ impl ReplayClaims {
         Ok(())
     }
 
-    /// Whether the failed record of a call that has ended is a probable duplicate. If not, its keys are
-    /// [watched](SharedClaims::check_watched_keys) from now on.
+    /// Returns whether the failed record of a call that has ended is a probable duplicate. If not,
+    /// its keys are [watched](SharedClaims::check_watched_keys) from now on.
     pub(super) fn is_probable_duplicate(&self) -> Result<bool> {
-        let Some(claimant @ (record, now)) = self.call else { return Ok(false) };
+        let Some(claimant) = self.call else { return Ok(false) };
+        let now = claimant.time;
         let mut index = self.shared.index.lock();
-        // Another lane may have acquired a key within the window since this call's lookup. That makes the record a certain
-        // duplicate, which the lookup that acquires its keys finds out.
-        let is_outside_window = |(other, time): &Claimant| {
-            *other != record && time.0.abs_diff(now.0) >= self.shared.window_ms
+
+        // Another lane may have acquired a key within the window since this call's lookup. That
+        // makes the record a certain duplicate, which the lookup that acquires its keys finds out.
+        let is_outside_window = |other: &Claimant| {
+            other.record != claimant.record && !other.is_within(self.shared.window_ms, now)
         };
         for (&fingerprint, TentativeClaim { source, .. }) in &self.tentative {
             let key = LookupKey { fingerprint, source: *source };
@@ -699,7 +773,8 @@ impl ReplayClaims {
         Ok(false)
     }
 
-    /// Returns the owner of a key, if one is known. Otherwise gives the key to the call.
+    /// Returns the claimant of a key if the key is known to be taken. Otherwise gives the key to
+    /// the current call, tentatively unless the recorded attempt has claimed it.
     fn try_claim(
         &mut self,
         key: Bytes,
@@ -726,16 +801,19 @@ impl ReplayClaims {
         None
     }
 
-    /// Whether a correction may have freed the key for which the lane found the current record to be a duplicate of `claimant`.
-    /// A replaced claimant counts only in the same partition: in another lane, it may not have been replayed yet. If that
-    /// one turns out to have lost the key, the repair [reports it](SharedClaims::false_duplicates).
+    /// Whether a correction may have freed a key that `claimant` had when the lane found the
+    /// current record to be a duplicate.
+    ///
+    /// A replaced claimant counts only in the same partition, since another lane may not have
+    /// replayed it yet. If such a claimant turns out to have lost the key, the repair [reports
+    /// it](SharedClaims::false_duplicates).
     fn may_have_lost_key(&mut self, hash: u64, claimant: RecordPosition) -> bool {
         match self.shared.inputs.get(claimant) {
             Ok(None) => false,
             Ok(Some(corrected)) => {
                 let is_in_lane = self
                     .call
-                    .is_some_and(|(own, _)| own.partition.index == claimant.partition.index);
+                    .is_some_and(|own| own.record.partition.index == claimant.partition.index);
                 let may_have_lost = is_in_lane || corrected.content().is_none();
                 if !may_have_lost {
                     self.replaced_claimants.push((hash, claimant));
@@ -747,9 +825,10 @@ impl ReplayClaims {
         }
     }
 
-    /// Looks a key up during the call if there is no history to read. A module test thus never makes a call twice.
+    /// Looks up the claimant of a key during the call, which is possible only if there is no
+    /// deployment history to read. A module test thus never makes a call twice.
     fn claimant_in_memory(&self, key: LookupKey) -> Option<RecordPosition> {
-        let (record, now) = self.call?;
+        let Claimant { record, time: now } = self.call?;
         let mut index = self.shared.index.try_lock()?;
         if index.deployment.is_some() {
             return None;
@@ -762,7 +841,7 @@ impl ReplayClaims {
 
 impl CallClaims for ReplayClaims {
     fn begin(&mut self, record: RecordPosition, now: Timestamp) {
-        self.call = Some((record, now));
+        self.call = Some(Claimant { record, time: now });
         self.tentative.clear();
         self.tentative_bytes = 0;
         self.found_taken.clear();
@@ -798,15 +877,22 @@ impl CallClaims for ReplayClaims {
     fn claim(&mut self, key: Bytes) -> Result<Claim, StateLimitExceeded> {
         let hash = Fingerprint::from_key(&key).hash();
         self.unclaimed.retain(|unclaimed| *unclaimed != hash);
-        let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash);
-        let claimant = match recorded.map(RecordedClaim::claimant) {
-            Some(Some(claimant)) if !self.may_have_lost_key(hash, claimant) => Some(claimant),
-            Some(None) => self.try_claim(key, KeySource::Module, PriorResult::Free),
-            Some(Some(_)) | None => self.try_claim(key, KeySource::Module, PriorResult::Unknown),
+
+        let recorded = self.recorded.by_module.iter().find(|claim| claim.key == hash).copied();
+        let claimant = match recorded {
+            None => self.try_claim(key, KeySource::Module, PriorResult::Unknown),
+            Some(recorded) => match recorded.claimant() {
+                None => self.try_claim(key, KeySource::Module, PriorResult::Free),
+                Some(claimant) if self.may_have_lost_key(hash, claimant) => {
+                    self.try_claim(key, KeySource::Module, PriorResult::Unknown)
+                }
+                Some(claimant) => Some(claimant),
+            },
         };
         if claimant.is_some() {
             self.found_taken.push(hash);
         }
+
         match claimant {
             Some(RecordPosition { partition, offset }) => Ok(Claim::Seen(RecordSource {
                 topic: (self.topic_name)(partition.topic),

@@ -1,4 +1,9 @@
-//! The clocks of a stream module's lane where none are recorded: in a replay or a module test. Pure.
+//! Simulates the clocks of a stream module's lane where none are recorded: in a module test, and
+//! for records in a replay that the lane has not handled. Does no IO.
+//!
+//! The two clocks are the *processing time*, which follows the wall clock, and the *watermark*,
+//! which follows the event times of the records. A timer is due once the clock of its domain has
+//! passed it.
 
 use logmill_model::{Clocks, EventTime, Offset, Timestamp, TopicId};
 use logmill_runtime::lanes::call::{Call, Consumer};
@@ -7,20 +12,24 @@ use logmill_runtime::lanes::stream::watermarks::{Followed, LaneActivities, Water
 use logmill_state::delivery::Delivery;
 use logmill_state::views::cursors::LaneCursor;
 
-/// The clocks of a lane that handles each record when it is appended, and has no other lanes to follow.
-/// Past upstream watermarks are unknown, so with `upstream` the watermark does not move.
+/// The clocks of a simulated lane that handles each record when it is appended, and has no other
+/// lanes to follow. Past watermarks of upstream modules are unknown, so with the event time
+/// `upstream` the watermark does not move.
 pub(super) struct LaneClocks {
     context: StreamContext,
     clocks: Clocks,
-    /// By input, without the former sources. They hold only the event times.
+    /// The delivery state of each input partition, except those of former sources. It is used only
+    /// for the highest event time of each.
     inputs: Vec<Delivery>,
-    /// `None` before the first record, whose time is that of the lane's start.
+    /// The lane's watermark logic. `None` until the clocks first advance, which counts as the
+    /// lane's start.
     watermarks: Option<Watermarks>,
     activities: LaneActivities,
 }
 
 impl LaneClocks {
-    /// `None` unless the consumer is a stream module.
+    /// Creates clocks at time zero, or returns `None` if the consumer is not a stream module.
+    /// `former_sources` are its last inputs, and do not affect the watermark.
     pub(super) fn new(consumer: &Consumer, former_sources: &[TopicId]) -> Option<Self> {
         let cursor = LaneCursor::new(1, Offset::ZERO);
         let inputs = consumer
@@ -46,22 +55,25 @@ impl LaneClocks {
         self.context.spec.event_time != EventTime::None
     }
 
-    /// The watermark, if the sources that have had no record did not hold it. `None` if nothing has moved it.
+    /// Returns the watermark that the lane would have if sources without any record did not hold it
+    /// back. Returns `None` if nothing has moved the watermark.
     pub(super) fn watermark_origin(&self) -> Option<Timestamp> {
         let lowest = self.inputs.iter().filter_map(|input| input.cursor().event_ts).min();
         let current = Some(self.clocks.watermark).filter(|watermark| *watermark > Timestamp::ZERO);
         current.max(lowest.map(|lowest| lowest.minus_ms(self.context.spec.grace_ms)))
     }
 
-    /// The time that the watermark follows, if that advances with the processing time.
+    /// Returns the current value of the watermark if it advances together with the processing time,
+    /// and otherwise `None`.
     fn moving_watermark(&self) -> Option<Timestamp> {
         match self.watermarks.as_ref().and_then(|watermarks| watermarks.followed) {
             Some(Followed::Clock(watermark, _)) => Some(watermark),
-            _ => (!self.has_event_time()).then_some(self.clocks.processing),
+            _ if !self.has_event_time() => Some(self.clocks.processing),
+            _ => None,
         }
     }
 
-    /// Follows clocks that were recorded, or that a test sets.
+    /// Raises the clocks to at least these values, which were recorded or which a test sets.
     pub(super) fn raise(&mut self, recorded: Clocks) {
         self.clocks = self.clocks.latest(recorded);
     }
@@ -73,12 +85,14 @@ impl LaneClocks {
         self.clocks
     }
 
-    /// Advances both clocks to a time before which no further record was appended.
+    /// Advances the processing time to `now`, and the watermark as far as the event times allow.
+    /// The lane must have seen all records that were appended before `now`.
     pub(super) fn advance(&mut self, now: Timestamp) -> Clocks {
         let Clocks { processing: now, watermark, .. } = self.advance_processing_time(now);
         if !self.context.reads_event_time() {
             return self.clocks;
         }
+
         let start = || Watermarks::new(&self.context.spec, self.inputs.len(), now);
         let watermarks = self.watermarks.get_or_insert_with(start);
         for (input, delivery) in self.inputs.iter().enumerate() {
@@ -90,25 +104,34 @@ impl LaneClocks {
         self.clocks
     }
 
-    /// The next processing time at which a source becomes idle, or a clock passes its earliest due time.
+    /// Returns the next processing time at which a source becomes idle, or a timer or entry becomes
+    /// due. `next_due` has the earliest due time in processing time, and then in event time.
     pub(super) fn next_wakeup(&self, next_due: [Option<Timestamp>; 2]) -> Option<Timestamp> {
-        let [processing, event] = next_due;
+        let [processing_due, event_due] = next_due;
         let now = self.clocks.processing;
-        let event = event.zip(self.moving_watermark());
-        let event = event.map(|(at, from)| now.plus_ms(from.ms_until(at)));
-        let due = processing.into_iter().chain(event).map(|at| at.plus_ms(1));
-        let idle = self.watermarks.iter().flat_map(Watermarks::idle_times);
-        due.chain(idle).filter(|time| *time > now).min()
+
+        // The processing time at which the watermark reaches the due event time.
+        let watermark_arrival = match (event_due, self.moving_watermark()) {
+            (Some(due), Some(watermark)) => Some(now.plus_ms(watermark.ms_until(due))),
+            _ => None,
+        };
+
+        // A timer fires once its clock has passed it.
+        let fire_times =
+            processing_due.into_iter().chain(watermark_arrival).map(|due| due.plus_ms(1));
+        let idle_times = self.watermarks.iter().flat_map(Watermarks::idle_times);
+        fire_times.chain(idle_times).filter(|time| *time > now).min()
     }
 
-    /// Accounts for the event time of a record.
+    /// Raises the highest event time of a call's input partition to the event time of its record.
     pub(super) fn note_event_time(&mut self, call: &Call) {
         if let Some((input, time)) = self.inputs.get_mut(call.at.input).zip(call.watermark_time()) {
             input.raise_event_time(time);
         }
     }
 
-    /// Accounts for a record without a recorded outcome, which may also keep its partition from being idle.
+    /// Records that the lane has read the record of a call: notes its event time, and keeps its
+    /// partition from becoming idle.
     pub(super) fn note_read(&mut self, call: &Call) {
         self.note_event_time(call);
         if let Some(watermarks) = &mut self.watermarks

@@ -1,8 +1,15 @@
 //! The outcomes that a replay compares, and their comparison. Does no IO.
 //!
-//! One side is the [`ReplayedOutcome`] of the replayed version. The other is the [`EffectiveOutcome`] that the record has
-//! today, or the replayed outcome of a baseline version. Both are reduced to an [`Outcome`], in which a hash stands for the
-//! outputs, so that an unchanged record needs no read of its old outputs.
+//! One side is the [`ReplayedOutcome`] of the replayed version. The other is the
+//! [`EffectiveOutcome`] that the record has today, or the replayed outcome of a baseline version.
+//! Both are reduced to an [`Outcome`], in which a hash stands for the outputs, so that an unchanged
+//! record needs no read of its old outputs.
+//!
+//! A *decision* is the result of one attempt, such as done or dead-lettered. An *inserted attempt*
+//! is one that the lane never made, at an added, moved or late record. A failed record is
+//! *withheld* if it stays a dead letter although the replayed version succeeds, because its success
+//! would need an action in the past. A *pinned* call is an unsafe HTTP call that may have had an
+//! effect.
 
 use std::sync::Arc;
 
@@ -21,41 +28,67 @@ use super::history::RecordedCommit;
 use super::outputs::RecordedOutput;
 use super::place::{EffectPlace, LanePlace};
 
-/// A record's outcome, with a digest of its outputs. A dead letter is not an output.
+/// The comparable summary of an outcome: its decision, and the number and hash of its outputs. A
+/// dead letter does not count as an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Outcome {
-    /// None for a timer that has not fired.
+    /// The decision of the last attempt. `None` for a timer that has not fired, or a record that is
+    /// absent.
     pub(crate) decision: Option<Decision>,
     /// The number of outputs.
     pub(crate) outputs: u32,
-    /// Their hash; None if it is not known.
+    /// The hash of all outputs, or `None` if there are none or it is not known.
     pub(crate) hash: Option<u32>,
 }
 
 serialize_as_array!(Outcome [decision, outputs, hash]);
 
-/// The outcome that a record or timer has today: the lane's, or the one of the last repair that has changed it. The
-/// default value stands for a timer that has not fired.
+/// The outcome that a record or timer has today: the one that the lane recorded, or the one that
+/// the latest repair gave it. The default value stands for a timer that has not fired.
 #[derive(Default)]
 pub(super) struct EffectiveOutcome {
     pub(super) outcome: Outcome,
     /// Whether the record has ever had HTTP requests, including ones that a repair has retracted.
     pub(super) had_requests: bool,
-    /// Its outputs, if a repair has changed the outcome. Otherwise they are read from their destinations.
+    /// The outputs, if a repair has changed the outcome. If `None`, they must be read from their
+    /// topics.
     pub(super) corrected: Option<Vec<RecordedOutput>>,
     /// The outputs that repairs have retracted.
     pub(super) retracted: Vec<RecordedOutput>,
-    /// Where it takes effect, unless that is the last recorded attempt.
+    /// The place in the lane's history at which the outcome takes effect. `None` if that is the
+    /// last recorded attempt.
     pub(super) place: Option<LanePlace>,
 }
 
-/// What has become of the inserted attempt at a late or moved record.
+/// The result of an inserted attempt.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum InsertionResult {
-    /// It has taken effect. The flag is set if the record is late, and no earlier repair has admitted it.
+    /// The attempt has taken effect. `is_newly_admitted` is set if the record is late, and no
+    /// earlier repair has admitted it.
     Kept { is_newly_admitted: bool },
-    /// It was discarded for this cause, so the record keeps its recorded attempts.
+    /// The attempt was discarded because of `cause`, so the record keeps any recorded attempts.
+    /// `unanswered_host` is the receiver of a safe HTTP call that the replay was not allowed to
+    /// send, if that is why the attempt failed.
     Discarded { cause: String, unanswered_host: Option<String> },
+}
+
+/// An attempt in which a replayed version has failed.
+#[derive(Debug)]
+pub(super) struct AttemptFailure {
+    pub(super) failure: Failure,
+    /// The retry delay that the module requested, in milliseconds. `None` if it requested none, or
+    /// if no retry follows.
+    pub(super) retry_after_ms: Option<u64>,
+}
+
+serialize_as_array!(AttemptFailure [failure, retry_after_ms]);
+
+/// An HTTP call that a module has made in a module test.
+#[derive(Debug)]
+pub(super) struct SentCall {
+    /// The number of the attempt that made the call, from 1.
+    pub(super) attempt: u32,
+    pub(super) call: HttpCall,
 }
 
 /// The outcome of a replayed version's attempts at a record or timer.
@@ -67,41 +100,45 @@ pub(super) struct ReplayedOutcome {
     pub(super) output_count: u32,
     /// The hash of all outputs and requests; `None` if there are none.
     pub(super) outputs_hash: Option<u32>,
-    /// The outputs, followed by the requests. Left empty if they equal the recorded ones and are not written anywhere.
+    /// The outputs, followed by the HTTP requests. Left empty if they equal the recorded ones and
+    /// are not written anywhere.
     pub(super) outputs: Vec<RecordWrite>,
-    /// Whether these are the requests of a timer that had sent them before a repair armed it again.
+    /// Whether the outcome belongs to a timer that had already sent its HTTP requests before a
+    /// repair postponed it.
     pub(super) were_requests_sent: bool,
-    /// Set if the last attempt has failed for good.
+    /// The dead letter to write, if the last attempt has failed and no retry follows.
     pub(super) dead_letter: Option<Box<RecordWrite>>,
-    /// The failed attempts in order, each with the retry delay that the module requested, in milliseconds.
-    pub(super) failures: Vec<(Failure, Option<u64>)>,
+    /// The failed attempts, in order.
+    pub(super) failures: Vec<AttemptFailure>,
     /// The module's reason for dropping the record.
     pub(super) drop_reason: Option<String>,
-    /// Set if the version has succeeded, but the recorded failure stands. The outcome then has had no effect.
+    /// Why the record is withheld, if it is. The outcome then has no effect.
     #[serde(rename = "standing")]
     pub(super) withhold_reason: Option<WithholdReason>,
-    /// The value of the version's own timer, if the outcome is a failure of one.
+    /// The value of the version's own timer, if this is the outcome of a timer that has failed or
+    /// is withheld.
     pub(super) timer_value: Option<Bytes>,
     /// Describes a pinned HTTP call that has got its recorded response although the version makes it differently.
     pub(super) changed_call: Option<String>,
-    /// In a module test, the HTTP calls that were sent, each with the number of its attempt.
+    /// The HTTP calls that the attempts have made. Filled only in a module test.
     #[serde(skip)]
-    pub(super) sent_calls: Vec<(u32, HttpCall)>,
+    pub(super) sent_calls: Vec<SentCall>,
     /// Whether the record was behind the watermark.
     pub(super) is_late: bool,
-    /// Orders the outcomes of a lane by when they took effect. They are reported in another order, since a record that
-    /// succeeds in its first attempt is reported at its last one. `None` if it took effect before the replay's start.
+    /// A number that orders the outcomes of a lane by when they took effect. They are reported in
+    /// another order, since a record that succeeds in its first attempt is reported at its last
+    /// recorded one. `None` if the outcome took effect before the replay's start.
     pub(super) sequence: Option<u64>,
-    /// Where it has taken effect.
+    /// The point of the lane's history at which the outcome has taken effect.
     pub(super) place: EffectPlace,
-    /// Set for a late or moved record.
+    /// The result of the record's inserted attempt, if it has had one.
     pub(super) insertion: Option<Box<InsertionResult>>,
     /// The receiver of a safe call that has failed the attempt, because the replay may not send it.
     pub(super) unanswered_host: Option<String>,
 }
 
 impl ReplayedOutcome {
-    /// An outcome without outputs or failures.
+    /// Creates an outcome without outputs or failures.
     pub(super) fn new(decision: Decision) -> Self {
         Self {
             decision,
@@ -124,12 +161,23 @@ impl ReplayedOutcome {
         }
     }
 
-    /// Why the attempt has had no effect, in a line; `None` unless it has failed for good, or its failure stands.
+    /// Returns the failure of the latest failed attempt, even if a later attempt has succeeded.
+    pub(super) fn last_failure(&self) -> Option<&Failure> {
+        self.failures.last().map(|attempt| &attempt.failure)
+    }
+
+    /// Returns the failure that has made the record a dead letter, or `None` if it is not one.
+    pub(super) fn final_failure(&self) -> Option<&Failure> {
+        if self.dead_letter.is_some() { self.last_failure() } else { None }
+    }
+
+    /// Explains in one line why the record has had no effect. Returns `None` unless it has become a
+    /// dead letter, or is withheld.
     pub(super) fn cause_of_failure(&self) -> Option<String> {
         if let Some(withhold_reason) = self.withhold_reason {
             return Some(withhold_reason.explanation().to_owned());
         }
-        let (failure, _) = self.failures.last().filter(|_| self.dead_letter.is_some())?;
+        let failure = self.final_failure()?;
         Some(format!("{}: {}", failure.reason, headline(&failure.detail)))
     }
 
@@ -163,13 +211,15 @@ impl From<&RecordedAttempt<'_>> for Outcome {
     }
 }
 
-/// The start of the first line of a failure's details. The other lines are a stack trace, which differs among versions.
+/// Returns the first line of a failure's details, truncated to 200 characters. The other lines are
+/// a stack trace, which differs among versions.
 pub(super) fn headline(detail: &str) -> String {
     const CHARS_MAX: usize = 200;
     detail.lines().next().unwrap_or_default().chars().take(CHARS_MAX).collect()
 }
 
-/// Returns how two outcomes of a record differ, or `None` if they are equal.
+/// Compares two outcomes of a record. Returns `None` if they are equal, and otherwise how their
+/// outputs differ. That is [`OutputsChange::Same`] if only the decision differs.
 pub(crate) fn compare(before: &Outcome, after: &Outcome) -> Option<OutputsChange> {
     let outputs = match (before.outputs, after.outputs) {
         (0, 0) => OutputsChange::Same,
@@ -182,10 +232,11 @@ pub(crate) fn compare(before: &Outcome, after: &Outcome) -> Option<OutputsChange
         },
     };
     let is_same = before.decision == after.decision && outputs == OutputsChange::Same;
-    (!is_same).then_some(outputs)
+    if is_same { None } else { Some(outputs) }
 }
 
-/// Counts a record that was handled, and the attempts that failed before.
+/// Adds a handled record to a replay's counts, with its final decision and the number of `retries`
+/// before that.
 pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64) {
     counts.records += 1;
     let ReplayVerdicts { done, retry, dead_letter, drop, duplicate } = &mut counts.verdicts;
@@ -200,7 +251,8 @@ pub(crate) fn count(counts: &mut ReplayCounts, decision: Decision, retries: u64)
     }
 }
 
-/// Counts a record whose outcome differs.
+/// Adds a record whose outcome differs to a replay's counts. `record` is its position, which may
+/// serve as the example of its kind of change, or `None` for a timer without one.
 pub(super) fn count_difference(
     counts: &mut ReplayCounts,
     before: ReplayVerdict,
@@ -212,19 +264,20 @@ pub(super) fn count_difference(
     counts.add_change(ReplayChange { before, after, outputs, records: 1, example: record });
 }
 
-/// An attempt as the lane made it, and as any repair has amended it since.
+/// The details of an attempt that the lane has made, and the outcome that its record has after all
+/// repairs.
 pub(super) struct RecordedDetails {
     pub(super) commit: Arc<RecordedCommit>,
-    /// The index of the attempt in that commit.
+    /// The index of the attempt in `commit`.
     pub(super) index: usize,
-    /// The lane's decision, whatever a repair has made of it.
+    /// The decision that the lane recorded, regardless of later repairs.
     pub(super) decision: Decision,
     pub(super) is_redriven: bool,
     /// The results that the module got for the idempotency keys that it claimed.
     pub(super) claims: Vec<RecordedClaim>,
-    /// Whether it continued an attempt that had waited for an HTTP call.
+    /// Whether this run of the handler continued an attempt that had waited for an HTTP call.
     pub(super) is_resumed: bool,
-    /// Whether the record had a pinned HTTP call after it.
+    /// Whether the record had a pinned HTTP call after this attempt.
     pub(super) has_pinned_call: bool,
     /// Whether a correction has replaced, moved or retracted the record.
     pub(super) is_corrected: bool,
@@ -234,12 +287,13 @@ pub(super) struct RecordedDetails {
     pub(super) open_dead_letter: Option<RecordPosition>,
 }
 
-/// The fields by which the timers of two versions are matched. A lane fires due timers in this order.
+/// Returns the due time, key and name of a timer, by which the timers of two versions are matched.
+/// A lane fires due timers in this order.
 pub(super) fn timer_identity(timer: &Timer) -> (Timestamp, &[u8], &str) {
     (timer.at, &timer.key[..], timer.entry.name.as_str())
 }
 
-/// Identifies a timer among those that fire in one event.
+/// Returns a hash that identifies a timer among those that fire in one event.
 pub(super) fn timer_hash(timer: &Timer) -> u64 {
     fingerprint(timer) ^ u64::from(timer.depth)
 }

@@ -1,4 +1,9 @@
-//! Starts, lists, pauses, resumes and cancels replays.
+//! The operations on replays: starts, lists, describes, pauses, resumes, confirms and cancels them.
+//!
+//! A *shadow* replay writes its outputs to *shadow topics* named `TOPIC.replay-ID`. A *repair* is a
+//! replay whose result is applied, once the user has confirmed its preview. A replay is *spread* if
+//! its deployment runs in several shards. It then has one *part* in each of them, and all parts get
+//! the same requests.
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
@@ -25,11 +30,15 @@ use crate::limits::REPLAYS_RUNNING_MAX;
 use crate::{CatalogError, Error};
 
 impl Replays {
-    /// Starts a replay, and returns its description immediately.
+    /// Starts a replay, and returns its description without waiting for it. A shadow replay calls
+    /// `create_topics` with its missing shadow topics. A new repair ends an unconfirmed earlier one
+    /// of the same deployment.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`CatalogError::Forbidden`]; [`Error::ReplayRejected`] with the reason;
-    /// [`StateError::ShardUnavailable`](crate::StateError::ShardUnavailable). Nothing has changed then.
+    ///
+    /// [`CatalogError::UnknownDeployment`], [`CatalogError::Forbidden`], [`Error::ReplayRejected`]
+    /// with the reason, or [`StateError::ShardUnavailable`](crate::StateError::ShardUnavailable).
+    /// Nothing has changed then.
     pub async fn create<F: Future<Output = Result<()>>>(
         &self,
         principal: &Principal,
@@ -68,10 +77,12 @@ impl Replays {
         self.describe(id, false)
     }
 
-    /// The stages that a repair of a deployment from this position reaches, in the order in which they are repaired. Only the
-    /// controller shard knows all of them.
+    /// Lists the deployment `name` and the later stages that its repair from the position `from`
+    /// reaches, in the order in which they must be repaired. Only the controller shard knows all of
+    /// them.
     ///
     /// # Errors
+    ///
     /// [`CatalogError::UnknownDeployment`].
     pub fn stages(
         &self,
@@ -82,13 +93,14 @@ impl Replays {
         pipeline::stages(&self.db, principal, name, from)
     }
 
-    /// The ID of a deployment's latest committed repair.
+    /// Returns the ID of a deployment's latest committed repair.
     fn last_repair(&self, deployment: DeploymentId) -> Option<ReplayId> {
         self.db.views.replays().repairs_of(deployment).next_back().map(|(id, _)| id)
     }
 
-    /// A deployment has one unfinished repair at a time. Returns the unconfirmed one that a new repair ends, with
-    /// its final state. Fails if there is a confirmed one.
+    /// Finds the unconfirmed repair that the `new` replay ends, and returns it with its final
+    /// state. A deployment has only one unfinished repair at a time, so this fails if a confirmed
+    /// one is still being applied.
     fn superseded_repair(&self, new: &ReplayRecord) -> Result<Option<(ReplayId, ReplayState)>> {
         if new.mode != ReplayMode::Repair {
             return Ok(None);
@@ -123,7 +135,8 @@ impl Replays {
         Ok(())
     }
 
-    /// Keeps replays from starting while a router is checked against them and committed.
+    /// If `has_router` is set, returns a guard that keeps replays from starting. A change of the
+    /// catalog holds it while a new router is checked against the running replays and committed.
     pub async fn lock_if(&self, has_router: bool) -> Option<MutexGuard<'_, ()>> {
         if has_router { Some(self.control.lock().await) } else { None }
     }
@@ -135,7 +148,9 @@ impl Replays {
         unfinished.any(|(id, record, _)| destinations(id, record).contains(topic))
     }
 
-    /// The shadow topics that a replay needs and that do not exist yet. They are placed in the deployment's shards.
+    /// Lists the shadow topics that a replay needs and that do not exist yet, placed in the
+    /// deployment's shards. Fails if an existing one is in other shards, or if the broker does not
+    /// create topics automatically.
     fn missing_shadow_topics(
         &self,
         id: ReplayId,
@@ -143,10 +158,12 @@ impl Replays {
     ) -> Result<Vec<TopicCreate>> {
         let originals = written_topics(record);
         let catalog = self.db.views.catalog();
+
         let mut missing = Vec::new();
         let shards = &catalog.existing(&record.name)?.shards;
         let placement =
             PlacementRequest { shard_offset: Some(shards[0].0), spread: Some(shards.len() > 1) };
+
         for topic in &originals {
             let shadow = shadow_topic(topic, id)?;
             match catalog.topic(&shadow).map(|found| found.shards()) {
@@ -164,6 +181,7 @@ impl Replays {
                     "topic {shadow} does not exist, and this broker does not create topics automatically; create it with `logmill topic create {shadow}`"
                 )));
             }
+
             let partitions = catalog.topic(topic).map_or(1, |topic| topic.partitions);
             let partitions = partitions.max(logmill_catalog::settings::placement::count(shards));
             missing.push(TopicCreate {
@@ -174,9 +192,11 @@ impl Replays {
         Ok(missing)
     }
 
-    /// Authorizes reading or controlling an existing replay.
+    /// Checks that the principal may read or control an existing replay. Succeeds for an unknown
+    /// ID, which the operation itself then rejects.
     ///
     /// # Errors
+    ///
     /// [`CatalogError::Forbidden`].
     pub fn authorize(&self, principal: &Principal, id: ReplayId) -> Result<()> {
         let replays = self.db.views.replays();
@@ -192,13 +212,14 @@ impl Replays {
         Ok(principal.authorize_state_history(&self.db.views.catalog(), &name)?)
     }
 
-    /// The shards of a spread replay that this shard has a part of; empty for all others.
+    /// Returns the shards that have a part of a spread replay. The list is empty if the replay is
+    /// not spread, or if this shard does not know it.
     #[must_use]
     pub fn shards_of(&self, id: ReplayId) -> Vec<ShardId> {
         self.db.views.replays().get(id).map(|(record, _)| record.shards.clone()).unwrap_or_default()
     }
 
-    /// All replays, by id.
+    /// Describes all replays of this shard in the order of their IDs, without their examples.
     #[must_use]
     pub fn list(&self) -> Vec<ReplayDescription> {
         let replays = self.db.views.replays();
@@ -208,10 +229,12 @@ impl Replays {
             .collect()
     }
 
-    /// A replay; with `examples`, also with the differences that were kept.
+    /// Describes a replay. If `examples` is set, the description includes the differences that were
+    /// stored as examples, and the full summary of a repair.
     ///
     /// # Errors
-    /// [`Error::ReplayRejected`] if there is none with this id.
+    ///
+    /// [`Error::ReplayRejected`] if there is no replay with this ID.
     pub fn describe(&self, id: ReplayId, examples: bool) -> Result<ReplayDescription> {
         let replays = self.db.views.replays();
         let (record, replay) = replays.get(id).ok_or_else(|| self.unknown_replay(id))?;
@@ -224,6 +247,8 @@ impl Replays {
         Ok(description)
     }
 
+    /// Creates the error for an ID that this shard does not know. Outside the controller shard,
+    /// that is a redirect to it.
     fn unknown_replay(&self, id: ReplayId) -> Error {
         match self.db.directory.require_controller() {
             Ok(()) => rejected(format!("there is no replay {id}; `logmill replay ls` lists them")),
@@ -231,6 +256,7 @@ impl Replays {
         }
     }
 
+    /// Describes a replay from its record and its progress, without examples.
     fn replay_description(
         &self,
         id: ReplayId,
@@ -251,16 +277,18 @@ impl Replays {
 
         let mut partitions = Vec::new();
         for ReplayRange { source, from, to } in &record.ranges {
+            // A repair has a summary only once it has replayed its whole range.
+            let next = if record.repair.is_some() {
+                *to
+            } else {
+                *next.get(source).unwrap_or(from).clamp(from, to)
+            };
             partitions.push(ReplayPartition {
                 topic: catalog.display_topic(source.topic),
                 partition: source.index,
                 from: *from,
                 to: *to,
-                next: if record.repair.is_some() {
-                    *to
-                } else {
-                    *next.get(source).unwrap_or(from).clamp(from, to)
-                },
+                next,
             });
         }
 
@@ -269,13 +297,15 @@ impl Replays {
             ReplayMode::Repair => {
                 let versions = catalog.stored_versions(&record.name);
                 let outputs = versions.flat_map(|(_, version)| version.settings.outputs());
-                let of_outputs =
-                    outputs.filter_map(|output| Some(catalog.corrections_of(output)?.0));
-                let all = of_outputs.chain(catalog.request_corrections_of(&record.name).cloned());
-                Vec::from_iter(BTreeSet::from_iter(all))
+                let mut topics = BTreeSet::from_iter(
+                    outputs.filter_map(|output| Some(catalog.corrections_of(output)?.0)),
+                );
+                topics.extend(catalog.request_corrections_of(&record.name).cloned());
+                Vec::from_iter(topics)
             }
             ReplayMode::DryRun => Vec::new(),
         };
+
         let until = record.ended_ts.unwrap_or_else(|| self.db.clock.now());
         ReplayDescription {
             replay: id,
@@ -311,7 +341,8 @@ impl Replays {
         }
     }
 
-    /// Stops the replays of a deleted deployment. A running call is canceled.
+    /// Stops the replays of a deleted deployment, and records them as failed. A module call in
+    /// progress is canceled.
     pub async fn end_all_of(&self, deployment: DeploymentId) {
         let _guard = self.control.lock().await;
         let replays = self.db.views.replays();
@@ -326,13 +357,16 @@ impl Replays {
         }
     }
 
-    /// Pauses, resumes or cancels a replay. Its outputs are kept.
+    /// Pauses, resumes or cancels a replay by changing it to `state`. The outputs that it has
+    /// written are kept.
     ///
-    /// The part of a spread replay may end before the others. It then stays as it is, except that one that
-    /// is done can be canceled with them.
+    /// One part of a spread replay may end before the others. It then stays as it is, except that a
+    /// finished part can be canceled together with the others.
     ///
     /// # Errors
-    /// [`Error::ReplayRejected`] if it has ended, or if there is none with this id.
+    ///
+    /// [`Error::ReplayRejected`] if the replay is unknown, has ended, or cannot change to that
+    /// state.
     pub async fn change(&self, id: ReplayId, state: ReplayState) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
         let before = self.db.views.replays().record(id).ok_or_else(|| self.unknown_replay(id))?;
@@ -341,6 +375,8 @@ impl Replays {
         self.describe(id, false)
     }
 
+    /// Stops a replay's threads, commits its new state, and starts it again if that state requires
+    /// it.
     async fn set_state(&self, id: ReplayId, state: ReplayState) -> Result<()> {
         self.stop(id).await;
         let committed = self.records.update(id, |record| record.state = state).await;
@@ -348,15 +384,18 @@ impl Replays {
         committed
     }
 
-    /// Confirms a repair that is ready, and returns at once. One that is applying or done stays as it is.
+    /// Confirms a repair whose preview is ready, and returns without waiting for it to be applied.
+    /// A repair that is already being applied, or is done, stays as it is.
     ///
     /// # Errors
     ///
-    /// [`Error::ReplayRejected`] if it is in another state, or cannot be applied with these choices.
+    /// [`Error::ReplayRejected`] if the repair is in another state, or cannot be applied with these
+    /// choices.
     pub async fn confirm(&self, id: ReplayId, choices: RepairChoices) -> Result<ReplayDescription> {
         let _guard = self.control.lock().await;
         let replay = self.describe(id, false)?;
         replay.check_confirmation(&choices).map_err(rejected)?;
+
         let may_be_missed =
             self.db.views.replays().record(id).is_some_and(|record| record.outputs.may_be_missed);
         let has_withheld_failures = replay
@@ -372,6 +411,7 @@ impl Replays {
                 RepairImpact::MissedOutputs
             )));
         }
+
         if replay.state == ReplayState::Ready {
             let confirm = |record: &mut ReplayRecord| {
                 record.state = ReplayState::Applying;
@@ -423,7 +463,8 @@ fn authorize(principal: &Principal, id: ReplayId, record: &ReplayRecord) -> Resu
     Ok(())
 }
 
-/// The topics that a replay writes to in its mode.
+/// Lists the topics that a replay writes to: none for a dry run, the shadow topics for a shadow
+/// replay, and the deployment's own topics for a repair.
 fn destinations(id: ReplayId, record: &ReplayRecord) -> Vec<TopicName> {
     let topics = written_topics(record);
     match record.mode {
@@ -436,7 +477,8 @@ fn destinations(id: ReplayId, record: &ReplayRecord) -> Vec<TopicName> {
     }
 }
 
-/// The topics that the module and its dead letters go to. The matches of a filter count as outputs to its sources.
+/// Lists the topics to which the replayed version writes its outputs and dead letters. The matches
+/// of a filter count as outputs to its sources.
 fn written_topics(record: &ReplayRecord) -> Vec<TopicName> {
     let settings = &record.version.version.settings;
     let mut topics: Vec<_> = settings.outputs().cloned().collect();

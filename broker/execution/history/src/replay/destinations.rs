@@ -1,9 +1,14 @@
-//! Finds the offset at which an output would have been appended, if its cause had written it.
+//! Finds the offset at which an output that a repair adds would have been appended, if the lane had
+//! written it.
 //!
-//! Each batch carries the number of the commit that wrote it, also in a shard to which it was forwarded, and a shard's batches
-//! arrive in the order of its commits. So **an added output follows the batches of all earlier commits of its shard, and
-//! precedes those of all later ones**. That keeps the order of each lane's outputs. The batches of other shards between the two
-//! have no order relative to it, and are divided by their append time.
+//! The *cause* of an output is the record or timer that the module handled, and its *destination*
+//! is its partition. Each batch of a destination carries the number of the commit that wrote it,
+//! also in a shard to which it was forwarded, and a shard's batches arrive in the order of its
+//! commits.
+//!
+//! So **an added output follows the batches of all earlier commits of its shard, and precedes those
+//! of all later ones**. That keeps the order of each lane's outputs. The batches of other shards
+//! between the two have no order relative to it, and are divided by their append time.
 
 use std::collections::HashMap;
 
@@ -19,19 +24,21 @@ use super::history::HistoryReader;
 use super::job::Job;
 use super::output_changes::Placement;
 use super::outputs::{DestinationReader, WrittenBy, end_of_outputs};
-use super::place::EffectPlace;
+use super::place::{CommitPlace, EffectPlace};
 use super::{Result, rejected};
 use crate::spill::SpillMap;
 
-/// The batches that this shard has written to the output partitions of one repair. Its lanes share this, so each partition is
-/// read once, and only if an output is added to it.
+/// An index of the batches that this shard has written to the output partitions of one repair. The
+/// repair's lanes share it, so each partition is read once, and only if an output is added to it.
 #[derive(Default)]
 pub(super) struct Destinations(HashMap<PartitionId, Destination>);
 
+/// The index of this shard's batches in one output partition, as far as that has been read.
 struct Destination {
     reader: DestinationReader,
-    /// By commit and offset.
+    /// The indexed batches, by commit and base offset.
     batches: SpillMap<OwnBatch>,
+    /// The last batch that was indexed.
     last: Option<OwnBatch>,
 }
 
@@ -41,13 +48,15 @@ struct OwnBatch {
     csn: Csn,
     base: Offset,
     end: Offset,
-    /// The end of this shard's previous batch; zero if that precedes the replay.
+    /// The end offset of this shard's previous batch, or 0 if that batch precedes the replay's
+    /// range.
     previous_end: Offset,
 }
 
 serialize_as_array!(OwnBatch [csn, base, end, previous_end]);
 
-/// The offsets between the batches that a shard has written before a commit, and those that it has written since.
+/// The offsets between the last batch that this shard wrote before a certain commit, and the first
+/// batch that it wrote in or after that commit. Only other shards have written there.
 struct Gap {
     start: Offset,
     end: Offset,
@@ -58,7 +67,8 @@ impl Destination {
         Self { reader: DestinationReader::default(), batches: SpillMap::new(db), last: None }
     }
 
-    /// Indexes all batches of the commits up to `csn`. Returns the partition's end if it has no batch of a later commit.
+    /// Indexes all batches of the commits up to `csn`. Returns the partition's end offset, or
+    /// `None` if the partition has a batch of a later commit.
     fn read_through(
         &mut self,
         job: &Job,
@@ -69,7 +79,8 @@ impl Destination {
         if has_later(self.last) {
             return Ok(None);
         }
-        let end = job.wait(end_of_outputs(&job.db, partition, csn))?;
+
+        let end = job.block_on(end_of_outputs(&job.db, partition, csn))?;
         while !has_later(self.last) || self.reader.has_read_ahead() {
             job.check_running()?;
             let Some((written_by, envelope, _)) =
@@ -90,9 +101,10 @@ impl Destination {
             }
         }
         self.reader.shrink();
-        Ok((!has_later(self.last)).then_some(end))
+        Ok(if has_later(self.last) { None } else { Some(end) })
     }
 
+    /// Returns the [`Gap`] before the batches of the commit `csn`.
     fn gap_before(&mut self, job: &Job, partition: PartitionId, csn: Csn) -> Result<Gap> {
         let end = self.read_through(job, partition, csn)?;
         Ok(match self.batches.first_from(&[csn.0])? {
@@ -104,7 +116,8 @@ impl Destination {
         })
     }
 
-    /// The offset after the first `count` records that an indexed commit has written; `None` if it has written none.
+    /// Returns the offset after the first `count` records that the indexed commit `csn` has written
+    /// to this partition, or `None` if it has written none. `count` is called only if it is needed.
     fn after_records(
         &self,
         csn: Csn,
@@ -114,6 +127,7 @@ impl Destination {
         else {
             return Ok(None);
         };
+
         let mut count = count()?;
         while count > batch.base.distance_to(batch.end) {
             count -= batch.base.distance_to(batch.end);
@@ -126,23 +140,22 @@ impl Destination {
     }
 }
 
-/// Counts the records that the attempts of one commit have written. It keeps the commit that was used last.
+/// Counts the records that the attempts of a commit have written to each partition. It caches the
+/// commit that was used last.
 #[derive(Default)]
 pub(super) struct WrittenCounts {
-    /// The offset of the commit in `_decisions`.
+    /// The offset of the cached commit in `_decisions`.
     commit: Option<Offset>,
-    /// For each partition, the attempts that have written to it, each with the number of records up to and including its own.
+    /// For each partition, the index of each attempt that has written to it, with the running total
+    /// of records up to and including that attempt.
     totals: HashMap<PartitionId, Vec<(usize, u64)>>,
 }
 
 impl WrittenCounts {
-    /// The number of records that the first `attempts` of a commit have written to a partition.
-    fn get(
-        &mut self,
-        job: &Job,
-        (commit, attempts): (Offset, usize),
-        partition: PartitionId,
-    ) -> Result<u64> {
+    /// Returns the number of records that a commit's attempts before `place` have written to a
+    /// partition.
+    fn get(&mut self, job: &Job, place: CommitPlace, partition: PartitionId) -> Result<u64> {
+        let CommitPlace { decisions_offset: commit, attempts } = place;
         if self.commit != Some(commit) {
             self.load(job, commit)?;
         }
@@ -151,6 +164,7 @@ impl WrittenCounts {
         Ok(earlier.last().map_or(0, |(_, total)| *total))
     }
 
+    /// Replaces the cached totals with those of the commit at this offset of `_decisions`.
     fn load(&mut self, job: &Job, offset: Offset) -> Result<()> {
         self.commit = None;
         self.totals.clear();
@@ -168,14 +182,16 @@ impl WrittenCounts {
     }
 }
 
-/// Places the outputs of one record or timer.
+/// Finds the partitions and offsets for the outputs of one record or timer, from the actual
+/// contents of their topics.
 pub(super) struct CausePlacement<'a> {
     pub(super) job: &'a Job,
     pub(super) destinations: &'a Mutex<Destinations>,
     pub(super) counts: &'a mut WrittenCounts,
-    /// Where the cause takes effect.
+    /// The point at which the cause takes effect, in its lane and among the shard's commits.
     pub(super) place: EffectPlace,
-    /// Chooses the partition of an output without a key. As in a lane, it is the offset of the cause.
+    /// The number that chooses the partition of an output without a key. As in a lane, it is the
+    /// offset of the cause.
     pub(super) partition_seed: u64,
 }
 
@@ -195,9 +211,10 @@ impl Placement for CausePlacement<'_> {
         let destination =
             destinations.0.entry(partition).or_insert_with(|| Destination::new(&job.db));
         let end = destination.gap_before(job, partition, log.before)?.end;
-        if let Some(attempts) = log.within
-            && let Some(offset) = destination
-                .after_records(log.before, || self.counts.get(job, attempts, partition))?
+        // If the cause is part of a commit that wrote to this partition, the position is exact.
+        if let Some(within) = log.within
+            && let Some(offset) =
+                destination.after_records(log.before, || self.counts.get(job, within, partition))?
         {
             return Ok(offset);
         }
@@ -207,7 +224,8 @@ impl Placement for CausePlacement<'_> {
         if start == end {
             return Ok(start);
         }
-        Ok(job.wait(offset_at(&job.db, topic, partition, lane.time))?.clamp(start, end))
+        // Other shards have written between this shard's batches, so the time decides.
+        Ok(job.block_on(offset_at(&job.db, topic, partition, lane.time))?.clamp(start, end))
     }
 
     fn why_unplaceable(&self, topic: &TopicName, needs_place: bool) -> Option<Unplaceable> {
@@ -218,11 +236,12 @@ impl Placement for CausePlacement<'_> {
         }
         let has_grown_since =
             topic.grown_ts.is_some_and(|grown_ts| grown_ts > self.place.lane.time);
-        (needs_place && has_grown_since).then_some(Unplaceable::Repartitioned)
+        if needs_place && has_grown_since { Some(Unplaceable::Repartitioned) } else { None }
     }
 }
 
-/// The partition of a topic that a lane writes a record with this key to. `seed` chooses it for a record without a key.
+/// Returns the partition of a topic to which a lane writes a record with this key. `seed` chooses
+/// the partition for a record without a key. Returns 0 if the topic does not exist.
 pub(super) fn partition_of(db: &Database, topic: &TopicName, key: Option<&[u8]>, seed: u64) -> u32 {
     let catalog = db.views.catalog();
     let Some(topic) = catalog.topic(topic) else { return 0 };
@@ -230,7 +249,7 @@ pub(super) fn partition_of(db: &Database, topic: &TopicName, key: Option<&[u8]>,
     topic.partition_for(key).unwrap_or_else(keyless)
 }
 
-/// The first offset that was appended at a time or later, in a partition of any shard.
+/// Returns the first offset that was appended at or after `time`, in a partition of any shard.
 async fn offset_at(
     db: &Database,
     topic: &TopicName,

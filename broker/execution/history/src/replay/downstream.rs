@@ -1,8 +1,14 @@
-//! Finds the readers of a deployment's outputs, and decides when a failure *stands*.
+//! Finds the readers of a deployment's outputs, and decides when a repair must *withhold* a failed
+//! record: leave it a dead letter, although the repaired version succeeds on it. The user
+//! documentation says that its failure *stands*.
 //!
-//! A repair changes state and writes corrections, but cannot act in the past. If it repaired a failed order whose output
-//! feeds a queue, the order would count as handled, and never be shipped. So such a record stays a dead letter, and a
-//! redrive processes it on the current state.
+//! A repair changes state and writes corrections, but cannot act in the past. If it repaired a
+//! failed order whose output feeds a queue, the order would count as handled, and never be shipped.
+//! So such a record stays a dead letter, and a redrive processes it on the current state.
+//!
+//! A reader *acts* if the records that it reads have an effect outside the broker, directly or
+//! through later modules. A *last value* is a keyed, undelayed output to a compacted topic. A
+//! repair writes new last values to the topic itself, so its readers get them.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +26,17 @@ use super::{Result, rejected};
 /// Why a failed record or timer stays a dead letter, although the replayed version succeeds on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WithholdReason {
-    /// It would make an HTTP request, or a call that has no recorded result.
+    /// The version would make an HTTP request, or a call that has no recorded response.
     MakesRequest,
-    /// It would write an output that a reader must act on.
+    /// The version would write an output that a reader must act on, but would not get.
     HasReaders,
-    /// It would claim an idempotency key that another record took outside the window, and that may be the same one sent again.
+    /// The record would claim an idempotency key that another record took outside the idempotency
+    /// window. The other record may be this one, sent again.
     ProbableDuplicate,
 }
 
 impl WithholdReason {
-    /// Says why an attempt is discarded.
+    /// Explains to the user why the attempt's result is discarded.
     pub(super) fn explanation(self) -> &'static str {
         match self {
             Self::MakesRequest => "it would make an HTTP request or an unsafe call",
@@ -41,7 +48,24 @@ impl WithholdReason {
     }
 }
 
-/// Why a failure stands if the attempt that repairs it has these outputs; `None` if it may be repaired.
+/// How an output that a repair adds reaches the readers of its topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OutputKind {
+    /// The output is a last value, which the repair writes to the topic itself. It reaches all
+    /// readers, but passes no binding.
+    LastValue,
+    /// The output is any other record, which readers of the topic may never get.
+    Other,
+}
+
+impl OutputKind {
+    pub(super) fn from_write(topics: &ReplayOutputs, output: &RecordWrite) -> Self {
+        if is_last_value(topics, output) { Self::LastValue } else { Self::Other }
+    }
+}
+
+/// Returns why a failed record must be withheld if its replayed attempt has these outputs, or
+/// `None` if it may be repaired.
 pub(super) fn withhold_reason_for(
     topics: &ReplayOutputs,
     outputs: &[RecordWrite],
@@ -57,45 +81,48 @@ pub(super) fn withhold_reason_for(
 
 /// Whether a reader that acts on an output would not get it if a repair added it.
 fn is_missed(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
-    readers_that_miss(topics, &output.topic, is_last_value(topics, output)).next().is_some()
+    let kind = OutputKind::from_write(topics, output);
+    readers_that_miss(topics, &output.topic, kind).next().is_some()
 }
 
-/// Like [`is_missed`], but HTTP requests of later stages do not count: the repairs of those stages report the missed ones.
+/// Whether a reader that acts would miss an output that a repair adds to `topic`, without any
+/// repair reporting that. Later modules that act only through HTTP requests do not count, since
+/// their own repairs report the missed requests.
 pub(super) fn is_missed_unreported(
     topics: &ReplayOutputs,
     topic: &TopicName,
-    is_last_value: bool,
+    kind: OutputKind,
 ) -> bool {
-    readers_that_miss(topics, topic, is_last_value).any(|reader| !reader.acts_only_by_http)
+    readers_that_miss(topics, topic, kind).any(|reader| !reader.acts_only_by_http)
 }
 
+/// Returns the readers that act on `topic`, and that would not get an added output of this kind.
 fn readers_that_miss<'a>(
     topics: &'a ReplayOutputs,
     topic: &'a TopicName,
-    is_last_value: bool,
+    kind: OutputKind,
 ) -> impl Iterator<Item = &'a Downstream> {
-    // A new last value reaches all readers of its topic, but passes no binding.
     topics.downstream.iter().filter(move |reader| {
-        reader.acts
-            && reader.topic == *topic
-            && (!is_last_value || reader.kind == ReaderKind::Binding)
+        let gets_output = kind == OutputKind::LastValue && reader.kind != ReaderKind::Binding;
+        reader.acts && reader.topic == *topic && !gets_output
     })
 }
 
-/// Whether an output sets the value of a key in a compacted topic at once. A repair puts such outputs right by writing
-/// new last values, and all others by corrections.
+/// Whether an output is a last value: it has a key, is not delayed, and goes to a compacted topic.
+/// A repair fixes such outputs by writing new last values, and all others by corrections.
 pub(super) fn is_last_value(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
     topics.compacted.contains(&output.topic)
         && output.record.key.is_some()
         && output.deliver_at.is_none()
 }
 
-/// Whether an output is part of its topic's corrected view, so that a repair puts it right by a correction with a place.
+/// Whether an output is part of its topic's corrected view, so that a repair can fix it with a
+/// correction. HTTP requests, delayed outputs and last values are not.
 pub(super) fn is_correctable(topics: &ReplayOutputs, output: &RecordWrite) -> bool {
     !output.is_request() && output.deliver_at.is_none() && !is_last_value(topics, output)
 }
 
-/// The compacted output topics of a version.
+/// Returns the compacted output topics of a version.
 pub(super) fn compacted_outputs(
     catalog: &Catalog,
     settings: &DeploymentSpec,
@@ -105,8 +132,9 @@ pub(super) fn compacted_outputs(
     settings.outputs().filter(is_compacted).cloned().collect()
 }
 
-/// The deployments and consumer groups that read the outputs of a version, or of another version of the deployment `name`.
-/// Only the controller shard knows the groups.
+/// Finds the deployments and consumer groups that read the outputs of a version with these
+/// `settings`, or of any stored version of the deployment `name`. Omits the names that the
+/// principal may not see. Only the controller shard knows the groups.
 pub(super) fn find(
     db: &Database,
     catalog: &Catalog,
@@ -121,6 +149,7 @@ pub(super) fn find(
 
     let mut found = BTreeSet::new();
     for mut reader in readers_of_all(db, catalog, topics) {
+        // A repair adds no output to a topic that only other versions write.
         reader.acts &= settings.outputs().any(|topic| *topic == reader.topic);
         reader.name.take_if(|name| !may_see(principal, reader.kind, name));
         found.insert(reader);
@@ -159,6 +188,7 @@ pub(super) fn check_unchanged(
     Ok(())
 }
 
+/// Finds the readers of these topics, and whether each of them acts.
 fn readers_of_all<'a>(
     db: &Database,
     catalog: &Catalog,
@@ -190,36 +220,41 @@ fn readers_of_all<'a>(
     found
 }
 
+/// Whether the principal may see the name of a reader.
 fn may_see(principal: &Principal, kind: ReaderKind, name: &str) -> bool {
     let resource =
         if kind == ReaderKind::Group { ResourceKind::Group } else { ResourceKind::Deployment };
     Right::DESCRIBING.into_iter().any(|right| principal.allows_name(right, resource, name))
 }
 
-/// Who reads which topic.
+/// The graph of topics and the deployments and consumer groups that read them.
 struct Topology<'a> {
     catalog: &'a Catalog,
-    /// Each consumer group with a topic that it reads.
+    /// The consumer groups, each with a topic that it reads.
     subscriptions: Vec<(TopicId, GroupName)>,
 }
 
-/// The ways in which records have an effect outside the broker.
+/// The ways in which a module's results have an effect outside the broker.
 #[derive(Default)]
 struct Effects {
-    /// A module may make HTTP requests.
+    /// The module, or a later one that reads its outputs, may make HTTP requests.
     makes_requests: bool,
-    /// They reach a queue, webhook, binding or consumer group.
+    /// The module's outputs reach a queue, webhook, binding or consumer group, directly or through
+    /// later modules.
     reaches_reader: bool,
 }
 
+/// A deployment or consumer group that reads a topic.
 struct Reader<'a> {
     kind: ReaderKind,
     name: String,
-    /// `None` for a consumer group.
+    /// The settings of the deployment, or `None` for a consumer group.
     settings: Option<&'a DeploymentSpec>,
 }
 
 impl<'a> Topology<'a> {
+    /// Finds the direct readers of a topic, except for consumer groups that also read its
+    /// corrections.
     fn readers_of(&self, topic: &TopicName) -> Vec<Reader<'a>> {
         let mut readers = Vec::new();
         for role in [Role::Reader, Role::Binding, Role::Table] {
@@ -241,11 +276,11 @@ impl<'a> Topology<'a> {
         let corrections = self.catalog.corrections_of(topic).map(|(_, corrections)| corrections.id);
         for (_, group) in self.subscriptions.iter().filter(|(read, _)| Some(*read) == id) {
             // A group that reads the corrections too misses nothing.
-            if self
+            let reads_corrections = self
                 .subscriptions
                 .iter()
-                .any(|(read, other)| Some(*read) == corrections && other == group)
-            {
+                .any(|(read, other)| Some(*read) == corrections && other == group);
+            if reads_corrections {
                 continue;
             }
             readers.push(Reader {
@@ -257,7 +292,8 @@ impl<'a> Topology<'a> {
         readers
     }
 
-    /// How the results of a module leave the broker, directly or through later stages.
+    /// Finds how the results of the module `first` leave the broker, directly or through later
+    /// modules.
     fn effects_of(&self, first: &'a DeploymentSpec) -> Effects {
         let mut effects = Effects::default();
         let mut modules = vec![first];

@@ -1,4 +1,9 @@
-//! Runs a replay on its own thread, and starts it over from its durable progress after a transient error.
+//! Runs a replay on its own thread, and starts it over from its durable progress after a transient
+//! error.
+//!
+//! A replay is *outdated* if live changes have invalidated the work that it has done so far. A
+//! repair is *committed* once the record that applies its result is durable. From then on it must
+//! not fail.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -21,17 +26,18 @@ use crate::{Error, StateError};
 /// How a replay continues after an error.
 #[derive(Debug, PartialEq, Eq)]
 enum Recovery {
-    /// It starts over at once.
+    /// The replay starts over at once.
     StartOver,
-    /// It shows the error as its reason for waiting, and starts over after a pause.
+    /// The replay shows the error as its reason for waiting, and starts over after a pause.
     WaitAndStartOver,
     /// The repair fails without effect, because live changes have outdated its result too often.
     GiveUp,
-    /// Its thread ends with the error.
+    /// The replay's thread exits with the error.
     End,
 }
 
-/// What a replay has changed in its deployment, which decides how it continues after an error.
+/// The extent to which a replay has changed its deployment, which decides how it continues after an
+/// error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplayKind {
     /// A replay that changes nothing in the deployment. It keeps its progress when it starts over.
@@ -87,6 +93,7 @@ pub(super) async fn spawn(mut job: Job) -> Result<()> {
     }
 }
 
+/// Runs a replay, and handles each error as [`Recovery::after`] decides.
 fn run_with_retries(job: &mut Job) -> Result<()> {
     let mut times_outdated = 0;
     loop {
@@ -114,11 +121,11 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
             }
             (Recovery::End, Error::HistoryGone { why, earliest }) => {
                 let deployment = job.record.deployment;
-                return Err(job.wait(plan::suggest_start(&job.db, deployment, why, earliest)));
+                return Err(job.block_on(plan::suggest_start(&job.db, deployment, why, earliest)));
             }
             (Recovery::End, Error::StartTooEarly { why, earliest }) => {
                 let deployment = job.record.deployment;
-                let earliest = job.wait(plan::first_start_from(&job.db, deployment, earliest));
+                let earliest = job.block_on(plan::first_start_from(&job.db, deployment, earliest));
                 return Err(Error::StartTooEarly { why, earliest });
             }
             (Recovery::End, error) => return Err(error),
@@ -127,7 +134,7 @@ fn run_with_retries(job: &mut Job) -> Result<()> {
     }
 }
 
-/// Continues a replay from its durable progress.
+/// Runs a replay from its durable progress until it finishes or fails.
 fn run_once(job: &mut Job, stop_lanes: StopLanes) -> Result<()> {
     let ReplayRecord { name, deployment, order, version, .. } = &*job.record;
     if stateless::is_stateless(version.version.settings.world()) {
@@ -157,7 +164,7 @@ fn run_without_repair(job: &Job) -> Result<()> {
     let end = last_commit_to_replay(job)?;
 
     let (mut analysis, versions) = Analysis::new(job, CorrectionScope::Applied)?;
-    // A worker thread has the low priority that this thread lacks.
+    // The analysis runs on a worker thread because that has a low priority, unlike this thread.
     job.in_parallel(&mut [&mut analysis], |analysis| analysis.advance(job, end))?;
 
     job.in_parallel(&mut Vec::from_iter(analysis.lanes.values()), |lane| {
@@ -165,8 +172,9 @@ fn run_without_repair(job: &Job) -> Result<()> {
     })
 }
 
-/// The last commit before the first decision that a lane made after the replay was created. A replay thus sees the
-/// same history after a restart.
+/// Returns the last commit that a dry run or shadow replay covers: the one before the first commit
+/// that a lane made after the replay was created. The replay thus sees the same history after a
+/// restart.
 fn last_commit_to_replay(job: &Job) -> Result<Csn> {
     let durable = job.db.log.durable_csn();
     let mut later = HistoryReader::new(job, job.record.order.decisions_end, Offset::ZERO);

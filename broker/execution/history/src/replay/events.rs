@@ -1,15 +1,38 @@
-//! Turns the history of a lane into the sequence of events that each replayed version gets.
+//! Turns the recorded history of a lane into the sequence of events that each replayed version
+//! gets.
 //!
-//! All versions get the same events, so any difference in their outcomes comes from their modules. A history has up to
-//! three [periods](ReplayPeriod):
+//! **Problem.** A lane's results depend on the order of its attempts, on its clocks and on its
+//! table rows. A module that ran on the records alone would see different ones.
 //!
-//! 1. The records from before the lane began.
-//! 2. The lane's commits. Each yields the table rows that it copied, its attempts in their recorded order and, for a
-//!    stream module, an advance of the clocks. Records of a source that the lane does not read are inserted by their age.
-//! 3. The records that the lane has not settled.
+//! **Approach.** Each commit of a lane records its *decisions*: its attempts in order, with their
+//! clocks and outcomes. This module combines them with the records and with the
+//! [analysis](super::analysis) of what happened later. A history has up to three
+//! [periods](ReplayPeriod):
 //!
-//! A repair has only the second period. In it, the records come from the [corrected view](crate::corrected) of the sources, and
-//! added and late records are [inserted](insertions) between the recorded events.
+//! 1. *Earlier*: the records from before the lane began.
+//! 2. *Recorded*: the lane's commits. Each yields the table rows that it copied, its attempts in
+//!    their recorded order and, for a stream module, an advance of the clocks. Records of a source
+//!    that the lane does not read are merged in by their age.
+//! 3. *Later*: the records that the lane has not settled.
+//!
+//! A repair has only the recorded period. In it, the records come from the [corrected
+//! view](crate::corrected) of the sources, and attempts at added, moved and late records are
+//! [inserted](insertions) between the recorded events.
+//!
+//! **Invariant.** The events do not depend on what a module does with them. All versions get the
+//! same events, so any difference in their outcomes comes from their modules.
+//!
+//! # Terms
+//!
+//! - The *span* is the part of the lane's attempts that is replayed.
+//! - An *unrecorded* record has no recorded attempt, and gets simulated clocks.
+//! - An outcome is *selected* if the replay reports it. Other attempts run only for their effect on
+//!   the state.
+//! - A parked record *holds* its key: the timers of that key wait for it.
+//! - A failed record is *withheld* if it stays a dead letter although the replayed version
+//!   succeeds, because its success would need an action in the past.
+//! - A *restart point* is a place at which a repair pauses to store its state, so that later
+//!   replays can start there.
 
 mod action;
 mod insertions;
@@ -44,7 +67,7 @@ use super::history::{Change, HistoryReader, RecordedCommit, StoredRecord, takes_
 use super::inputs::CorrectionLookup;
 use super::job::Job;
 use super::parked::{HeldKeys, LastAttempt, ParkedRecords, key_hash};
-use super::place::{EffectPlace, LanePlace, LogPlace};
+use super::place::{CommitPlace, EffectPlace, LanePlace, LogPlace};
 use super::restart::RestartSchedule;
 use crate::Error;
 use crate::corrected::CorrectedRecord;
@@ -55,36 +78,46 @@ use unrecorded::{Sources, UnrecordedRecord, UnrecordedRecords};
 pub(super) use action::Action;
 pub(super) use insertions::InsertionProgress;
 
-/// An event, and its place in the replay.
+/// An event with its position in the replay, ready to be passed to the replayed versions.
 pub(super) struct Step {
+    /// The position by which the replay records its progress. It is the same after a restart.
     pub(super) position: ReplayPosition,
-    /// Whether timers that fire in this step without a recorded attempt are reported.
+    /// Whether the replay reports the timers that fire in this step but that the lane did not fire.
     pub(super) selects_timers: bool,
     /// Where the event is in the lane's history. Only meaningful in the recorded period.
     pub(super) place: EffectPlace,
     pub(super) event: Event,
 }
 
-/// An event that has been read, but is not a step yet.
+/// An event that has been read, and that waits for its position as a [`Step`]. Other events may
+/// still be inserted before it.
 struct QueuedEvent {
     event: Event,
-    /// See [`Step::selects_timers`].
+    /// Whether the replay reports the timers that fire in this event but that the lane did not
+    /// fire.
     selects_timers: bool,
     place: EffectPlace,
     /// The time that the module saw in the event's commit.
     now: Timestamp,
-    /// The [`DecisionsRecord::history_ts`] of that commit.
+    /// The [`DecisionsRecord::history_ts`] of the event's commit, which changes when a reset clears
+    /// the state.
     history_ts: Timestamp,
 }
 
 impl QueuedEvent {
-    /// An event outside the lane's commits.
+    /// Creates an event that belongs to none of the lane's commits.
     fn unrecorded(event: Event, selects_timers: bool) -> Self {
-        let (now, history_ts) = (Timestamp::ZERO, Timestamp::ZERO);
-        Self { event, selects_timers, place: EffectPlace::default(), now, history_ts }
+        Self {
+            event,
+            selects_timers,
+            place: EffectPlace::default(),
+            now: Timestamp::ZERO,
+            history_ts: Timestamp::ZERO,
+        }
     }
 
-    /// The clocks of a stream module in this event.
+    /// Returns the clocks that a stream module has in this event, or `None` if the event has no
+    /// clocks.
     fn clocks(&self) -> Option<Clocks> {
         match &self.event {
             Event::Attempt(attempt) => attempt.clocks,
@@ -93,7 +126,8 @@ impl QueuedEvent {
         }
     }
 
-    /// The offset of the record, if the event is an attempt at one in this partition. A redrive has no place there.
+    /// Returns the record's offset if the event is an attempt at a record of the partition
+    /// `source`. Returns `None` for a redrive, which happens out of offset order.
     fn offset_in(&self, source: PartitionId) -> Option<Offset> {
         match &self.event {
             Event::Attempt(attempt)
@@ -106,10 +140,10 @@ impl QueuedEvent {
     }
 }
 
-/// Something that happened in a lane, and that a replayed version repeats.
+/// An occurrence in a lane's history that a replayed version repeats.
 #[expect(clippy::large_enum_variant, reason = "nearly all events are attempts")]
 pub(super) enum Event {
-    /// A reset has forgotten the state.
+    /// A reset of the cursor has cleared the lane's state.
     Reset,
     /// Rows of tables are set or deleted.
     Rows(Vec<Change>),
@@ -126,55 +160,60 @@ pub(super) enum Event {
     },
 }
 
-/// An attempt at a record or timer.
+/// An attempt at a record or timer, with everything that a replayed version needs to repeat it.
 pub(super) struct Attempt {
     pub(super) position: RecordPosition,
     /// The record, or the dead letter that replaces it; `None` if neither can be read.
     pub(super) stored: Option<StoredRecord>,
-    /// Whether `stored` is a dead letter.
+    /// Whether `stored` is the record's dead letter rather than the record itself.
     pub(super) is_from_dead_letter: bool,
-    /// Whether an operator has edited that dead letter.
+    /// Whether an operator has edited the record's dead letter.
     pub(super) is_edited: bool,
-    /// Set if `stored` is the record of a timer.
+    /// The decoded timer, if this is an attempt at a timer.
     pub(super) timer: Option<Box<Timer>>,
     /// The number of the attempt, from 1. A redrive starts at 1 again.
     pub(super) number: u32,
     /// The time that the module sees.
     pub(super) now: Timestamp,
-    /// Set for a stream module.
+    /// The processing time and watermark that a stream module sees. `None` for other modules.
     pub(super) clocks: Option<Clocks>,
-    /// Whether a parked record keeps the timers of its key from firing before this attempt.
+    /// Whether a parked record holds this record's key, so that the key's timers must not fire
+    /// before this attempt.
     pub(super) is_held: bool,
     pub(super) action: Action,
-    /// Whether the record ended as a dead letter after this attempt, and [stays one](super::downstream) if repairing it
-    /// would need an action in the past.
+    /// Whether the record has had no effect so far, and is [withheld](super::downstream) if its
+    /// success would need an action in the past.
     pub(super) may_be_withheld: bool,
-    /// Whether a retry or a redrive follows. The outcome is compared at the last attempt.
+    /// Whether another attempt at the same record follows, such as a retry or a redrive. The
+    /// outcome is compared at the last attempt.
     pub(super) continues: bool,
-    /// Whether its outcome is reported. Otherwise it only changes the state.
+    /// Whether the attempt's outcome is reported. Otherwise the attempt only changes the state.
     pub(super) is_selected: bool,
-    /// The record's HTTP calls with their results, if it has any and the module is called.
+    /// The record's recorded HTTP calls with their results. `None` if it has made none, or if the
+    /// module is not called.
     pub(super) calls: Option<Arc<OpenHistory>>,
-    /// Whether an unsafe one of those calls gets its result even if the version has changed it.
+    /// Whether an unsafe HTTP call gets its recorded result even if the replayed version makes the
+    /// call differently.
     pub(super) accepts_changed_calls: bool,
-    /// `None` if the lane has not made this attempt.
+    /// The details that the lane has recorded for this attempt. `None` if the lane never made it.
     pub(super) recorded: Option<RecordedDetails>,
-    /// Set if the attempt is [inserted](insertions).
+    /// The details of an [inserted](insertions) attempt. `None` for any other.
     pub(super) insertion: Option<Box<Insertion>>,
 }
 
-/// What a replay knows about an attempt that it inserts.
+/// The details of an attempt that the replay inserts for an added, moved or late record.
 pub(super) struct Insertion {
-    /// Identifies the record in the amendments of its own outcome, and of the timers that fire before it.
+    /// The key under which a repair stores the outcome of this attempt. The keys of the timers that
+    /// fire just before it are derived from it.
     pub(super) key: AmendmentKey,
-    /// For an added record, the outcome that earlier repairs have given it. Any other record has recorded attempts too, at the
-    /// last of which its outcome is compared.
+    /// For an added record, the outcome that earlier repairs have given it. `None` for a moved or
+    /// late record, which has recorded attempts too and is compared at the last of them.
     pub(super) added: Option<EffectiveOutcome>,
     /// Whether the record is late, and no earlier repair has admitted it.
     pub(super) is_newly_admitted: bool,
 }
 
-/// Which of the recorded attempts in its window a replay reports.
+/// Which of the recorded attempts in its span a replay reports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
     /// In a dry run or shadow replay: the first outcome of each record in the ranges, and its redrives. All other attempts
@@ -186,7 +225,7 @@ pub(super) enum Selection {
     All,
 }
 
-/// Produces the events of one lane.
+/// Produces the events of one lane, one [`Step`] at a time.
 pub(super) struct Events<'a> {
     job: &'a Job,
     pub(super) history: HistoryReader,
@@ -198,45 +237,56 @@ pub(super) struct Events<'a> {
     clocks: Option<LaneClocks>,
     /// The remaining events of the current commit or record.
     queue: VecDeque<QueuedEvent>,
-    /// The place after the last recorded attempt that was read.
+    /// The position in the lane's history after the last recorded attempt that was read.
     place: LanePlace,
     corrections: CorrectionLookup,
-    /// Set if the replay may insert attempts.
+    /// The source of attempts at added, moved and late records. `None` if the replay inserts none.
     insertions: Option<Insertions>,
     /// The position of the last step.
     position: ReplayPosition,
-    /// `None` before the first commit.
+    /// The part of the history, between two resets, that is being read. `None` before the first
+    /// commit.
     pub(super) epoch: Option<StateEpoch>,
     parked: ParkedRecords,
-    /// Set from the first commit with HTTP calls on.
+    /// The lane's recorded HTTP calls. `None` until the first commit that has any.
     call_histories: Option<RecordedHistories>,
-    /// Set in a repair.
+    /// Chooses where a repair stores restart points. `None` for other replays.
     restart_points: Option<RestartSchedule>,
     /// In a repair, the offset after the highest attempted one in each input.
     reached: BTreeMap<PartitionId, Offset>,
-    /// The next commit, if a restart point precedes it.
+    /// The next commit, if it has been read but a restart point precedes it.
     after_restart_point: Option<Arc<RecordedCommit>>,
-    /// Whether the recorded period ends at that point until [`Events::pass_restart_point`] is called.
+    /// Whether the events have paused at a restart point. They continue once
+    /// [`Events::pass_restart_point`] is called.
     is_at_restart_point: bool,
 }
 
 /// The place of a restart point in a lane's history.
 pub(super) struct RestartPlace {
-    /// The first commit after it.
+    /// The first commit after the restart point.
     pub(super) commit: Arc<RecordedCommit>,
-    /// For each input, the first offset that had had no attempt.
+    /// For each input partition, the offset after the highest one that had an attempt before the
+    /// point.
     pub(super) next: Vec<(PartitionId, Offset)>,
     pub(super) insertions: Option<InsertionProgress>,
 }
 
-/// A part of a lane's history in which no reset has forgotten the state.
+/// A part of a lane's history in which no reset has cleared the state.
 #[derive(Clone, Copy)]
 pub(super) struct StateEpoch {
-    /// The [`DecisionsRecord::history_ts`] of its commits.
+    /// The [`DecisionsRecord::history_ts`] that all commits of the epoch share.
     pub(super) history_ts: Timestamp,
-    /// Set if records were already parked at its first replayed commit, to the processing time then. Their keys are
-    /// unknown, so the replay cannot tell which timers they hold until the lane has settled that time.
+    /// The processing time at the epoch's first replayed commit, if records were already parked
+    /// then. Their keys are unknown, so the replay cannot tell which timers they hold until the
+    /// lane has settled everything up to that time.
     unknown_parked_until: Option<Timestamp>,
+}
+
+/// The record that the module gets in a recorded attempt.
+struct AttemptInput {
+    /// The record, or the dead letter or correction that replaces it. `None` if none can be read.
+    stored: Option<StoredRecord>,
+    is_from_dead_letter: bool,
 }
 
 impl<'a> Events<'a> {
@@ -268,7 +318,7 @@ impl<'a> Events<'a> {
         })
     }
 
-    /// Continues the insertions from a restart point.
+    /// Restores the progress of inserting added and moved records that a restart point has stored.
     pub(super) fn restore_insertions(
         &mut self,
         analysis: &LaneAnalysis,
@@ -280,24 +330,27 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// The time from which the replay inserts attempts; `None` if it inserts none.
+    /// Returns the time from which the replay inserts attempts, or `None` if it inserts none.
     pub(super) fn inserts_since(&self) -> Option<Timestamp> {
         self.insertions.as_ref().map(|insertions| insertions.since)
     }
 
-    /// The number of records that are yet to be inserted, because they wait behind a parked record.
+    /// Returns the number of records that are not inserted yet because they wait behind a parked
+    /// record.
     fn blocked_insertions(&self) -> usize {
         self.insertions.as_ref().map_or(0, Insertions::blocked_count)
     }
 
-    /// At the end of the history, a lower bound for the number of records that could not be inserted yet.
+    /// Returns a lower bound for the number of records that could not be inserted. Meaningful only
+    /// at the end of the history.
     pub(super) fn pending_insertions(&self) -> usize {
         self.insertions
             .as_ref()
             .map_or(0, |insertions| insertions.blocked_count() + insertions.waiting_sources())
     }
 
-    /// If the recorded period has paused at a restart point, returns its place and lets the period continue.
+    /// If the events have paused at a restart point, returns the point's place and lets the events
+    /// continue.
     pub(super) fn pass_restart_point(&mut self) -> Option<RestartPlace> {
         if !std::mem::take(&mut self.is_at_restart_point) {
             return None;
@@ -307,7 +360,8 @@ impl<'a> Events<'a> {
         Some(RestartPlace { commit, next: self.reached.clone().into_iter().collect(), insertions })
     }
 
-    /// The lane's next commit up to the commit `end`. Returns `None` after the last one, and at a restart point.
+    /// Reads the lane's next commit, up to the commit `end`. Returns `None` after the last one, and
+    /// when a restart point is due before the next one.
     fn next_commit(&mut self, lane: PartitionId, end: Csn) -> Result<Option<Arc<RecordedCommit>>> {
         if self.is_at_restart_point {
             return Ok(None);
@@ -321,7 +375,8 @@ impl<'a> Events<'a> {
         };
         let commit = Arc::new(commit);
 
-        // Before the first commit after a reset, only the recorded state is empty already.
+        // No restart point precedes the first commit after a reset. The recorded state is already
+        // empty there, but the replayed state is not.
         let follows_reset =
             self.epoch.is_some_and(|epoch| epoch.history_ts != commit.decisions.history_ts);
         let has_blocked_insertions = self.blocked_insertions() > 0;
@@ -337,7 +392,7 @@ impl<'a> Events<'a> {
         Ok(Some(commit))
     }
 
-    /// Frees the batches that it has read.
+    /// Frees the batches that the readers have cached.
     pub(super) fn shrink(&mut self) {
         self.history.shrink();
         if let Some(histories) = &mut self.call_histories {
@@ -348,12 +403,13 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Whether the range has records, and none of them is from before the lane began.
+    /// Whether the replay's range has records, and none of them is from before the lane began.
     pub(super) fn are_all_later(&self) -> bool {
         self.unrecorded.are_all_later()
     }
 
-    /// The next step of a period, or `None` at its end. Periods must be read in order.
+    /// Returns the next step of a period, or `None` at its end or at a restart point. Periods must
+    /// be read in order.
     pub(super) fn next(
         &mut self,
         analysis: &LaneAnalysis,
@@ -374,6 +430,7 @@ impl<'a> Events<'a> {
             self.position =
                 self.position.max(ReplayPosition { period, time, event: 0, outcome: 0 });
         }
+
         if period == ReplayPeriod::Recorded
             && self.insertions.is_some()
             && let Some(step) = self.next_inserted(analysis)?
@@ -396,7 +453,8 @@ impl<'a> Events<'a> {
         Ok(Some(Step { position: self.position, selects_timers, place, event }))
     }
 
-    /// The next attempt that is inserted before the first queued event. If the queue is empty, the history has ended.
+    /// Returns the next attempt that must be inserted before the first queued event, if any. An
+    /// empty queue means that the span has ended.
     fn next_inserted(&mut self, analysis: &LaneAnalysis) -> Result<Option<Step>> {
         let Some(span) = &analysis.span else { return Ok(None) };
         let has_later_history = span.end.index != usize::MAX;
@@ -413,6 +471,7 @@ impl<'a> Events<'a> {
             let Some(attempt) = self.inserted_attempt(analysis, &arrival, stored, place)? else {
                 continue;
             };
+
             self.position.period = ReplayPeriod::Recorded;
             self.position.event += 1;
             let selects_timers = analysis.plan.selects_timers;
@@ -426,7 +485,8 @@ impl<'a> Events<'a> {
         Ok(None)
     }
 
-    /// The attempt at a record that is inserted. `None` if the record must keep its recorded attempts.
+    /// Builds the inserted attempt at an added, moved or late record. Returns `None` if the record
+    /// must keep its recorded attempts instead.
     fn inserted_attempt(
         &self,
         analysis: &LaneAnalysis,
@@ -456,7 +516,8 @@ impl<'a> Events<'a> {
             insertion.added = Some(effective);
             is_selected = self.is_addition_selected(analysis, position)?;
         } else {
-            // An operator's edit or purge takes precedence, and a record that the lane will try again must not have its effect twice.
+            // An operator's edit or purge takes precedence. And a record that the lane will try
+            // again must not take effect twice.
             let failure = analysis.last_failure(position)?.unwrap_or_default();
             let is_edited = failure.dead_letter.is_some_and(|dead_letter| dead_letter.is_edited);
             let is_skipped =
@@ -480,7 +541,8 @@ impl<'a> Events<'a> {
         }))
     }
 
-    /// Whether an added record is among the requested ones.
+    /// Whether the outcome of a record that a correction has added is reported, because the record
+    /// lies in the requested range.
     fn is_addition_selected(
         &self,
         analysis: &LaneAnalysis,
@@ -497,7 +559,8 @@ impl<'a> Events<'a> {
         Ok(place.is_some_and(|place| place.before() < range.to))
     }
 
-    /// Queues an event of a commit, which `attempts` of its attempts precede.
+    /// Queues an event that belongs to a commit. `attempts` is the number of the commit's attempts
+    /// that precede the event.
     fn queue_recorded(
         &mut self,
         commit: &RecordedCommit,
@@ -505,7 +568,7 @@ impl<'a> Events<'a> {
         event: Event,
         selects_timers: bool,
     ) {
-        let within = Some((commit.offset, attempts));
+        let within = Some(CommitPlace { decisions_offset: commit.offset, attempts });
         let log = LogPlace { after: Csn(commit.csn.0 - 1), before: commit.csn, within };
         let lane = if matches!(event, Event::Attempt(_)) {
             self.place.for_recorded_attempt()
@@ -522,7 +585,8 @@ impl<'a> Events<'a> {
         });
     }
 
-    /// Queues the events of the lane's next commit, and returns its time. Returns `None` at the end of the window.
+    /// Queues the events of the lane's next commit, and returns the commit's append time. Returns
+    /// `None` at the end of the span, and at a restart point.
     fn queue_next_commit(&mut self, analysis: &LaneAnalysis) -> Result<Option<Timestamp>> {
         let Some(span) = &analysis.span else { return Ok(None) };
         let Some(commit) = self.next_commit(analysis.plan.source, span.end.csn)? else {
@@ -559,6 +623,7 @@ impl<'a> Events<'a> {
                 let reached = self.reached.entry(recorded.position.partition).or_default();
                 *reached = recorded.position.offset.next().max(*reached);
             }
+
             let selects_timers = analysis.plan.selects_timers
                 && (point >= span.start || self.selection == Selection::All);
             let is_selected = if commit.is_timer(&recorded) {
@@ -587,11 +652,13 @@ impl<'a> Events<'a> {
         Ok(Some(commit.append_ts))
     }
 
-    /// Starts over at the first replayed commit, or at the first one after a reset that has forgotten the state.
+    /// Starts a [`StateEpoch`] at the first replayed commit, or at the first commit after a reset
+    /// that has cleared the state.
     fn begin_epoch(&mut self, commit: &RecordedCommit) {
         if self.epoch.is_some() {
             self.queue_recorded(commit, 0, Event::Reset, false);
         }
+
         let first = &commit.decisions;
         let with_parked = first.stream.as_ref().filter(|stream| stream.had_parked);
         let unknown_parked_until = with_parked.map(|stream| stream.start.processing);
@@ -600,7 +667,9 @@ impl<'a> Events<'a> {
         self.clocks = simulated_clocks(self.job, &self.consumer);
     }
 
-    /// Rows are stored under the ID of their topic, so those of a deleted topic cannot be found by its name.
+    /// Fails if the topic of one of a commit's tables was deleted and created again since. Rows are
+    /// stored under the ID of their topic, so the module could not find the old ones by the table's
+    /// name.
     fn check_tables_are_the_same(&self, stream: &StreamDecisions) -> Result<()> {
         let catalog = self.job.db.views.catalog();
         for (name, recorded_id) in &stream.tables {
@@ -614,10 +683,11 @@ impl<'a> Events<'a> {
         Ok(())
     }
 
-    /// The event that ends a commit of a stream module.
+    /// Builds the event that advances a stream module's clocks at the end of a commit.
     ///
-    /// The lane had fired all timers by its `settled` clocks, and those of the keys without a parked record by its
-    /// `swept` clocks. The latter can be used only if the keys of all parked records are known.
+    /// The lane had fired all timers by its `settled` clocks, and those of the keys without a
+    /// parked record by its `swept` clocks. The `swept` clocks can be used only if the keys of all
+    /// parked records are known.
     fn advance_after(&self, commit: &Arc<RecordedCommit>, stream: &StreamDecisions) -> Event {
         let unknown_until = self.epoch.and_then(|epoch| epoch.unknown_parked_until);
         let knows_held_keys = unknown_until.is_none_or(|time| stream.settled.processing > time);
@@ -635,8 +705,9 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Forgets the parked records that have left the lane without another attempt. Either they were lost, so that
-    /// the `settled` time has passed them, or their source was removed, and perhaps added again.
+    /// Forgets the parked records that have left the lane without another attempt. Either they were
+    /// lost, so that the lane's `settled` processing time has passed them, or their source was
+    /// removed from the deployment, and perhaps added again.
     fn forget_abandoned(&mut self, commit: &RecordedCommit, settled: Timestamp) {
         let job = self.job;
         let catalog = job.db.views.catalog();
@@ -655,13 +726,14 @@ impl<'a> Events<'a> {
         self.parked.remove_before(settled, history_start);
     }
 
-    /// Whether a parked record holds the timers of all keys, as it does in partition order.
+    /// Whether a parked record holds the timers of all keys, as it does if the deployment keeps the
+    /// order of whole partitions.
     fn holds_all_keys(&self) -> bool {
         self.consumer.spec().policy.order == Order::Partition && !self.parked.keys.is_empty()
     }
 
-    /// Whether the outcome of an attempt at a record is reported. Call this once for each attempt, since it also removes
-    /// a settled record from the unrecorded ones.
+    /// Returns whether the outcome of a recorded attempt at a record is reported. Call this exactly
+    /// once for each attempt, since it also removes a settled record from the unrecorded ones.
     fn select_record(
         &mut self,
         analysis: &LaneAnalysis,
@@ -690,7 +762,8 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Combines the attempt with this index in a commit with its record and with what the analysis knows about it.
+    /// Builds the [`Attempt`] for the recorded attempt with this index in a commit. Reads its
+    /// record, and uses the analysis to choose whether the module is called.
     fn recorded_attempt(
         &mut self,
         analysis: &LaneAnalysis,
@@ -702,6 +775,7 @@ impl<'a> Events<'a> {
         let RecordedAttempt { position, decision, is_redriven, clocks, .. } = *attempt;
         let key = AmendmentKey::for_attempt(commit, index);
         let amended = analysis.amendments.get(key.parts())?.map(EffectiveOutcome::from);
+
         // Nearly all records succeed at once, and need no lookup.
         let failure = if takes_effect(decision) && !is_redriven && amended.is_none() {
             FailureHistory::default()
@@ -713,7 +787,7 @@ impl<'a> Events<'a> {
         let corrected = if is_edited { None } else { self.corrections.get(position)? };
         let is_retracted =
             corrected.as_ref().is_some_and(|corrected| corrected.content().is_none());
-        let (stored, is_from_dead_letter) =
+        let AttemptInput { stored, is_from_dead_letter } =
             self.read_record(attempt, &failure, corrected.as_ref())?;
 
         let mut action = Action::choose(AttemptFacts {
@@ -732,6 +806,7 @@ impl<'a> Events<'a> {
                 && analysis.is_retried_successfully(position, commit.csn)?,
             last_call: failure.last_call,
         });
+
         let mut timer = None;
         if let Some(stored) = &stored {
             if commit.is_timer(attempt) {
@@ -797,14 +872,15 @@ impl<'a> Events<'a> {
         })
     }
 
-    /// Reads what the module gets in an attempt, and returns whether that is a dead letter. An operator's edit replaces
-    /// the record in all its attempts, and so does a correction. A retracted record is still read, for its key.
+    /// Reads the record that the module gets in an attempt. An operator's edit replaces the record
+    /// in all its attempts, and so does a correction. A retracted record is still read, for its
+    /// key.
     fn read_record(
         &mut self,
         attempt: &RecordedAttempt<'_>,
         failure: &FailureHistory,
         corrected: Option<&CorrectedRecord>,
-    ) -> Result<(Option<StoredRecord>, bool)> {
+    ) -> Result<AttemptInput> {
         let edited = failure.dead_letter.filter(|dead_letter| dead_letter.is_edited);
         let mut dead_letter =
             edited.map(|dead_letter| dead_letter.position).or(attempt.dead_letter);
@@ -828,7 +904,7 @@ impl<'a> Events<'a> {
         if self.job.is_repair() && !attempt.is_redriven && failure.is_forgotten() {
             stored = None;
         }
-        Ok((stored, dead_letter.is_some()))
+        Ok(AttemptInput { stored, is_from_dead_letter: dead_letter.is_some() })
     }
 
     /// Updates the parked records of a stream module after an attempt.
@@ -849,8 +925,11 @@ impl<'a> Events<'a> {
         self.parked.set(attempt.position, last_attempt);
     }
 
-    /// Whether the failure of a record can stand. A dry run shows all that a fix would change. But once a repair or a
-    /// redrive has dealt with the record, it decides as a repair does, so that it finds no difference that none would apply.
+    /// Whether this replay may withhold a failed record.
+    ///
+    /// A repair may, and a shadow replay never does. A dry run shows all that a fix would change,
+    /// so it normally does not. But once a repair or a redrive has dealt with the record, a dry run
+    /// decides as a repair does, so that it reports no difference that no repair would apply.
     fn may_withhold(
         &self,
         analysis: &LaneAnalysis,
@@ -868,10 +947,12 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// The failure of a record that the lane rejected because its key belongs to another partition.
+    /// Returns the failure of a record that the lane rejected because its key belongs to another
+    /// partition, or `None` if the key is not misplaced.
     ///
-    /// Decisions do not say why a record was rejected, so the check is repeated. It uses the partitioners that
-    /// remain today. These are among those that remained then, unless lanes have contradicted each other since.
+    /// Decisions do not record why a record was rejected, so the check is repeated. It uses the
+    /// partitioners that the lane still considers possible today. These were also possible then,
+    /// unless lanes have contradicted each other since.
     fn misplaced_key(
         &self,
         commit: &RecordedCommit,
@@ -897,7 +978,8 @@ impl<'a> Events<'a> {
         })
     }
 
-    /// Puts the next record of a source that the lane does not read before the next recorded event, if it is older.
+    /// Queues the next record of a source that the lane has never read ahead of the next recorded
+    /// event, if a lane would have handled that record first.
     fn insert_older_unrecorded(&mut self) -> Result<()> {
         let (Some(queued), Some(clocks)) = (self.queue.front(), &mut self.clocks) else {
             return Ok(());
@@ -928,10 +1010,12 @@ impl<'a> Events<'a> {
         }
     }
 
-    /// Queues the next record from before or after the lane's commits, behind the timers that are due by then, and
-    /// returns its time. Returns `None` at the end of the period.
+    /// Queues the next record from before or after the lane's commits, preceded by an advance of
+    /// the clocks that fires the timers due by then. Returns the record's append time, or `None` at
+    /// the end of the period.
     ///
-    /// After the last record of a replay without an end, the clocks advance once more, to the time when it was created.
+    /// After the last record of a replay without an end position, the clocks advance once more, to
+    /// the time when the replay was created.
     fn queue_next_unrecorded(
         &mut self,
         analysis: &LaneAnalysis,
@@ -972,7 +1056,8 @@ impl<'a> Events<'a> {
     }
 }
 
-/// The outcome that a replay compares with: the `amended` one if a repair has changed it, and else the lane's.
+/// Returns the outcome that a replay compares with: the `amended` one if a repair has changed it,
+/// and otherwise the one that the lane recorded.
 fn effective_outcome(
     commit: &RecordedCommit,
     attempt: &RecordedAttempt<'_>,
@@ -988,7 +1073,8 @@ fn effective_outcome(
     effective
 }
 
-/// The clocks for records without a recorded attempt. `None` unless a stream module may get such records.
+/// Creates the clocks for records without a recorded attempt. Returns `None` for a repair, which
+/// has no such records, and for a module that is not a stream module.
 fn simulated_clocks(job: &Job, consumer: &Consumer) -> Option<LaneClocks> {
     if job.is_repair() {
         return None;
@@ -1014,7 +1100,8 @@ impl Event {
     }
 }
 
-/// The only attempt at a record that the lane has not handled. It happens when the record was appended.
+/// Builds the only attempt at a record that the lane has not handled. The module sees the record's
+/// append time as the current time.
 impl From<UnrecordedRecord> for Attempt {
     fn from(UnrecordedRecord { position, stored, is_selected }: UnrecordedRecord) -> Self {
         Self {
@@ -1040,7 +1127,7 @@ impl From<UnrecordedRecord> for Attempt {
 }
 
 impl Attempt {
-    /// The key of its record or timer.
+    /// Returns the key of the attempt's record or timer.
     pub(super) fn key(&self) -> Option<&[u8]> {
         self.stored.as_ref()?.record.key()
     }
@@ -1049,7 +1136,8 @@ impl Attempt {
         self.recorded.as_ref().is_some_and(|recorded| recorded.is_redriven)
     }
 
-    /// Whether it gives the module a record that a correction has added or changed, or leaves out a retracted one.
+    /// Whether the attempt applies a correction: it gives the module an added or changed record, or
+    /// leaves out a retracted one.
     pub(super) fn applies_correction(&self) -> bool {
         let is_corrected = match &self.recorded {
             Some(recorded) => recorded.is_corrected,
@@ -1058,22 +1146,26 @@ impl Attempt {
         is_corrected && matches!(self.action, Action::Call | Action::Retract)
     }
 
-    /// Whether it follows a failed attempt, or a run that has waited for an HTTP call.
+    /// Whether the attempt continues an earlier one: it is a retry, or it resumes after an HTTP
+    /// call.
     pub(super) fn is_continuation(&self) -> bool {
         self.number > 1 || self.recorded.as_ref().is_some_and(|recorded| recorded.is_resumed)
     }
 
-    /// Whether it is the module's first run at its record.
+    /// Whether the attempt is the module's first run at its record: no retry, no redrive, and no
+    /// continuation after an HTTP call.
     pub(super) fn is_first(&self) -> bool {
         !self.is_continuation() && !self.is_redriven()
     }
 
-    /// The recorded timer that leaves the state with this attempt. Its retries and redrives read it from its record.
+    /// Returns the recorded timer that this attempt removes from the state. Only a timer's first
+    /// attempt does that; retries and redrives read the timer from its record.
     pub(super) fn fired_timer(&self) -> Option<&Timer> {
         if self.is_first() { self.timer.as_deref() } else { None }
     }
 
-    /// A first call of a version on the stored record. `None` if there is no record, or the version does not read its topic.
+    /// Builds the call that passes the stored record to a version, without any retry information.
+    /// Returns `None` if the record cannot be read, or the version does not read its topic.
     pub(super) fn call(&self, consumer: &Consumer) -> Option<Call> {
         let StoredRecord { envelope, record } = self.stored.as_ref()?;
         let input = input_of(consumer, self.position.partition)?;
@@ -1096,7 +1188,8 @@ impl Attempt {
     }
 }
 
-/// The index of a partition among a version's inputs; `None` if that version does not read it.
+/// Returns the index of a partition among a version's inputs, or `None` if the version does not
+/// read it.
 pub(super) fn input_of(consumer: &Consumer, partition: PartitionId) -> Option<usize> {
     consumer.inputs.iter().position(|input| input.source == partition)
 }

@@ -1,4 +1,11 @@
-//! Collects what a repair finds in the outcomes of one lane: the amendments to log, and the figures for its preview.
+//! A repair's *findings* in one lane: the amendments to log, and the counts for the repair's
+//! preview.
+//!
+//! An *amendment* replaces the recorded outcome of a record or timer. It *retracts* the outputs and
+//! HTTP requests that the new outcome lacks, and *adds* the missing ones. A *last value* is a keyed
+//! output to a compacted topic. The *swap* is the list of steps that apply the repair before the
+//! lanes resume. A repair catches up with the running lanes in *rounds*, and the findings
+//! accumulate over all of them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -13,7 +20,6 @@ use logmill_model::{
 use logmill_runtime::requests::origin::RequestSource;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordPosition, RecordWrite, ReplayRecord, SwapStep};
-use logmill_state::seed::key_hash;
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, RepairSummary, SkipReason, SkippedRecords, StillFailing};
 use parking_lot::Mutex;
@@ -24,7 +30,8 @@ use super::amendments::{Amendment, RepairEntry};
 use super::calls::CallConflicts;
 use super::compare::ReplayedOutcome;
 use super::destinations::Destinations;
-use super::downstream::{is_last_value, is_missed_unreported};
+use super::downstream::{OutputKind, is_last_value, is_missed_unreported};
+use super::hash::hash_bytes;
 use super::history::{RecordedCommit, is_dead_letter};
 use super::job::Job;
 use super::last_values::{LastValues, OutputStatus, Writer};
@@ -33,16 +40,18 @@ use super::outputs::RecordedOutput;
 use super::pages::Pages;
 use crate::spill::{SpillMap, key_of};
 
-/// What a repair has found in one lane, over all its rounds.
+/// The amendments and counts that a repair has collected in one lane, over all its rounds.
 pub(super) struct Findings {
-    /// The source of the lane.
+    /// The source partition that identifies the lane.
     lane: PartitionId,
     replay: Arc<ReplayRecord>,
-    /// The figures that follow from single outcomes. Those of state, requests and last values are added in each round.
+    /// The counts that follow from single outcomes. Each round adds the counts of state, requests
+    /// and last values to a copy.
     pub(super) summary: RepairSummary,
     skipped: SkippedOffsets,
-    /// The records and timers that had no final outcome when they were replayed, and that another version has failed on or
-    /// whose content has changed.
+    /// The records and timers that had no final outcome in the lane when they were replayed, and
+    /// that may still get a wrong one. Either another version has failed on them, or the repair
+    /// changes their content.
     unsettled: SpillMap<RecordPosition>,
     /// The topics whose outputs differ.
     pub(super) corrected_topics: BTreeSet<TopicName>,
@@ -51,55 +60,73 @@ pub(super) struct Findings {
     pub(super) requests: RequestChanges,
     pub(super) call_conflicts: CallConflicts,
     pub(super) shared: Arc<SharedFindings>,
-    /// The commit that is being replayed, and the number of its successful attempts that have not been.
-    unreplayed_in_commit: (Csn, usize),
-    /// The last record that took effect in the lane but cannot be read, and the time of its commit.
-    pub(super) omitted: Option<(RecordPosition, Timestamp)>,
+    /// The commit that is being replayed. Tracked only if the deployment has compacted outputs.
+    current_commit: Csn,
+    /// The number of successful attempts in `current_commit` that are not replayed yet.
+    unreplayed_successes: usize,
+    /// The latest record that took effect in the lane, but that the replay could not read.
+    pub(super) omitted: Option<OmittedRecord>,
     /// The [`RepairEntry`]s that are not logged yet.
     pub(super) entries: Pages,
-    /// The lane's [`SwapStep`]s.
+    /// The lane's [`SwapStep`]s, which are logged in the final round.
     pub(super) swap: Pages,
 }
 
-/// What the lanes of a repair find together.
+/// A record whose effect the repaired state lacks, because the replay could not read it.
+#[derive(Clone, Copy)]
+pub(super) struct OmittedRecord {
+    pub(super) position: RecordPosition,
+    /// The append time of the commit in which the lane processed the record.
+    pub(super) commit_ts: Timestamp,
+}
+
+/// The findings that all lanes of a repair contribute to.
 pub(super) struct SharedFindings {
     pub(super) last_values: Mutex<LastValues>,
+    /// The positions of this shard's batches in the output partitions, from which added outputs get
+    /// their offsets.
     pub(super) destinations: Mutex<Destinations>,
 }
 
-/// The HTTP requests that differ in one lane, in the order of their causes.
+/// The HTTP requests that a repair retracts and adds in one lane, in the order of the records and
+/// timers that made them.
 ///
-/// An added request may repeat the effect of a retracted one that has a similar [`ConflictKey`].
+/// An added request may repeat the effect of a retracted one if the first parts of their
+/// [`ConflictKey`]s are equal.
 pub(super) struct RequestChanges {
     pub(super) retracted: SpillMap<RetractedRequest>,
     pub(super) added: SpillMap<AddedRequest>,
+    /// The number of requests in both maps, which provides the key of the next one.
     count: u64,
 }
 
-/// Two hashes of the record or timer that has made a request: of its key, and of its position. Two requests conflict if the
-/// first hashes are equal. If the second ones are too, one request replaces the other.
+/// Identifies the record or timer that made an HTTP request, by a hash of its key and a hash of its
+/// position. Two requests conflict if the first hashes are equal. If the second ones are equal too,
+/// one request replaces the other.
 pub(super) type ConflictKey = [u64; 2];
 
-/// A request that was missing.
+/// An HTTP request that the repaired version makes, and that the lane did not.
 #[derive(Serialize, Deserialize)]
 pub(super) struct AddedRequest {
     pub(super) conflict_key: ConflictKey,
-    /// See [`Amendment::was_processed_again`].
+    /// Whether a reset has since made the lane process the request's record again, which may have
+    /// sent the request.
     pub(super) was_processed_again: bool,
     pub(super) write: RecordWrite,
 }
 
-/// A request that was wrong.
+/// An HTTP request that the lane made, and that the repaired version does not.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RetractedRequest {
     pub(super) conflict_key: ConflictKey,
-    /// The record or timer that has made it, as text.
+    /// A description of the record or timer that made the request, for messages.
     pub(super) cause: String,
-    /// The position that its origin header has, if that is known.
+    /// The position of the record or timer that made the request, as the request's origin header
+    /// has it. `None` if unknown.
     pub(super) source: Option<RecordPosition>,
-    /// See [`RecordedOutput::hash`].
+    /// The hash that the lane has recorded for the request.
     pub(super) hash: u32,
-    /// `None` if it is no longer retained.
+    /// The request itself, or `None` if it is no longer retained.
     pub(super) record: Option<Record>,
 }
 
@@ -121,15 +148,17 @@ impl Findings {
             },
             call_conflicts: CallConflicts::default(),
             shared,
-            unreplayed_in_commit: (Csn::ZERO, 0),
+            current_commit: Csn::ZERO,
+            unreplayed_successes: 0,
             omitted: None,
             entries: Pages::new(db),
             swap: Pages::new(db),
         }
     }
 
-    /// Adds an outcome that differs. `open_dead_letter` is the record's open dead letter, and `failure` is its last failure in
-    /// the replay.
+    /// Counts an amendment and buffers it for logging. `open_dead_letter` is the record's open dead
+    /// letter, which the swap closes if the record no longer fails. `failure` is the record's last
+    /// failure in the replay.
     pub(super) fn add(
         &mut self,
         amendment: Amendment,
@@ -166,6 +195,7 @@ impl Findings {
         self.entries.push(&RepairEntry::Outcome(self.lane, Box::new(amendment)))
     }
 
+    /// Counts the correction of an output that is part of a corrected view.
     fn add_correction(&mut self, amendment: &Amendment, change: &OutputCorrection) {
         let OutputCorrection { topic, correction, is_move, .. } = change;
         if !self.summary.topics_with_corrections.contains(topic) {
@@ -190,12 +220,14 @@ impl Findings {
             }
             CorrectionKind::Add => {
                 counts.outputs_added += 1;
-                let is_missed = is_missed_unreported(&self.replay.outputs, topic, false);
+                let is_missed =
+                    is_missed_unreported(&self.replay.outputs, topic, OutputKind::Other);
                 counts.missed_timer_outputs += u64::from(amendment.is_of_new_timer() && is_missed);
             }
         }
     }
 
+    /// Accounts for a retracted HTTP request, delayed output or last value.
     fn add_retraction(&mut self, amendment: &Amendment, output: &RecordedOutput) -> Result<()> {
         if output.is_last_value(&self.replay.outputs) {
             self.note_key(output, OutputStatus::Retracted)?;
@@ -228,23 +260,26 @@ impl Findings {
         Ok(())
     }
 
+    /// Accounts for an added HTTP request, delayed output or last value.
     fn add_addition(&mut self, amendment: &Amendment, write: &RecordWrite) -> Result<()> {
         if write.is_request() {
             self.summary.counts.requests_added += 1;
             return self.requests.add(amendment, write);
         }
+
         if !self.corrected_topics.contains(&write.topic) {
             self.corrected_topics.insert(write.topic.clone());
         }
         if write.deliver_at.is_some() {
             self.summary.topics_with_corrections.insert(write.topic.clone());
         }
+
         let topics = &self.replay.outputs;
-        if amendment.is_of_new_timer()
-            && is_missed_unreported(topics, &write.topic, is_last_value(topics, write))
-        {
+        let kind = OutputKind::from_write(topics, write);
+        if amendment.is_of_new_timer() && is_missed_unreported(topics, &write.topic, kind) {
             self.summary.counts.missed_timer_outputs += 1;
         }
+
         match &write.record.key {
             Some(key) if is_last_value(&self.replay.outputs, write) => {
                 self.shared.last_values.lock().note(&write.topic, key, OutputStatus::Added)
@@ -256,7 +291,8 @@ impl Findings {
         }
     }
 
-    /// Tells the last values about a recorded output, if it is one of them and its key is known.
+    /// Records that the replay keeps or retracts an output, if that output is a last value and its
+    /// key is known.
     fn note_key(&self, output: &RecordedOutput, status: OutputStatus) -> Result<()> {
         let mut compacted = self.replay.outputs.compacted.iter();
         if let Some(topic) = compacted.find(|topic| topic.as_str() == output.destination)
@@ -273,8 +309,9 @@ impl Findings {
         !self.replay.outputs.compacted.is_empty()
     }
 
-    /// Adds the outputs to compacted topics of an outcome. `status` is [`OutputStatus::Kept`] if the outcome is unchanged, and
-    /// `None` if its amendment [notes](Self::add) each output.
+    /// Adds the last values that a replayed outcome writes. `status` is [`OutputStatus::Kept`] if
+    /// the outcome is unchanged. It is `None` if the outcome has an amendment, from which
+    /// [`add`](Self::add) derives the status of each output.
     pub(super) fn add_last_values(
         &self,
         outcome: &ReplayedOutcome,
@@ -286,40 +323,42 @@ impl Findings {
             outcome.outputs.iter().filter(|write| is_last_value(&self.replay.outputs, write))
         {
             last_values.add_replayed(self.lane, sequence, write)?;
-            if let Some((key, status)) = write.record.key.as_ref().zip(status) {
+            if let (Some(key), Some(status)) = (&write.record.key, status) {
                 last_values.note(&write.topic, key, status)?;
             }
         }
         Ok(())
     }
 
-    /// Notes that one more of the successful attempts in a commit has been replayed. Once all have, the records of that
-    /// commit may be replaced.
+    /// Records that one more of the successful attempts in a commit has been replayed. Once all of
+    /// them have, the repair may overwrite the last values that this commit wrote.
     pub(super) fn note_replayed_success(&mut self, commit: &RecordedCommit) -> Result<()> {
-        let (csn, unreplayed) = &mut self.unreplayed_in_commit;
-        if *csn != commit.csn {
-            *csn = commit.csn;
-            *unreplayed = commit
+        if self.current_commit != commit.csn {
+            self.current_commit = commit.csn;
+            self.unreplayed_successes = commit
                 .decisions
                 .attempts()
                 .filter(|attempt| attempt.decision == Decision::Done)
                 .count();
             self.shared.last_values.lock().set_writer(commit.csn, Writer::Unknown)?;
         }
-        *unreplayed -= 1;
-        if *unreplayed == 0 {
+
+        self.unreplayed_successes -= 1;
+        if self.unreplayed_successes == 0 {
             self.shared.last_values.lock().set_writer(commit.csn, Writer::Lane)?;
         }
         Ok(())
     }
 
-    /// Notes a late record that the repair has inserted.
+    /// Counts a late record that the repair has admitted, and logs it so that later replays admit
+    /// it too.
     pub(super) fn add_admitted(&mut self, record: RecordPosition) -> Result<()> {
         self.summary.counts.late_admitted += 1;
         self.entries.push(&RepairEntry::Admitted(self.lane, record))
     }
 
-    /// Notes an added, late or moved record whose inserted attempt was discarded.
+    /// Reports an added, late or moved record that could not be handled in its right place, because
+    /// of `cause`. An added record is then withheld, and any other keeps its recorded outcome.
     pub(super) fn add_not_inserted(
         &mut self,
         db: &Database,
@@ -342,24 +381,26 @@ impl Findings {
         });
     }
 
-    /// Counts a safe call to this host that the repair may not send.
+    /// Counts a safe HTTP call to `host` that has no recorded response, and that the repair may not
+    /// send. Does nothing if `host` is `None`.
     pub(super) fn add_unanswered(&mut self, host: Option<&str>) {
         if let Some(host) = host {
             *self.summary.unanswered_calls.entry(host.to_owned()).or_default() += 1;
         }
     }
 
-    /// Lists a record or timer as skipped.
+    /// Adds a record or timer to the summary's list of those that the repair leaves unchanged.
     pub(super) fn list_skipped(&mut self, position: RecordPosition, reason: SkipReason) {
         self.skipped.add(position, reason);
     }
 
-    /// Notes a record or timer that awaits a retry or a redrive, and that may get a wrong outcome from it.
+    /// Remembers a record or timer that awaits a retry or a redrive in the lane, and that may get a
+    /// wrong outcome from it.
     pub(super) fn add_unsettled(&mut self, position: RecordPosition) -> Result<()> {
         self.unsettled.insert(&key_of(position), &position)
     }
 
-    /// Ends a round, and returns the lane's summary without its differences of state.
+    /// Ends a round, and returns the lane's summary. The caller adds the differences of state.
     pub(super) fn summarize(&mut self, db: &Database) -> Result<RepairSummary> {
         let mut summary = self.summary.clone();
         summary.skipped = self.skipped.to_list(&db.views.catalog());
@@ -387,10 +428,10 @@ impl RequestChanges {
             Some(RequestSource { partition, offset, .. }) => {
                 Some(RecordPosition { partition, offset })
             }
-            None => amendment
-                .cause
-                .offset
-                .map(|offset| RecordPosition { partition: amendment.partition, offset }),
+            None => {
+                let partition = amendment.partition;
+                amendment.cause.offset.map(|offset| RecordPosition { partition, offset })
+            }
         };
         let request = RetractedRequest {
             conflict_key: conflict_key(amendment),
@@ -414,10 +455,12 @@ impl RequestChanges {
     }
 }
 
+/// Returns the [`ConflictKey`] of an amendment's requests. A record without a key conflicts only
+/// with itself.
 fn conflict_key(amendment: &Amendment) -> ConflictKey {
-    let hash = |bytes: &[u8]| key_hash(Some(bytes), Offset::ZERO);
-    let position = hash(amendment.cause.to_string().as_bytes());
-    [amendment.cause.key.as_deref().map_or(position, hash), position]
+    let position_hash = hash_bytes(amendment.cause.to_string().as_bytes());
+    let key_hash = amendment.cause.key.as_deref().map_or(position_hash, hash_bytes);
+    [key_hash, position_hash]
 }
 
 /// The offsets that a repair has skipped, by partition and reason. Each list has at most

@@ -1,7 +1,13 @@
-//! Reads what a lane has done, commit by commit: its attempts, their records, and its table rows.
+//! Reads the recorded history of a deployment's lanes, commit by commit: their attempts, the
+//! records of those attempts, and their state changes.
 //!
-//! Memory is bounded by a few batches for each partition. All methods block, so they must not be called
-//! on a thread of the runtime.
+//! The internal topic `_decisions` has one record for each commit of a lane, with the commit's
+//! *decisions*: its attempts and their outcomes. `_state` has the commit's state changes, including
+//! the rows of tables. All lanes of a deployment share one partition of each. A lane is identified
+//! by its source partition.
+//!
+//! Memory is bounded by a few batches for each partition. All methods block, so they must not be
+//! called on a thread of the async runtime.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -29,36 +35,38 @@ use crate::corrected::CorrectedRecord;
 use crate::limits::{REPLAY_READ_BYTES, REPLAY_TRIES_MAX};
 use crate::{Error, StateError};
 
-/// A key of a lane's state, and its new value; `None` deletes it.
+/// A change of a lane's state: a key and its new value, or `None` if the key is deleted.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
-/// A reader of a deployment's commits.
+/// A blocking reader of a deployment's history. It keeps separate positions in `_decisions`, in
+/// `_state`, and in each partition from which it reads records.
 pub(super) struct HistoryReader {
     log: BlockingLog,
     deployment: DeploymentId,
     decisions: CommitReader,
-    /// The batch of `_decisions` in which the reader is.
+    /// The decompressed batch of `_decisions` that the reader is in.
     open_decisions: Option<OpenBatch>,
     state: CommitReader,
     inputs: BTreeMap<PartitionId, Input>,
 }
 
-/// A commit of a lane.
+/// A commit of a lane, as `_decisions` has recorded it.
 #[derive(Debug)]
 pub(super) struct RecordedCommit {
-    /// The offset of its decisions in `_decisions`.
+    /// The offset of the commit's record in `_decisions`.
     pub(super) offset: Offset,
-    /// A hash of its decisions. Unlike its number and offset, it survives a restore and a split.
+    /// A hash of the commit's decisions. Unlike its number and offset, the hash survives a restore
+    /// and a split.
     pub(super) hash: u64,
-    /// Its commit sequence number.
+    /// The commit sequence number.
     pub(super) csn: Csn,
     pub(super) append_ts: Timestamp,
     pub(super) decisions: DecisionsRecord,
 }
 
 impl RecordedCommit {
-    /// Whether one of its attempts was at a timer. Only a stream module's attempts have clocks, and the source of its lane
-    /// is the timers partition.
+    /// Whether an attempt of this commit was at a timer. Only a stream module's attempts have
+    /// clocks, and the source of its lane is the timers partition.
     pub(super) fn is_timer(&self, attempt: &RecordedAttempt<'_>) -> bool {
         attempt.clocks.is_some() && attempt.position.partition == self.decisions.source
     }
@@ -72,28 +80,32 @@ pub(super) struct StoredRecord {
 }
 
 impl StoredRecord {
-    /// What the corrected view has for a record; `None` if it is retracted.
+    /// Returns a record as the corrected view has it, or `None` if a correction has retracted it.
     pub(super) fn from_corrected(corrected: &CorrectedRecord) -> Option<Self> {
         Some(Self { envelope: corrected.envelope(), record: corrected.content()? })
     }
 }
 
+/// Reads the log from a thread outside the async runtime.
 struct BlockingLog {
     db: Arc<Database>,
     runtime: Handle,
     scan: Arc<SharedScan>,
 }
 
-/// Reads the batches of `_decisions` or `_state` in order. The offsets that it has passed for one lane are passed for all.
+/// Reads the batches of `_decisions` or `_state` in order. It has a single position, so offsets
+/// that it passes while reading for one lane are passed for all lanes.
 struct CommitReader {
-    /// The first offset that it has not passed.
+    /// The first offset that the reader has not passed.
     next: Offset,
+    /// The batches that were read ahead.
     chunk: Option<Chunk>,
-    /// The lane for which `chunk` was read, which may lack the batches of others.
+    /// The lane for which `chunk` was read, or `None` for all lanes. The chunk may lack the batches
+    /// of other lanes.
     chunk_lane: Option<PartitionId>,
 }
 
-/// What follows in a partition.
+/// The result of peeking at the next batch of a partition.
 enum Next<'a> {
     /// A batch that may have records of the lane.
     Batch(&'a StoredBatch),
@@ -103,12 +115,13 @@ enum Next<'a> {
     Gap,
 }
 
-/// Reads a partition with two readers, so that retries do not displace the batches of new records.
+/// Reads the records of one partition. It has two readers, so that reading a retried record does
+/// not evict the cached batches of new records.
 #[derive(Default)]
 struct Input {
     /// Whether the partition is in another shard, so that its local copy is read. `None` before the first read.
     is_copy: Option<bool>,
-    /// The highest offset that was asked for.
+    /// The highest offset that was requested.
     highest: Offset,
     /// Reads the offsets from `highest` on.
     new: Reader,
@@ -119,15 +132,18 @@ struct Input {
 /// Reads the records of a partition; fast if their offsets ascend.
 #[derive(Default)]
 struct Reader {
+    /// The decompressed batch that the reader is in.
     open: Option<OpenBatch>,
-    /// No record is between this offset and the open batch.
+    /// The lowest offset that can be looked up without starting over. No record lies between it and
+    /// the open batch.
     from: Offset,
     /// The batches that were read ahead.
     following: VecDeque<StoredBatch>,
 }
 
 impl HistoryReader {
-    /// Begins at these offsets of `_decisions` and `_state`.
+    /// Creates a reader at the offset `from` of `_decisions` and the offset `state_from` of
+    /// `_state`.
     pub(super) fn new(job: &Job, from: Offset, state_from: Offset) -> Self {
         Self {
             log: BlockingLog {
@@ -149,21 +165,21 @@ impl HistoryReader {
         Self::new(job, Offset::ZERO, Offset::ZERO)
     }
 
-    /// Begins at the first decisions since a time.
+    /// Creates a reader at the first commit that was made at or after `time`.
     pub(super) fn since(job: &Job, time: Timestamp) -> Result<Self> {
         let from = match PartitionId::decisions_of(job.record.deployment) {
-            Some(partition) => job.wait(job.db.log.offset_at(partition, time))?,
+            Some(partition) => job.block_on(job.db.log.offset_at(partition, time))?,
             None => Offset::ZERO,
         };
         Ok(Self::new(job, from, Offset::ZERO))
     }
 
-    /// The offset in `_decisions` at which it continues.
+    /// Returns the offset in `_decisions` at which the reader continues.
     pub(super) fn next_offset(&self) -> Offset {
         self.decisions.next
     }
 
-    /// Frees the batches that it has read.
+    /// Frees the cached batches. The reader keeps its positions.
     pub(super) fn shrink(&mut self) {
         self.decisions.chunk = None;
         self.open_decisions = None;
@@ -171,8 +187,10 @@ impl HistoryReader {
         self.inputs.clear();
     }
 
-    /// The next commit of the lane with this source, or of any lane. Returns `None` at the end of the log, and before
-    /// the first commit for which `is_wanted` is false. A later call continues there.
+    /// Reads the next commit of `lane`, or of any lane if that is `None`.
+    ///
+    /// Returns `None` at the end of the log, and before the first commit for which `is_wanted` is
+    /// false. A later call continues there.
     ///
     /// # Errors
     ///
@@ -199,6 +217,7 @@ impl HistoryReader {
                 Some((found, record)) if found == offset => record,
                 _ => return Err(self.decisions_gone(partition)),
             };
+
             self.decisions.next = offset.next();
             if lane.is_some() && record.key().and_then(lane_of_key) != lane {
                 continue;
@@ -214,7 +233,8 @@ impl HistoryReader {
         }
     }
 
-    /// The error for decisions that are missing at the reader's offset. It names the time of the next ones.
+    /// Creates the error for decisions that are missing at the reader's offset. It suggests the
+    /// time of the next retained decisions as the earliest start.
     fn decisions_gone(&self, partition: PartitionId) -> Error {
         let earliest = match Reader::default().first_from(&self.log, partition, self.decisions.next)
         {
@@ -225,10 +245,11 @@ impl HistoryReader {
         Error::history_gone("retention has removed outcomes of its records", earliest)
     }
 
-    /// The table rows that a commit set or deleted before its attempts, as keys and values of the state.
-    /// Commits must be passed in order.
+    /// Reads the table rows that a commit set or deleted before its attempts, as changes of the
+    /// state. Commits must be passed in order.
     ///
     /// # Errors
+    ///
     /// [`Error::HistoryGone`] if compaction may have removed some.
     pub(super) fn rows(&mut self, commit: &RecordedCommit) -> Result<Vec<Change>> {
         let mut rows = Vec::new();
@@ -247,8 +268,9 @@ impl HistoryReader {
         Ok(rows)
     }
 
-    /// Passes the changes of a lane's state in some commits to `visit`, batch by batch and with their times,
-    /// continuing after the previous call. Returns `false` if compaction may have removed some.
+    /// Passes the state changes that a lane made in these `commits` to `visit`, batch by batch and
+    /// with their append times. Continues after the previous call. Returns `false` if compaction
+    /// may have removed some.
     pub(super) fn changes(
         &mut self,
         lane: PartitionId,
@@ -283,14 +305,15 @@ impl HistoryReader {
         }
     }
 
-    /// A record or dead letter; `None` if retention or compaction has removed it. A timer's record has no value if its
-    /// first attempt succeeded.
+    /// Reads the record or dead letter at a position. Returns `None` if retention or compaction has
+    /// removed it. A timer's record has no value if its first attempt succeeded.
     pub(super) fn record(&mut self, position: RecordPosition) -> Result<Option<StoredRecord>> {
         let found = self.first_from(position)?;
         Ok(found.filter(|(offset, _)| *offset == position.offset).map(|(_, stored)| stored))
     }
 
-    /// The first record of a partition at or after a position, and its offset.
+    /// Reads the first record of a partition at or after a position, and returns it with its
+    /// offset.
     pub(super) fn first_from(
         &mut self,
         RecordPosition { partition, offset }: RecordPosition,
@@ -308,7 +331,8 @@ impl HistoryReader {
 }
 
 impl BlockingLog {
-    /// Reads batches from an offset, or from the start of the partition if that is later.
+    /// Reads about `bytes_max` bytes of batches from the offset `from`, or from the start of the
+    /// partition if that is later. Returns no batches at the end of the partition.
     fn read(
         &self,
         partition: PartitionId,
@@ -329,7 +353,8 @@ impl BlockingLog {
 }
 
 impl CommitReader {
-    /// Looks at the next batch of a lane, or of any lane. The caller passes a batch by moving `next` to its end.
+    /// Returns the next batch of `lane`, or of any lane if that is `None`, without consuming it.
+    /// The caller consumes a batch by moving `next` to its end.
     fn peek(
         &mut self,
         log: &BlockingLog,
@@ -338,18 +363,19 @@ impl CommitReader {
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Result<Next<'_>> {
         if self.chunk_lane != lane {
-            (self.chunk, self.chunk_lane) = (None, lane);
+            self.chunk = None;
+            self.chunk_lane = lane;
         }
         loop {
             if let Some(Chunk { batches, last }) = &mut self.chunk {
-                while batches
-                    .pop_front_if(|first| first.envelope.end_offset() <= self.next)
-                    .is_some()
-                {}
+                let is_passed = |batch: &StoredBatch| batch.envelope.end_offset() <= self.next;
+                while batches.front().is_some_and(is_passed) {
+                    batches.pop_front();
+                }
                 if !batches.is_empty() {
                     break;
                 }
-                // The rest of the page belongs to other lanes.
+                // The rest of the chunk belongs to other lanes.
                 if self.next < last.end_offset() && !is_wanted(last) {
                     return Ok(Next::End);
                 }
@@ -377,7 +403,7 @@ impl CommitReader {
 }
 
 impl Reader {
-    /// The first record at or after an offset.
+    /// Reads the first record at or after the offset `from`, and returns it with its offset.
     fn first_from(
         &mut self,
         log: &BlockingLog,
@@ -388,15 +414,17 @@ impl Reader {
             *self = Self::default();
         }
         loop {
-            if let Some(open) = self.open.as_mut().filter(|open| from < open.envelope.end_offset())
+            if let Some(open) = &mut self.open
+                && from < open.envelope.end_offset()
             {
                 let envelope = open.envelope;
                 if let Some((offset, record)) = open.take_from(from) {
                     return Ok(Some((offset, StoredRecord { envelope, record })));
                 }
-                // Compaction has removed its last records.
+                // Compaction has removed the batch's last records.
                 from = envelope.end_offset();
             }
+
             while self.following.front().is_some_and(|next| next.envelope.end_offset() <= from) {
                 self.following.pop_front();
             }
@@ -417,7 +445,8 @@ fn open_batch(stored: &StoredBatch) -> Result<OpenBatch> {
     })
 }
 
-/// Whether the module has accepted a record, which then keeps its claims.
+/// Whether an attempt with this decision has an effect: the module has handled or dropped the
+/// record, which therefore keeps its claims.
 pub(super) fn takes_effect(decision: Decision) -> bool {
     kept(decision) != Kept::Nothing
 }

@@ -1,9 +1,13 @@
 //! The corrections of a deployment's sources, as one replay sees them.
 //!
-//! A lane reads its sources as they were written. A replay reads their [corrected view](crate::corrected) instead, which is how
-//! a repair passes from one stage of a pipeline to the next. Each source's cursor notes how far repairs have applied its
-//! corrections. A repair without an end reads all of them. Any other replay reads only the applied ones, so that a difference
-//! comes from the module, and not from its input.
+//! A lane reads its sources as they were written. A replay reads their [corrected
+//! view](crate::corrected) instead, which is how a repair passes from one stage of a pipeline to
+//! the next.
+//!
+//! The cursor of each source partition stores a [`CorrectionsProgress`], which shows which
+//! corrections repairs of this deployment have *applied*. A repair without an end position reads
+//! all corrections. Any other replay reads only the applied ones, so that a difference comes from
+//! the module, and not from its input.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,35 +36,40 @@ pub(super) enum CorrectionScope {
     All,
 }
 
-/// The local source partitions of a deployment that have corrections.
+/// The corrections of a deployment's source partitions in this shard. Partitions that have never
+/// had any are absent.
 #[derive(Default)]
 pub(super) struct CorrectedInputs(BTreeMap<PartitionId, CorrectedInput>);
 
-/// One source partition with corrections.
+/// The corrections of one source partition.
 pub(super) struct CorrectedInput {
     pub(super) index: Arc<CorrectionIndex>,
-    /// What its cursor had when the replay began.
+    /// The progress that the partition's cursor stored when the replay began.
     pub(super) progress: CorrectionsProgress,
-    /// The end of the corrections in `index`.
+    /// The offset in `TOPIC.corrections` after the last correction in `index`.
     pub(super) end: Offset,
-    /// Whether an operator has ever moved its cursor.
+    /// Whether an operator has ever reset the partition's cursor.
     pub(super) was_reset: bool,
     pub(super) unapplied: UnappliedCorrections,
 }
 
-/// What a lane lacks of a partition's corrections.
+/// A summary of the corrections of a partition that its lane still needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct UnappliedCorrections {
-    /// The start that a repair needs to apply them; `None` if none concerns the lane. Zero if retention has removed some.
+    /// The start that a repair needs to apply all these corrections. `None` if none concerns the
+    /// lane, and zero if retention has removed some.
     pub(super) since: Option<Timestamp>,
-    /// The lane must have read the records before this offset, since it would otherwise read them uncorrected afterward.
+    /// The offset after the last record that these corrections concern. The lane must have read
+    /// that far before a repair, since it would otherwise read those records uncorrected afterward.
     read_end: Offset,
-    /// The time of the latest record whose correction has no known place, and the reason.
+    /// The time of the latest record whose correction has no known position in the topic, and the
+    /// reason.
     pub(super) last_unplaceable: Option<(Timestamp, Unplaceable)>,
 }
 
 impl UnappliedCorrections {
-    /// Reads the corrections of a source partition that are not applied, up to the offset `end`.
+    /// Summarizes the corrections of a source partition that `progress` does not show as applied,
+    /// up to the offset `end` of `TOPIC.corrections`.
     pub(super) async fn read(
         db: &Database,
         source: PartitionId,
@@ -74,12 +83,14 @@ impl UnappliedCorrections {
         if progress.applied < db.log.start_offset(corrections).min(end) {
             unapplied.since = Some(Timestamp::ZERO);
         }
-        let offsets = progress.applied..end;
-        for_each_correction(&db.reader, corrections, offsets, |it| unapplied.add(progress, &it))
-            .await?;
+
+        let add = |correction: Correction| unapplied.add(progress, &correction);
+        for_each_correction(&db.reader, corrections, progress.applied..end, add).await?;
         Ok(unapplied)
     }
 
+    /// Adds a correction to the summary, unless its record precedes the offset at which the lane
+    /// began.
     fn add(&mut self, progress: CorrectionsProgress, correction: &Correction) {
         let read_end = match correction.place {
             _ if !Correction::is_added_id(correction.id) => Some(correction.id.next()),
@@ -112,7 +123,8 @@ impl UnappliedCorrections {
     }
 }
 
-/// The local source partitions of a deployment that have ever had a correction, each with its progress.
+/// Lists the source partitions of a deployment in this shard that have ever had a correction, each
+/// with the progress that its cursor stores.
 pub(super) fn corrected_sources(
     db: &Database,
     deployment: DeploymentId,
@@ -125,10 +137,13 @@ pub(super) fn corrected_sources(
 impl CorrectedInputs {
     /// Indexes the corrections of a replay's sources.
     ///
-    /// For [`CorrectionScope::All`], it first waits until the lanes have read the corrected records.
+    /// For [`CorrectionScope::All`], it first waits until the lanes have read the corrected
+    /// records.
     ///
     /// # Errors
-    /// [`StateError::CorrectionsPending`] while a repair writes corrections; a rejection if a lane is paused, or makes no progress.
+    ///
+    /// [`StateError::CorrectionsPending`] while another repair is writing corrections. A rejection
+    /// if a lane that must catch up is paused, or makes no progress.
     pub(super) fn load(job: &Job, wanted: CorrectionScope) -> Result<Self> {
         let db = &job.db;
         let deployment = job.record.deployment;
@@ -139,8 +154,8 @@ impl CorrectedInputs {
         let all_ends = ends();
         if wanted == CorrectionScope::All {
             for topic in &job.settings().on {
-                job.wait(db.corrections.require_delivered(topic, Some(job.id)))?;
-                // Corrections that have arrived meanwhile may be a part of a repair.
+                job.block_on(db.corrections.require_delivered(topic, Some(job.id)))?;
+                // Corrections that have arrived meanwhile may be only a part of another repair.
                 if ends() != all_ends {
                     return Err(StateError::CorrectionsPending(topic.clone()).into());
                 }
@@ -155,11 +170,12 @@ impl CorrectedInputs {
             let mut unapplied = UnappliedCorrections::default();
             if wanted == CorrectionScope::All {
                 end = all_end;
-                unapplied = job
-                    .wait_unless_stopped(UnappliedCorrections::read(db, source, progress, end))??;
+                unapplied = job.block_on_unless_stopped(UnappliedCorrections::read(
+                    db, source, progress, end,
+                ))??;
                 wait_until_read(job, source, unapplied.read_end)?;
             }
-            let index = job.wait_unless_stopped(job.indexes.get(db, source, end))??;
+            let index = job.block_on_unless_stopped(job.indexes.get(db, source, end))??;
             let was_reset = cursor.record.resets > 0;
             inputs.insert(source, CorrectedInput { index, progress, end, was_reset, unapplied });
         }
@@ -171,6 +187,7 @@ impl CorrectedInputs {
         self.0.values().all(|input| input.index.is_empty())
     }
 
+    /// Returns the corrections of a source partition, or `None` if it has never had any.
     pub(super) fn partition(&self, source: PartitionId) -> Option<&CorrectedInput> {
         self.0.get(&source)
     }
@@ -179,7 +196,7 @@ impl CorrectedInputs {
         self.0.iter().map(|(source, input)| (*source, input))
     }
 
-    /// The corrected form of a record, if it has a correction.
+    /// Returns the corrected form of a record, or `None` if it has no correction.
     pub(super) fn get(&self, record: RecordPosition) -> Result<Option<CorrectedRecord>> {
         match self.partition(record.partition) {
             Some(input) => input.index.get(record.offset),
@@ -188,15 +205,18 @@ impl CorrectedInputs {
     }
 }
 
-/// How far the clock of the shard that has written a record may be ahead of this shard's, in milliseconds.
+/// Returns how far the clock of the shard that wrote a record may be ahead of this shard's, in
+/// milliseconds. It is 0 on a standalone broker.
 pub(super) fn skew_ms(db: &Database) -> u64 {
     if db.directory.cluster.is_some() { CORRECTION_SKEW_MS } else { 0 }
 }
 
-/// Waits until a lane has read a partition up to an offset.
+/// Blocks until the lane has read the partition `source` up to the offset `end`. Fails if the
+/// deployment is paused, or makes no progress for [`REPAIR_BACKLOG_WAIT`].
 fn wait_until_read(job: &Job, source: PartitionId, end: Offset) -> Result<()> {
     let name = &job.record.name;
-    let mut last_progress = (Offset::ZERO, Instant::now());
+    let mut furthest = Offset::ZERO;
+    let mut last_progress_at = Instant::now();
     loop {
         let Some(cursor) = job.db.views.cursor(job.lane(source)) else { return Ok(()) };
         let next = cursor.record.next;
@@ -212,14 +232,16 @@ fn wait_until_read(job: &Job, source: PartitionId, end: Offset) -> Result<()> {
                 "it is paused, and has yet to read corrected records of {topic}; resuming it processes them uncorrected, so repair it afterward"
             )));
         }
-        if next > last_progress.0 {
-            last_progress = (next, Instant::now());
-        } else if last_progress.1.elapsed() > REPAIR_BACKLOG_WAIT {
+        if next > furthest {
+            furthest = next;
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() > REPAIR_BACKLOG_WAIT {
             return Err(rejected(format!(
                 "it has yet to read corrected records of {topic}/{}, and makes no progress; `logmill module describe {name}` shows why",
                 source.index
             )));
         }
+
         job.set_wait_reason(Some(
             format!("the module has yet to read corrected records of {topic}").into(),
         ));
@@ -227,7 +249,8 @@ fn wait_until_read(job: &Job, source: PartitionId, end: Offset) -> Result<()> {
     }
 }
 
-/// Looks up the corrections of a lane's attempts. Most records have none, and cost only a comparison.
+/// Looks up the corrections of records whose offsets mostly ascend. Most records have no
+/// correction, and cost only a comparison with a cached range.
 pub(super) struct CorrectionLookup {
     inputs: Arc<CorrectedInputs>,
     /// For each partition, a range of offsets that are known to have no correction.
@@ -239,7 +262,7 @@ impl CorrectionLookup {
         Self { inputs, uncorrected: BTreeMap::new() }
     }
 
-    /// See [`CorrectedInputs::get`].
+    /// Returns the corrected form of a record, or `None` if it has no correction.
     #[inline]
     pub(super) fn get(&mut self, record: RecordPosition) -> Result<Option<CorrectedRecord>> {
         let RecordPosition { partition, offset } = record;
@@ -262,7 +285,7 @@ impl CorrectionLookup {
     }
 }
 
-/// The text of the option that starts a replay at a time.
+/// Formats the `--from` flag that starts a replay at `time`, for an error message.
 pub(super) fn from_option(time: Timestamp) -> String {
     format!("--from {}", StartPosition::Time(time))
 }

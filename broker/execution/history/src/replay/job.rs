@@ -1,7 +1,11 @@
-//! The context that all threads of one running replay share.
+//! The [`Job`]: the context that all threads of one running replay share.
 //!
-//! A replay is written as blocking code, because it spends its time in module calls and in state that may be on disk.
-//! Its workers have the lowest priority until a repair is confirmed, so that live lanes never wait for a preview.
+//! A replay is written as blocking code, because it spends its time in module calls and in state
+//! that may be on disk. Its worker threads have the lowest priority until a repair is confirmed, so
+//! that live lanes never wait for a preview.
+//!
+//! A replay counts all differences that it finds, and stores the first few as *examples*. It
+//! identifies each lane by its source partition.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -36,9 +40,10 @@ use crate::corrected::CorrectionIndexes;
 use crate::limits::REPAIR_STALL_MAX;
 use crate::{CatalogError, Error, StateError};
 
-/// The longest time for which a waiting replay does not check whether it was stopped.
+/// The longest time for which a waiting replay sleeps before it checks whether it was stopped.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Niceness of replay threads, so that they use only spare CPU.
+/// The nice value of a replay's worker threads. It is the lowest priority, so they use only spare
+/// CPU.
 const NICENESS: i32 = 19;
 
 /// A running replay, across all its lanes.
@@ -56,7 +61,7 @@ pub(super) struct Job {
     pub(super) store: Arc<DeploymentStore>,
     /// Set when the replay is paused or canceled, or the broker shuts down.
     pub(super) stop: CancelFlag,
-    /// Shows why the replay waits.
+    /// The reason why the replay is waiting, if it is, for the broker's status.
     pub(super) status: SharedStatus,
     pub(super) examples: ExampleBudget,
     pub(super) commit_limit: CommitLimit,
@@ -64,21 +69,24 @@ pub(super) struct Job {
     pub(super) scan: Arc<SharedScan>,
     /// Set while a repair keeps the deployment's lanes stopped.
     pub(super) are_lanes_stopped: Arc<AtomicBool>,
-    /// Set when one thread has failed, so that the others give up.
+    /// Set when one worker thread has failed, so that the others give up.
     has_failed: AtomicBool,
-    /// See [`Job::make_urgent`].
+    /// Set once a repair is confirmed. New worker threads then have the normal priority, and the
+    /// rate limit no longer applies.
     is_urgent: AtomicBool,
-    /// When the next record may be handled at the requested rate.
+    /// The earliest time at which the rate limit allows the next record to be handled.
     next_record_at: Mutex<Instant>,
     stall: Mutex<Stall>,
 }
 
-/// Measures for how long a job has only been retrying. Starting over, and replaying the same events again, is no progress.
+/// Measures how long a job has been retrying without progress. Replaying the same events again
+/// after starting over does not count as progress.
 #[derive(Default)]
 struct Stall {
-    /// The furthest position that each lane has committed.
+    /// The furthest position that the replay has committed in each lane.
     furthest: HashMap<PartitionId, ReplayPosition>,
-    /// The time of the first retry since any of them has advanced.
+    /// The time of the first retry since any lane last got further. `None` if there was no retry
+    /// since.
     since: Option<Instant>,
 }
 
@@ -91,7 +99,7 @@ impl Stall {
         }
     }
 
-    /// Accounts for a retry, and returns how long there has been no progress.
+    /// Records a retry at the time `now`, and returns how long there has been no progress.
     fn retry(&mut self, now: Instant) -> Duration {
         now - *self.since.get_or_insert(now)
     }
@@ -112,7 +120,8 @@ impl ExampleBudget {
         has_room
     }
 
-    /// Charges the size of an admitted difference, which is known only once its outputs have been read.
+    /// Charges the size of an admitted difference to the budget. The size is known only once the
+    /// difference's outputs have been read.
     pub(super) fn charge(&self, difference: &ReplayDifference) {
         self.0.lock().add_bytes(difference.bytes());
     }
@@ -120,8 +129,9 @@ impl ExampleBudget {
 
 /// The maximum number of outcomes with outputs in one commit of a replay.
 ///
-/// Bindings can make a commit too large, which shows only when it is rejected. So the limit drops after a rejection,
-/// and grows again by one with each accepted commit that has reached it.
+/// Bindings can make a commit too large, which shows only when the commit is rejected. So the limit
+/// drops to an eighth after a rejection, and grows again by one with each accepted commit that has
+/// reached it.
 pub(super) struct CommitLimit(AtomicUsize);
 
 impl CommitLimit {
@@ -133,12 +143,12 @@ impl CommitLimit {
         self.0.load(Relaxed)
     }
 
-    /// Records that a commit of this many outcomes was accepted.
+    /// Raises the limit after a commit of this many outcomes was accepted.
     pub(super) fn accepted(&self, outcomes: usize) {
         self.0.fetch_max((outcomes + 1).min(RUN_RECORDS_MAX), Relaxed);
     }
 
-    /// Records that a commit of this many outcomes was rejected.
+    /// Lowers the limit after a commit of this many outcomes was rejected.
     pub(super) fn rejected(&self, outcomes: usize) {
         self.0.store(outcomes.div_ceil(8), Relaxed);
     }
@@ -214,17 +224,20 @@ impl Job {
         }
     }
 
-    /// Lets the threads of the next [`in_parallel`](Self::in_parallel) run after one has failed.
+    /// Clears the failure of a worker thread, so that the next call of
+    /// [`in_parallel`](Self::in_parallel) can run.
     pub(super) fn clear_failure(&self) {
         self.has_failed.store(false, Relaxed);
     }
 
-    /// Gives the replay's further threads the normal priority, and lifts its rate limit, because lanes will wait for it.
+    /// Gives the replay's future worker threads the normal priority, and lifts its rate limit. A
+    /// confirmed repair calls this, because lanes will wait for it.
     pub(super) fn make_urgent(&self) {
         self.is_urgent.store(true, Relaxed);
     }
 
-    /// Sets the budget for examples to what the durable ones have used. Call this when the replay starts over.
+    /// Resets the example budget to what the already committed examples have used. Call this
+    /// whenever the replay starts over.
     pub(super) fn load_example_counts(&self) {
         if let Some((_, replay)) = self.db.views.replays().get(self.id) {
             let mut kept = KeptExamples::default();
@@ -244,7 +257,7 @@ impl Job {
         &self.record.version.version.settings
     }
 
-    /// Whether the replayed version or its baseline reads tables.
+    /// Whether the replayed version, or the version that it is compared with, reads tables.
     pub(super) fn has_tables(&self) -> bool {
         let mut versions = once(&self.record.version).chain(&self.record.baseline);
         versions.any(|used| {
@@ -252,39 +265,43 @@ impl Job {
         })
     }
 
-    /// The deployment's lane that reads this partition.
+    /// Returns the ID of the deployment's lane that reads the partition `source`.
     pub(super) fn lane(&self, source: PartitionId) -> LaneId {
         LaneId { deployment: self.record.deployment, source }
     }
 
-    /// The replay's latest durable record.
+    /// Returns the latest durable version of the replay's record, which has its status and any
+    /// confirmation.
     pub(super) fn current_record(&self) -> Arc<ReplayRecord> {
         self.db.views.replays().record(self.id).unwrap_or_else(|| Arc::clone(&self.record))
     }
 
-    /// The replay's durable progress in a lane; `None` before its first commit there.
+    /// Returns the replay's durable progress in a lane, or `None` before its first commit there.
     pub(super) fn progress(&self, lane: PartitionId) -> Option<Arc<ReplayProgressRecord>> {
         let replays = self.db.views.replays();
         let (_, replay) = replays.get(self.id)?;
         replay.progress(lane).cloned()
     }
 
-    /// Notes that the progress of a lane is durable up to a position.
+    /// Records that the replay has committed a lane's progress up to `position`. Getting further
+    /// than before resets the time limit for retries.
     pub(super) fn note_progress(&self, lane: PartitionId, position: ReplayPosition) {
         self.stall.lock().advance(lane, position);
     }
 
-    /// A private copy of a lane's state before a commit that was made at `time`, and the offset of that commit in `_state`.
+    /// Returns a private copy of a lane's state before `commit`, which was made at `time`. Also
+    /// returns the offset of that commit's changes in `_state`.
     pub(super) fn state_before(
         &self,
         lane: LaneId,
         commit: Csn,
         time: Timestamp,
     ) -> Result<(Arc<LaneState>, Offset)> {
-        // A repair has held the history since it began, however old the commit has become meanwhile.
+        // A repair has kept its history from compaction since it began, so the commit's age does
+        // not matter.
         let is_held = self.record.hold.is_some_and(|hold| time >= hold.state_known_since);
         let checked_time = if is_held { Timestamp(u64::MAX) } else { time };
-        Ok(self.wait(state_before(&self.db, lane, commit, checked_time))?)
+        Ok(self.block_on(state_before(&self.db, lane, commit, checked_time))?)
     }
 
     /// Fails if retention has removed a record that the replay of a lane has yet to compare.
@@ -305,18 +322,18 @@ impl Job {
         Err(rejected("retention has removed records before they were replayed"))
     }
 
-    /// Blocks on a log read or commit.
-    pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+    /// Blocks the replay's thread on a future, such as a log read or a commit.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
     }
 
-    /// Blocks on a future, but fails as [`check_running`](Self::check_running) does meanwhile. Use this for a lock whose holder may be
-    /// waiting for the replay to stop.
-    pub(super) fn wait_unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+    /// Blocks on a future, but fails as soon as [`check_running`](Self::check_running) does. Use
+    /// this for a lock whose holder may be waiting for the replay to stop.
+    pub(super) fn block_on_unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let mut future = pin!(future);
         loop {
             self.check_running()?;
-            if let Ok(output) = self.wait(async { timeout(POLL_INTERVAL, &mut future).await }) {
+            if let Ok(output) = self.block_on(async { timeout(POLL_INTERVAL, &mut future).await }) {
                 return Ok(output);
             }
         }
@@ -339,8 +356,9 @@ impl Job {
         tracing::warn_span!("replay", id = self.id.0).in_scope(|| self.status.report(waiting));
     }
 
-    /// Shows the reason for a retry, and pauses for as long as a lane would. Fails instead if an uncommitted repair has been
-    /// retrying for a day, since it holds the history meanwhile.
+    /// Shows the reason for a retry, and sleeps for as long as a lane would. Fails instead if an
+    /// uncommitted repair has been retrying for a day, since it keeps retention from removing
+    /// history meanwhile.
     pub(super) fn wait_to_retry(&self, reason: WaitReason) -> Result<()> {
         let holds_history = self.is_repair() && self.db.views.replays().repair(self.id).is_none();
         if holds_history && self.stall.lock().retry(Instant::now()) > REPAIR_STALL_MAX {
@@ -350,7 +368,7 @@ impl Job {
         self.sleep_until(Instant::now() + LANE_RETRY_WAIT)
     }
 
-    /// Waits until the next record may be handled at the requested rate.
+    /// Sleeps until the replay's rate limit allows the next record to be handled.
     pub(super) fn throttle(&self) -> Result<()> {
         let Some(rate) = self.record.rate else { return Ok(()) };
         if self.is_urgent.load(Relaxed) {
@@ -367,17 +385,19 @@ impl Job {
         self.sleep_until(due)
     }
 
-    /// Sleeps, but fails as [`check_running`](Self::check_running) does meanwhile.
+    /// Sleeps until `due`, but fails as soon as [`check_running`](Self::check_running) does.
     pub(super) fn sleep_until(&self, due: Instant) -> Result<()> {
         while let Some(left) = due.checked_duration_since(Instant::now()) {
-            self.wait(async { tokio::time::sleep(left.min(POLL_INTERVAL)).await });
+            self.block_on(async { tokio::time::sleep(left.min(POLL_INTERVAL)).await });
             self.check_running()?;
         }
         Ok(())
     }
 }
 
-/// The error that names the latest possible start, or the first error if none names one.
+/// Chooses which error of several worker threads to report: the one whose earliest possible start
+/// is the latest, since that start suits all lanes. If no error names a start, it is the first
+/// error.
 fn most_informative_error(errors: Vec<Error>) -> Option<Error> {
     // Of equal items, `max_by_key` returns the last.
     errors.into_iter().rev().max_by_key(Error::earliest_start)

@@ -1,8 +1,18 @@
-//! Replays one lane: passes its events to the versions, compares their outcomes, and commits the progress.
+//! Replays one lane: passes its events to the versions, compares their outcomes, and commits the
+//! progress.
 //!
-//! Each commit of progress is conditional on the previous one, and holds the outputs of a shadow replay, which are
-//! therefore written once. The private state is not durable. So after a restart, a module with state gets the earlier
-//! events again, and their outcomes are discarded.
+//! The lane's history arrives as *steps*, each an attempt or another event, in up to three
+//! *periods*: before, during and after the lane's recorded commits. The recorded part that is
+//! replayed is the *span*. Each version has a *runner* that calls its module. The outcomes of the
+//! replayed version are compared with those of a *baseline* version if there is one. Otherwise they
+//! are compared with the *effective* outcomes: the recorded ones, as the *amendments* of earlier
+//! repairs have changed them. A *new timer* is one that a version fires although the lane did not,
+//! and an *inserted attempt* is one at an added, moved or late record.
+//!
+//! **Each outcome is counted, and each shadow output is written, exactly once.** Each commit of
+//! progress is conditional on the previous one, and holds the outputs of a shadow replay. The
+//! private state is not durable. So after a restart, a module with state gets the earlier events
+//! again, and their outcomes are discarded.
 
 mod dead_letters;
 mod differences;
@@ -32,7 +42,7 @@ use super::compare::{
 };
 use super::destinations::WrittenCounts;
 use super::events::{Action, Attempt, Event, Events, Insertion, Selection, Step};
-use super::findings::Findings;
+use super::findings::{Findings, OmittedRecord};
 use super::history::{HistoryReader, RecordedCommit, StoredRecord, takes_effect};
 use super::job::Job;
 use super::outputs::OutputReader;
@@ -45,10 +55,10 @@ use crate::Error;
 use crate::limits::{REPLAY_CHANGES_BYTES, REPLAY_COMMIT_EVERY, REPLAY_STEPS_MAX};
 use differences::{AmendmentTarget, Subject};
 
-/// A lane that is being replayed.
+/// The replay of one lane.
 pub(super) struct LaneReplay<'a> {
     job: &'a Job,
-    /// For a stream module, its source is the timers partition.
+    /// The ID of the lane. For a stream module, its source is the timers partition.
     pub(super) id: LaneId,
     pub(super) events: Events<'a>,
     /// Runs the replayed version.
@@ -57,20 +67,23 @@ pub(super) struct LaneReplay<'a> {
     baseline: Option<Runner>,
     /// Reads the old outputs of the records that differ.
     outputs: OutputReader,
-    /// Helps to place the outputs that a repair adds.
+    /// Counts the records that a recorded commit wrote, to find the offsets of the outputs that a
+    /// repair adds.
     written: WrittenCounts,
     /// Reads the open dead letters of the records that still fail.
     dead_letter_reader: HistoryReader,
-    /// Set by a repair.
+    /// The amendments and counts that a repair collects. `None` for other replays.
     pub(super) findings: Option<Findings>,
-    /// Includes the outcomes in `pending`.
+    /// The lane's position and counts, including the outcomes in `pending` that are not committed
+    /// yet.
     pub(super) progress: ReplayProgressRecord,
     pending: PendingCommit,
     last_commit_at: Instant,
 }
 
-/// The outcomes of a record or timer in the versions that run. One is `None` if its version has not fired the timer, or
-/// has not got the record.
+/// The outcomes of one record or timer in the replayed version and in the baseline. An outcome is
+/// `None` if its version did not fire the timer or did not get the record, or if there is no
+/// baseline.
 #[derive(Default)]
 struct Outcomes {
     replayed: Option<ReplayedOutcome>,
@@ -78,7 +91,8 @@ struct Outcomes {
 }
 
 impl<'a> LaneReplay<'a> {
-    /// Begins at the durable progress, with empty state. `versions` has the replayed version, and then any baseline.
+    /// Creates the replay of a lane at its durable progress, with empty state. `versions` has the
+    /// replayed version, followed by the baseline if there is one.
     pub(super) fn new(
         job: &'a Job,
         analysis: &LaneAnalysis,
@@ -104,7 +118,8 @@ impl<'a> LaneReplay<'a> {
         })
     }
 
-    /// Makes a dry run or a shadow replay, in which the history ends with the commit `end`.
+    /// Runs all periods of a dry run or a shadow replay. `end` is the last commit of the history
+    /// that it covers.
     pub(super) fn run(mut self, analysis: &LaneAnalysis, end: Csn) -> Result<()> {
         if self.progress.is_complete {
             return Ok(());
@@ -123,8 +138,9 @@ impl<'a> LaneReplay<'a> {
         self.complete()
     }
 
-    /// Continues at the first commit of the window, with the state that the lane had before it. Returns the offset of
-    /// that commit in `_state`, if that state was read.
+    /// Positions the replay at the first commit of the span, with the state that the lane had
+    /// before it. Returns the offset of that commit's changes in `_state`, or 0 if no state had to
+    /// be read.
     pub(super) fn enter_span(
         &mut self,
         analysis: &LaneAnalysis,
@@ -141,6 +157,7 @@ impl<'a> LaneReplay<'a> {
                 runner.replace_state(scratch_state(&job.db));
             }
         }
+
         if let Some(point) = &analysis.plan.restart {
             let mut insertions = None;
             for runner in self.runners() {
@@ -154,8 +171,8 @@ impl<'a> LaneReplay<'a> {
         Ok(state_offset)
     }
 
-    /// Gives each version its own copy of the lane's state before a commit, which was made at this time. Returns the
-    /// offset of that commit in `_state`.
+    /// Gives each version its own copy of the lane's state before the commit `csn`, which was made
+    /// at `time`. Returns the offset of that commit's changes in `_state`.
     fn load_state_before(&mut self, csn: Csn, time: Timestamp) -> Result<Offset> {
         let Self { job, id, .. } = *self;
         let mut state_offset = Offset::ZERO;
@@ -167,12 +184,13 @@ impl<'a> LaneReplay<'a> {
         Ok(state_offset)
     }
 
-    /// The runner of the replayed version, and then the runner of the baseline.
+    /// Iterates over the runner of the replayed version, and then the runner of the baseline.
     fn runners(&mut self) -> impl Iterator<Item = &mut Runner> {
         once(&mut self.runner).chain(&mut self.baseline)
     }
 
-    /// Replays the events of a period, as far as they are analyzed.
+    /// Replays the events of a period, up to the end of the analyzed history or the next restart
+    /// point.
     pub(super) fn replay_period(
         &mut self,
         analysis: &LaneAnalysis,
@@ -192,7 +210,8 @@ impl<'a> LaneReplay<'a> {
         }
     }
 
-    /// Reads as many steps as the runners may get at once. Returns none at the end of the period.
+    /// Reads as many steps as the runners may get at once. Returns an empty list at the end of the
+    /// period.
     fn read_steps(&mut self, analysis: &LaneAnalysis, period: ReplayPeriod) -> Result<Vec<Step>> {
         let mut steps = Vec::with_capacity(REPLAY_STEPS_MAX);
         let mut memory = StepsMemory::default();
@@ -215,14 +234,16 @@ impl<'a> LaneReplay<'a> {
         Ok(steps)
     }
 
-    /// Whether a step was reported before a restart, and later steps cannot depend on it.
+    /// Whether a step can be skipped, because its outcome was reported before a restart and later
+    /// steps cannot depend on it.
     fn is_unnecessary_after_restart(&self, step: &Step) -> bool {
         matches!(&step.event, Event::Attempt(attempt) if !attempt.continues)
             && !self.progress.has_state
             && step.position < self.progress.position
     }
 
-    /// Reports the outcomes of the step with this index: first those of its new timers, and then its own.
+    /// Runs the step with this index, and reports its outcomes: first those of the new timers that
+    /// fire in it, and then its own.
     fn replay_step(&mut self, analysis: &LaneAnalysis, index: usize, step: &Step) -> Result<()> {
         let mut position = step.position;
         while let Some(timer) = self.next_new_timer(index)? {
@@ -239,9 +260,7 @@ impl<'a> LaneReplay<'a> {
                     AmendmentTarget { key: key.unwrap_or_default(), effective: &effective };
                 let is_recorded = position.period == ReplayPeriod::Recorded;
                 let subject = Subject::NewTimer(ReplayTimer::from(&timer));
-                if let Some((findings, replayed)) =
-                    self.findings.as_mut().zip(outcomes.replayed.as_ref())
-                {
+                if let (Some(findings), Some(replayed)) = (&mut self.findings, &outcomes.replayed) {
                     findings.add_unanswered(replayed.unanswered_host.as_deref());
                 }
                 self.report(&subject, is_recorded.then_some(target), outcomes)?;
@@ -270,8 +289,8 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Reports the timers that an earlier repair has fired in a commit, but no version has now. These are the amendments
-    /// of new timers that remain at the end of the commit.
+    /// Reports the new timers that an earlier repair fired in a commit, but that no version fires
+    /// now. Their amendments are the ones that are still unmatched at the end of the commit.
     fn report_vanished_timers(
         &mut self,
         analysis: &LaneAnalysis,
@@ -300,14 +319,15 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Reports what an earlier repair has inserted, but this replay has not: the added records that are retracted now, and the
-    /// timers that fired before an inserted attempt. These are the amendments of insertions that remain after the whole history.
+    /// Reports the outcomes that an earlier repair inserted, but that this replay does not have:
+    /// added records that are retracted now, and timers that fired before an inserted attempt.
+    /// Their amendments are the ones that are still unmatched after the whole history.
     pub(super) fn report_vanished_insertions(&mut self, analysis: &LaneAnalysis) -> Result<()> {
-        let Some(since) =
-            self.events.inserts_since().filter(|_| self.job.record.order.is_open_ended)
-        else {
+        let Some(since) = self.events.inserts_since() else { return Ok(()) };
+        if !self.job.record.order.is_open_ended {
             return Ok(());
-        };
+        }
+
         let mut position = ReplayPosition {
             period: ReplayPeriod::Recorded,
             time: Timestamp(u64::MAX),
@@ -316,6 +336,7 @@ impl<'a> LaneReplay<'a> {
         };
         let ReplayRecord { deployment, version, .. } = &*self.job.record;
         let has_state = has_state(&self.job.db, *deployment, &version.version.settings);
+
         for amendment in analysis.amendments.values(&[AmendmentKey::INSERTED]) {
             let mut amendment = amendment?;
             let Some(place) = amendment.place.filter(|place| place.time >= since) else { continue };
@@ -341,6 +362,7 @@ impl<'a> LaneReplay<'a> {
                     Subject::RetractedAddition(record, amendment.cause.key.clone())
                 }
             };
+
             // A repair has further rounds, and never resumes from its progress.
             if self.job.is_repair() || self.pass_outcome(&mut position) {
                 let key = amendment.key;
@@ -351,8 +373,9 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// In a repair, notes a timer that awaits a retry or a response, and that the version lacks or has given another value. The
-    /// lane will finish it with its old value.
+    /// In a repair, reports a timer that still awaits a retry or an HTTP response in the lane, but
+    /// that the version lacks or has given another value. The lane will finish that timer with its
+    /// old value.
     fn note_outdated_timer(&mut self, attempt: &Attempt) -> Result<()> {
         match &mut self.findings {
             Some(findings) if attempt.action == Action::Skip(SkipReason::Unsettled) => {
@@ -362,7 +385,8 @@ impl<'a> LaneReplay<'a> {
         }
     }
 
-    /// The earliest of the new timers that the versions fire next in a step.
+    /// Returns the earliest of the new timers that the versions fire next in a step, or `None` if
+    /// they fire no further one.
     fn next_new_timer(&mut self, step: usize) -> Result<Option<Timer>> {
         let mut first: Option<Timer> = None;
         for runner in self.runners() {
@@ -375,6 +399,8 @@ impl<'a> LaneReplay<'a> {
         Ok(first)
     }
 
+    /// Takes each version's outcome for a new timer in a step, or for the step's own attempt if
+    /// `new_timer` is `None`.
     fn take_outcomes(&mut self, step: usize, new_timer: Option<&Timer>) -> Outcomes {
         Outcomes {
             replayed: self.runner.take(step, new_timer),
@@ -382,8 +408,8 @@ impl<'a> LaneReplay<'a> {
         }
     }
 
-    /// Moves the progress to the outcome at `position`, and `position` to the step's next outcome. Returns false if the
-    /// outcome was already reported before a restart.
+    /// Advances the progress to the outcome at `position`, and `position` to the step's next
+    /// outcome. Returns `false` if the outcome was already reported before a restart.
     fn pass_outcome(&mut self, position: &mut ReplayPosition) -> bool {
         let is_new = *position > self.progress.position;
         self.progress.position = self.progress.position.max(*position);
@@ -391,6 +417,8 @@ impl<'a> LaneReplay<'a> {
         is_new
     }
 
+    /// Reports the outcomes of an attempt if it is the last one at its record or timer. A skipped
+    /// attempt or a withheld record is counted instead of compared.
     fn report_attempt(&mut self, attempt: &Attempt, mut outcomes: Outcomes) -> Result<()> {
         if let Action::Skip(reason) = attempt.action
             && outcomes.replayed.is_none()
@@ -429,7 +457,8 @@ impl<'a> LaneReplay<'a> {
             self.report_if_still_failing(attempt, replayed)?;
         }
 
-        // An outcome from before a restart point is not among the last values, so neither is its record in the topic.
+        // An outcome from before a restart point has not contributed its outputs to the last values
+        // of compacted topics. So the records that it wrote there must not be overwritten.
         let is_replayed =
             outcomes.replayed.as_ref().is_none_or(|replayed| replayed.sequence.is_some());
         if let (Some(findings), Some(recorded)) = (&mut self.findings, &attempt.recorded)
@@ -447,7 +476,8 @@ impl<'a> LaneReplay<'a> {
         self.report(&Subject::Attempt(attempt), target, outcomes)
     }
 
-    /// In a repair, accounts for the inserted attempt that a record has had, if any, and for a call that needs `--refetch`.
+    /// In a repair, counts the result of a record's inserted attempt, if it had one, and any safe
+    /// HTTP call that would need `--refetch`.
     fn report_insertion(&mut self, attempt: &Attempt, outcome: &ReplayedOutcome) -> Result<()> {
         let Some(findings) = &mut self.findings else { return Ok(()) };
         match outcome.insertion.as_deref() {
@@ -469,7 +499,8 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Accounts for a recorded attempt that the replayed version has not got.
+    /// Counts a recorded attempt that was skipped for `reason`. A repair also lists its record, and
+    /// remembers whether the state now lacks the record's effect.
     fn report_skipped(
         &mut self,
         attempt: &Attempt,
@@ -501,7 +532,8 @@ impl<'a> LaneReplay<'a> {
             return Ok(());
         };
         if is_omitted {
-            findings.omitted = Some((attempt.position, recorded.commit.append_ts));
+            let commit_ts = recorded.commit.append_ts;
+            findings.omitted = Some(OmittedRecord { position: attempt.position, commit_ts });
         }
         if stands_for_record {
             findings.list_skipped(attempt.position, reason);
@@ -517,8 +549,9 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Compares an outcome, writes its shadow outputs, and commits the progress if that is due. `target` is `None`
-    /// outside the lane's commits.
+    /// Compares the outcomes of a record or timer, writes its shadow outputs, and commits the
+    /// progress if that is due. `target` is its effective outcome, or `None` if it lies before or
+    /// after the lane's commits.
     fn report(
         &mut self,
         subject: &Subject<'_>,
@@ -545,7 +578,8 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Shadow outputs exist only for comparison, so none is delayed, and no request is sent.
+    /// Adds an outcome's outputs and dead letter to the next commit, redirected to their shadow
+    /// topics. They exist only for comparison, so delays are removed and HTTP requests are dropped.
     fn write_shadow_outputs(
         &mut self,
         subject: &Subject<'_>,
@@ -562,7 +596,7 @@ impl<'a> LaneReplay<'a> {
         Ok(())
     }
 
-    /// Commits that all events so far are replayed, and frees the memory that only a running lane needs.
+    /// Commits the progress as complete, and frees the memory that only a running replay needs.
     pub(super) fn complete(&mut self) -> Result<()> {
         let state = self.runner.state().flush()?;
         self.runner.replace_state(state);
@@ -573,7 +607,8 @@ impl<'a> LaneReplay<'a> {
         self.commit()
     }
 
-    /// Commits the progress with the pending writes and examples, unless it is unchanged.
+    /// Commits the progress together with the pending shadow outputs and examples, unless the
+    /// progress is unchanged.
     fn commit(&mut self) -> Result<()> {
         let job = self.job;
         let source = self.id.source;
@@ -600,7 +635,8 @@ impl<'a> LaneReplay<'a> {
     }
 }
 
-/// The key of a new timer that fires in an event; `None` unless that event is part of a recorded commit, or is an inserted attempt.
+/// Returns the amendment key of a new timer that fires in an event. Returns `None` unless the event
+/// is part of a recorded commit, or is an inserted attempt.
 fn new_timer_key(event: &Event, timer: &Timer) -> Option<AmendmentKey> {
     const AFTER_ALL_ATTEMPTS: usize = usize::MAX;
     match event {
@@ -621,7 +657,7 @@ fn new_timer_key(event: &Event, timer: &Timer) -> Option<AmendmentKey> {
 #[derive(Default)]
 struct StepsMemory {
     bytes: usize,
-    /// The checksums of the batches that are counted.
+    /// The checksums of the record batches whose size is already counted.
     batches: BTreeSet<u32>,
 }
 
@@ -633,9 +669,9 @@ impl StepsMemory {
                 calls,
                 ..
             }) => {
-                let parts = calls.as_ref().and_then(|calls| calls.recorded_parts());
-                self.bytes +=
-                    parts.iter().flat_map(|parts| parts.values()).map(Bytes::len).sum::<usize>();
+                if let Some(parts) = calls.as_ref().and_then(|calls| calls.recorded_parts()) {
+                    self.bytes += parts.values().map(Bytes::len).sum::<usize>();
+                }
                 // The first record of a batch keeps all of it in memory. The others count too, as it may be compressed.
                 let is_new_batch = self.batches.insert(envelope.crc);
                 let value_bytes = record.value().map_or(0, <[u8]>::len);

@@ -1,24 +1,29 @@
-//! Gives each key of a compacted output topic the last value that the replayed version has for it.
+//! Gives each key of a compacted output topic the *last value* that the replayed version has for
+//! it.
 //!
-//! Readers of a compacted topic keep only the last value of each key, so corrections of single outputs would not help them.
-//! Compaction has also removed most of those outputs. So a repair compares two things for each key: the last output of
-//! the replay, and the last record in the topic. The swap writes the keys that differ, before the lanes resume.
+//! **Problem.** Readers of a compacted topic keep only the last value of each key, so corrections
+//! of single outputs would not help them. Compaction has also removed most of those outputs.
 //!
-//! **A record that another writer has written is never replaced.** The writer of a record is known from the number of
-//! the commit that appended it, or from the header that a repair adds.
+//! **Approach.** For each key, a repair compares the last *replayed* output with the last *stored*
+//! record in the topic. It repeats that in each *round* in which it catches up with the lanes. The
+//! *swap*, which applies the repair before the lanes resume, writes the keys that differ.
+//!
+//! **Invariant.** A record that another writer has written is never replaced. The writer of a
+//! record is known from the number of the commit that appended it, or from the header that a repair
+//! adds.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use logmill_catalog::Role;
-use logmill_model::{Csn, Header, Offset, PartitionId, Record, Timestamp, TopicName, World};
+use logmill_model::{Csn, Header, PartitionId, Record, Timestamp, TopicName, World};
 use logmill_runtime::spans;
 use logmill_state::database::Database;
 use logmill_state::internal::{RecordWrite, SwapStep};
-use logmill_state::seed::key_hash;
 use logmill_wire::RepairSummary;
 use serde::{Deserialize, Serialize};
 
+use super::hash::{hash_bytes, hash_numbers};
 use super::job::Job;
 use super::outputs::{DestinationReader, WrittenBy, end_of_outputs};
 use super::pages::Pages;
@@ -28,29 +33,35 @@ use crate::spill::SpillMap;
 /// The header of the records that a repair writes to a compacted topic. Its value is the name of the deployment.
 const REPAIRED_BY: &str = "logmill-repaired-by";
 
-/// Identifies a key of a topic: the hashes of both.
+/// Identifies a key of a topic, by the hash of the topic's name and the hash of the key.
 type KeyId = [u64; 2];
 
-/// The keys of all compacted outputs of one repair. Its lanes share this.
+/// The replayed and the stored last value of each key, in all compacted outputs of one repair. The
+/// repair's lanes share this.
 pub(super) struct LastValues {
     keys: SpillMap<KeyState>,
     /// The keys that differed in the last comparison, or have changed since. No other key needs to be compared again.
     candidates: SpillMap<KeyId>,
-    /// By their number, the commits of the lanes that have outputs in the range.
+    /// The writer of the records of each commit that the lanes made with outputs in the range, by
+    /// commit number.
     commits: SpillMap<Writer>,
     readers: HashMap<PartitionId, DestinationReader>,
 }
 
-/// What is known about one key.
+/// The replayed and the stored last value of one key, and how the repair has changed the key's
+/// outputs.
 #[derive(Serialize, Deserialize)]
 struct KeyState {
     topic: TopicName,
     key: Bytes,
     replayed: Option<ReplayedValue>,
-    /// The last record that was appended since the start of the range.
+    /// The key's last record in the topic. `None` if none was appended since the start of the
+    /// range.
     stored: Option<StoredValue>,
+    /// Whether several lanes have replayed outputs with this key, so that their order is unknown.
     has_several_lanes: bool,
-    /// Whether any of its replayed outputs equals a recorded one, so that the topic has had the key.
+    /// Whether any replayed output of the key equals a recorded one, which proves that the topic
+    /// has had the key.
     has_kept_output: bool,
     has_added_output: bool,
     has_retracted_output: bool,
@@ -60,20 +71,22 @@ struct KeyState {
 #[derive(Serialize, Deserialize)]
 struct ReplayedValue {
     lane: PartitionId,
-    /// See [`ReplayedOutcome::sequence`](super::compare::ReplayedOutcome::sequence).
+    /// The number that orders the output's outcome among those of its lane, by when they took
+    /// effect.
     sequence: u64,
     write: RecordWrite,
 }
 
+/// The last record that a topic has for a key.
 #[derive(Serialize, Deserialize)]
 struct StoredValue {
-    /// See [`content_hash`].
+    /// The record's [`content_hash`], or `None` for a tombstone.
     hash: Option<u64>,
     append_ts: Timestamp,
     writer: Writer,
 }
 
-/// Who has written a stored record.
+/// The writer of a stored record, which decides whether a repair may replace the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Writer {
     /// A lane, in a commit whose outputs were all replayed.
@@ -82,24 +95,30 @@ pub(super) enum Writer {
     Repair,
     /// Possibly a lane, in an attempt that was not replayed. Its value may be newer than the replay's.
     Unknown,
+    /// A client, another deployment or another shard.
     Other,
 }
 
-/// How a replayed outcome relates to an output.
+/// How a repair changes one output.
 #[derive(Clone, Copy)]
 pub(super) enum OutputStatus {
-    /// It has the output, as the recorded outcome has.
+    /// Both the recorded and the replayed outcome have the output.
     Kept,
+    /// Only the replayed outcome has the output.
     Added,
+    /// Only the recorded outcome has the output.
     Retracted,
 }
 
-/// What a repair does with a key.
+/// The action that a repair takes for one key.
 #[derive(Debug, PartialEq, Eq)]
 enum Resolution {
+    /// The stored value is right, or the repair has no reason to change it.
     Keep,
+    /// The repair writes the replayed value.
     WriteReplayed,
-    /// The replay has covered the whole history, and has no output for the key.
+    /// The repair writes a tombstone, because it has replayed the whole history and has no output
+    /// for the key.
     Delete,
     /// The stored value may be wrong, but the right one is unknown.
     Unresolved,
@@ -109,14 +128,15 @@ enum Resolution {
     SeveralWriters,
 }
 
-/// What a repair knows about a topic as a whole.
+/// The facts about a compacted topic that decide the [`Resolution`] of all its keys.
 #[derive(Clone, Copy)]
 struct TopicFacts {
-    /// See [`Coverage::is_from_beginning`].
+    /// Whether the repair has replayed each lane from its first attempt.
     is_from_beginning: bool,
-    /// Whether another deployment, or another shard of this one, has it as an output.
+    /// Whether another deployment, or this one in another shard, also writes the topic.
     has_other_writers: bool,
-    /// Whether a binding copies records to it. A copy is in the commit of its original, and so looks like a lane's output.
+    /// Whether a binding copies records to the topic. A copy is in the commit of its original, and
+    /// so looks like a lane's output.
     has_copies: bool,
 }
 
@@ -140,9 +160,9 @@ impl TopicFacts {
 /// The part of the history that a comparison covers.
 #[derive(Clone, Copy)]
 pub(super) struct Coverage {
-    /// The last commit.
+    /// The last commit that is covered.
     pub(super) end: Csn,
-    /// Whether it includes the first attempt of each lane.
+    /// Whether the repair has replayed each lane from its first attempt.
     pub(super) is_from_beginning: bool,
 }
 
@@ -160,8 +180,10 @@ impl KeyState {
         }
     }
 
+    /// Decides what the repair does with this key.
     fn resolve(&self, topic: TopicFacts) -> Resolution {
         let is_changed = self.has_added_output || self.has_retracted_output;
+        // Some results matter only if the repair has changed one of the key's outputs.
         let if_changed = |resolution| if is_changed { resolution } else { Resolution::Keep };
         if self.has_several_lanes || topic.has_copies {
             return if_changed(Resolution::SeveralWriters);
@@ -206,20 +228,23 @@ impl LastValues {
         }
     }
 
+    /// Applies `change` to the state of a key, and makes the key a candidate for the next
+    /// comparison.
     fn update(
         &self,
         topic: &TopicName,
         key: &[u8],
         change: impl FnOnce(&mut KeyState),
     ) -> Result<()> {
-        let id = [topic.as_str().as_bytes(), key].map(|bytes| key_hash(Some(bytes), Offset::ZERO));
+        let id = [hash_bytes(topic.as_str().as_bytes()), hash_bytes(key)];
         let mut state = self.keys.get(&id)?.unwrap_or_else(|| KeyState::new(topic, key));
         change(&mut state);
         self.keys.insert(&id, &state)?;
         self.candidates.insert(&id, &id)
     }
 
-    /// Adds an output of the replay. Outputs with the same `sequence` must be added in their order.
+    /// Adds a replayed output, which becomes its key's last value unless one with a higher
+    /// `sequence` is known. Outputs with the same `sequence` must be added in their order.
     pub(super) fn add_replayed(
         &self,
         lane: PartitionId,
@@ -237,7 +262,7 @@ impl LastValues {
         })
     }
 
-    /// Notes that the replay has kept, added or retracted an output with this key.
+    /// Records that the repair has kept, added or retracted an output with this key.
     pub(super) fn note(&self, topic: &TopicName, key: &[u8], status: OutputStatus) -> Result<()> {
         self.update(topic, key, |state| match status {
             OutputStatus::Kept => state.has_kept_output = true,
@@ -251,8 +276,8 @@ impl LastValues {
         self.commits.insert(&[commit.0], &writer)
     }
 
-    /// Compares the replay with the topics, and counts the keys that differ in `summary`. The final round passes a `swap`,
-    /// which gets their new values.
+    /// Compares the replayed with the stored last values, and counts the keys that differ in
+    /// `summary`. The final round passes a `swap`, which receives the writes of their new values.
     ///
     /// # Errors
     ///
@@ -321,7 +346,8 @@ impl LastValues {
         Ok(())
     }
 
-    /// Reads the records that were appended to a topic since the last call, up to the commit `end`.
+    /// Updates the stored last values from the records that were appended to a topic since the last
+    /// call, up to the commit `end`.
     fn read_topic(&mut self, job: &Job, name: &TopicName, end: Csn) -> Result<()> {
         let Some(topic) = job.db.views.catalog().topic(name).cloned() else { return Ok(()) };
         // Another shard's part of the repair has the lanes, if this one has none.
@@ -331,7 +357,7 @@ impl LastValues {
 
         for partition in topic.partition_ids() {
             let mut reader = self.readers.remove(&partition).unwrap_or_default();
-            let end_offset = job.wait(end_of_outputs(&job.db, partition, end))?;
+            let end_offset = job.block_on(end_of_outputs(&job.db, partition, end))?;
             while let Some((written_by, envelope, batch)) =
                 reader.next_batch(job, partition, end, end_offset)?
             {
@@ -364,16 +390,15 @@ impl LastValues {
     }
 }
 
-/// A hash of a record's value and of the headers that its module has set; `None` for a tombstone.
+/// Hashes a record's value and the headers that its module has set. Returns `None` for a tombstone.
 fn content_hash(record: &Record) -> Option<u64> {
-    let hash = |bytes: &[u8]| key_hash(Some(bytes), Offset::ZERO);
     let is_own = |header: &&Header| {
         !header.is_reserved() && ![spans::HEADER, spans::STATE_HEADER].contains(&&*header.name)
     };
-    let mut combined = hash(record.value.as_ref()?);
+    let mut combined = hash_bytes(record.value.as_ref()?);
     for header in record.headers.iter().filter(is_own) {
-        let parts = [combined, hash(header.name.as_bytes()), hash(&header.value)];
-        combined = hash(parts.map(u64::to_be_bytes).as_flattened());
+        let name_hash = hash_bytes(header.name.as_bytes());
+        combined = hash_numbers([combined, name_hash, hash_bytes(&header.value)]);
     }
     Some(combined)
 }

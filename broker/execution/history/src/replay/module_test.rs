@@ -1,4 +1,8 @@
 //! Runs a module as a deployment would, but without a broker or delays, for `logmill module test`.
+//!
+//! A [`ModuleTest`] gets one record at a time, and handles it until it has a final outcome. Its
+//! clocks are simulated, and advance only on request. A consumer runs on the same machinery as a
+//! replay, so it behaves as it does in a lane.
 
 mod lane;
 mod responses;
@@ -20,7 +24,7 @@ use logmill_wasm::{CallContext, CancelFlag, Failure, Instance, Module};
 use logmill_wire::{Decision, DeployRequest, StateValue, TracedVerdict};
 
 use super::clocks::LaneClocks;
-use super::compare::ReplayedOutcome;
+use super::compare::{AttemptFailure, ReplayedOutcome, SentCall};
 #[cfg(doc)]
 use crate::CatalogError;
 use crate::{Error, StateError};
@@ -34,23 +38,32 @@ pub struct ModuleTest {
     settings: DeploymentSpec,
     kind: Kind,
     now: Timestamp,
-    /// The next offset of each source.
+    /// The offset that the next record of each source gets.
     next: Vec<Offset>,
-    /// See [`ModuleTest::merge_sources`].
+    /// Whether all sources count as one partition, after [`ModuleTest::merge_sources`].
     is_merged: bool,
 }
 
+/// The runtime of the module under test, which depends on the kind of module.
 enum Kind {
     Consumer(Box<TestLane>),
-    Other { grants: Grants, seed: u64, instance: Option<Box<Instance>> },
+    /// A router or a filter.
+    Stateless {
+        /// The topics that a router may write to.
+        grants: Grants,
+        /// The seed from which the random numbers of each call derive.
+        seed: u64,
+        /// `None` until the first call, and after a restart or a trap.
+        instance: Option<Box<Instance>>,
+    },
 }
 
-/// A timer that has fired.
+/// A timer that has fired in a module test, and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestedTimer {
     /// The timer, as the module got it.
     pub timer: Timer,
-    /// Its attempts and outputs.
+    /// The attempts at the timer, and their outputs.
     pub result: TestedRecord,
 }
 
@@ -58,21 +71,23 @@ pub struct TestedTimer {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TestedRecord {
     pub attempts: Vec<TestedAttempt>,
-    /// Its outputs, each with its hop count.
+    /// The outputs of the successful attempt: the topic, the record and the hop count of each.
     pub outputs: Vec<(TopicName, Record, u8)>,
     /// Why the module's attempts failed, in order. The details may differ between runs.
     pub failures: Vec<Failure>,
 }
 
-/// An attempt at a record.
+/// One attempt at a record or timer in a module test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestedAttempt {
     pub verdict: TracedVerdict,
-    /// The reason that the module gave, or how it failed.
+    /// The reason that the module gave for its verdict, or how it failed. `None` for a plain
+    /// success.
     pub reason: Option<String>,
     /// The retry delay that the module requested, in milliseconds.
     pub after_ms: Option<u64>,
-    /// The HTTP calls that it has sent, without those whose stored responses it has reused.
+    /// The HTTP calls that the attempt has made, except those for which it reused the response of
+    /// an earlier attempt.
     pub calls: Vec<HttpCall>,
 }
 
@@ -82,10 +97,11 @@ impl ModuleTest {
     /// The time at which a test starts: 2026-01-01T00:00:00Z.
     pub const START: Timestamp = Timestamp(1_767_225_600_000);
 
-    /// Prepares a module with the settings that a deploy of it would have.
+    /// Prepares a module with the settings that deploying it with `request` would give it.
     ///
     /// # Errors
-    /// [`CatalogError::DeploymentRejected`] if a deploy would be rejected.
+    ///
+    /// [`CatalogError::DeploymentRejected`] if that deploy would be rejected.
     pub fn new(request: &DeployRequest, module: Module) -> Result<Self, Error> {
         let resolved = ResolvedSettings::resolve_trial(
             &Principal::Operator,
@@ -105,6 +121,7 @@ impl ModuleTest {
             log: std::sync::Arc::default(),
             cancel: CancelFlag::default(),
         };
+
         let name = &request.name;
         let topic = settings.on.first().ok_or(StateError::Panicked("a deployment has a source"))?;
         let kind = if let Some(spec) = settings.consumer() {
@@ -119,8 +136,9 @@ impl ModuleTest {
         } else {
             let grants = Grants::new(&settings.out);
             let seed = seed(name, topic, 0);
-            Kind::Other { grants, seed, instance: None }
+            Kind::Stateless { grants, seed, instance: None }
         };
+
         let next = vec![Offset::ZERO; settings.on.len()];
         Ok(Self { guest, settings, kind, now: Self::START, next, is_merged: false })
     }
@@ -131,25 +149,27 @@ impl ModuleTest {
         self.is_merged = self.settings.stream().is_none();
     }
 
-    /// Whether a topic is one of its sources or tables.
+    /// Whether a topic is one of the module's sources or tables.
     #[must_use]
     pub fn reads(&self, topic: &TopicName) -> bool {
         let is_table = self.settings.stream().is_some_and(|stream| stream.tables.contains(topic));
         is_table || self.settings.on.contains(topic)
     }
 
-    /// The limits of its instance.
+    /// Returns the resource limits of the module's instance.
     #[must_use]
     pub fn limits(&self) -> ModuleLimits {
         self.guest.limits
     }
 
-    /// The memory of its instance, in bytes.
+    /// Returns the memory that the module's instance uses, in bytes, or 0 if it has no instance.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         match &self.kind {
             Kind::Consumer(lane) => lane.runner.memory_bytes(),
-            Kind::Other { instance, .. } => instance.as_deref().map_or(0, Instance::memory_bytes),
+            Kind::Stateless { instance, .. } => {
+                instance.as_deref().map_or(0, Instance::memory_bytes)
+            }
         }
     }
 
@@ -157,7 +177,7 @@ impl ModuleTest {
     pub fn restart(&mut self) {
         match &mut self.kind {
             Kind::Consumer(lane) => lane.runner.drop_instance(),
-            Kind::Other { instance, .. } => *instance = None,
+            Kind::Stateless { instance, .. } => *instance = None,
         }
     }
 
@@ -173,8 +193,9 @@ impl ModuleTest {
         self.lane_mut()?.clocks.as_mut()
     }
 
-    /// Advances the processing time. To let each timer see its own time, stop at each
-    /// [wakeup](Self::next_wakeup) and [fire](Self::fire_timer) the timers that are due.
+    /// Advances the processing time to `to`, unless it is later already. To let each timer see its
+    /// own time, stop at each [wakeup](Self::next_wakeup) and [fire](Self::fire_timer) the timers
+    /// that are due.
     pub fn advance_time(&mut self, to: Timestamp) {
         let now = self.now.max(to);
         self.now = now;
@@ -183,7 +204,8 @@ impl ModuleTest {
         }
     }
 
-    /// The next processing time at which a timer may become due. Valid while none is due.
+    /// Returns the next processing time at which a timer may become due, or `None` if there is
+    /// none. Valid only while no timer is due.
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let lane = self.lane()?;
@@ -191,24 +213,32 @@ impl ModuleTest {
         lane.clocks.as_ref()?.next_wakeup(next_due)
     }
 
-    /// The watermark; `None` unless it is a stream module with event time.
+    /// Returns the watermark, or `None` unless the module is a stream module with event time.
     #[must_use]
     pub fn watermark(&self) -> Option<Timestamp> {
         let clocks = self.lane()?.clocks.as_ref()?;
-        clocks.has_event_time().then_some(clocks.current().watermark)
+        if clocks.has_event_time() { Some(clocks.current().watermark) } else { None }
     }
 
-    /// The time from which a duration advances the [watermark](Self::watermark): the watermark itself, or that
-    /// of the slowest source that has had a record if it is later. `None` if neither has moved.
+    /// Returns the time to which a test adds a duration to advance the
+    /// [watermark](Self::watermark). That is the watermark itself or, if later, the watermark of
+    /// the slowest source that has had a record. Returns `None` if neither has moved.
     #[must_use]
     pub fn watermark_origin(&self) -> Option<Timestamp> {
         self.lane()?.clocks.as_ref()?.watermark_origin()
     }
 
-    /// With the event time `upstream`, the lowest watermark of the modules that write its sources. `None` if a
-    /// source has no writer, or one without a watermark. Valid once it has handled all their outputs.
+    /// For a module with the event time `upstream`, returns the lowest watermark among those of the
+    /// `modules` that write its sources. Valid once this module has handled all their outputs.
+    ///
+    /// Returns `None` for any other module, and if a source has no writer, or a writer without a
+    /// watermark.
     pub fn upstream_watermark(&self, modules: &[&Self]) -> Option<Timestamp> {
-        self.settings.stream().filter(|stream| stream.event_time == EventTime::Upstream)?;
+        if self.settings.stream()?.event_time != EventTime::Upstream {
+            return None;
+        }
+
+        // `None` is less than any watermark, so a missing one makes the minimum `None`.
         let lowest = |source: &TopicName| {
             let writers = modules
                 .iter()
@@ -218,7 +248,8 @@ impl ModuleTest {
         self.settings.on.iter().map(lowest).min().flatten()
     }
 
-    /// Advances the [watermark](Self::watermark), whatever its sources have had. Returns whether it moved.
+    /// Advances the [watermark](Self::watermark) to `to`, regardless of the event times of the
+    /// records so far. Returns whether it moved.
     pub fn advance_watermark(&mut self, to: Timestamp) -> bool {
         let is_later = self.watermark().is_some_and(|watermark| watermark < to);
         if is_later && let Some(clocks) = self.clocks_mut() {
@@ -227,35 +258,46 @@ impl ModuleTest {
         is_later
     }
 
-    /// Handles the first timer that is due, by time, key and name, until it is settled.
+    /// Fires the first timer that is due, in the order of time, key and name, and retries it until
+    /// it has a final outcome. Returns `None` if no timer is due.
     ///
     /// # Errors
-    /// If the module's `init` fails, or its state is full.
+    ///
+    /// Fails if the module's `init` fails, or its state is full.
     pub fn fire_timer(&mut self) -> Result<Option<TestedTimer>, Error> {
-        self.lane_mut().map_or(Ok(None), TestLane::fire_timer)
+        match self.lane_mut() {
+            Some(lane) => lane.fire_timer(),
+            None => Ok(None),
+        }
     }
 
-    /// Its state by source, key and name, without the rows of tables; `None` for a router or filter. A stream
-    /// module's keys of the `lane-state` interface precede its entries.
+    /// Returns the module's state, ordered by source, key and name, and without the rows of tables.
+    /// A stream module's keys of the `lane-state` interface precede its entries. Returns `None` for
+    /// a router or filter.
     ///
     /// # Errors
-    /// If the state cannot be read.
+    ///
+    /// Fails if the state cannot be read.
     pub fn state(&self) -> Result<Option<Vec<StateValue>>, Error> {
         self.lane().map(TestLane::values).transpose()
     }
 
-    /// Answers the module's HTTP calls with these responses, including those that are added later.
+    /// Supplies the responses to the module's HTTP calls. Responses that are added to `responses`
+    /// later are used too.
     pub fn set_responses(&mut self, responses: TestResponses) {
         if let Some(lane) = self.lane_mut() {
             lane.runner.set_responses(responses);
         }
     }
 
-    /// Copies a record if its topic is a table, and handles it until it is settled if that is a source. Retries are immediate
+    /// Passes a record of `topic` to the module. If the topic is a table, the record sets a row. If
+    /// it is a source, the record is handled until it has a final outcome; retries are immediate
     /// and move no clock. Returns `None` if the topic is not a source.
     ///
     /// # Errors
-    /// If the module's `init` fails, its state is full, a call has no response, or the record of a table has no valid key.
+    ///
+    /// Fails if the module's `init` fails, its state is full, an HTTP call has no response, or the
+    /// record of a table has no valid key.
     pub fn handle(
         &mut self,
         topic: &TopicName,
@@ -268,10 +310,12 @@ impl ModuleTest {
         let Some(source) = self.settings.on.iter().position(|source| source == topic) else {
             return Ok(None);
         };
+
         let source = if self.is_merged { 0 } else { source };
         let offset = self.next[source];
         self.next[source] = offset.next();
         let now = if self.is_merged { self.now.plus_ms(offset.0) } else { self.now };
+
         match &mut self.kind {
             Kind::Consumer(lane) => {
                 RecordBatch::from_records([&record])?;
@@ -279,7 +323,7 @@ impl ModuleTest {
                     Envelope { base_offset: offset, append_ts: now, hops, ..Envelope::default() };
                 lane.handle(source, topic, &envelope, record).map(Some)
             }
-            Kind::Other { grants, seed, instance } => {
+            Kind::Stateless { grants, seed, instance } => {
                 let seed = self.guest.seed_key.for_call(*seed, offset.0, now);
                 let mut log = |_, _: &str| {};
                 let call = CallContext { now, seed, log: &mut log, state: None };
@@ -290,6 +334,7 @@ impl ModuleTest {
                         instance.insert(Box::new(started.map_err(rejected)?))
                     }
                 };
+
                 let message = Message {
                     topic: topic.clone(),
                     partition: 0,
@@ -305,14 +350,15 @@ impl ModuleTest {
                     }
                     _ => used.route(&message, call).map(|outputs: Vec<Output>| (true, outputs)),
                 };
+
                 if used.needs_replacement() {
                     *instance = None;
                 }
+
                 let written = result.and_then(|(is_kept, outputs)| {
-                    Ok((
-                        is_kept,
-                        grants.writes(&outputs, &message.record, hops.saturating_add(1), now)?,
-                    ))
+                    let hops = hops.saturating_add(1);
+                    let writes = grants.writes(&outputs, &message.record, hops, now)?;
+                    Ok((is_kept, writes))
                 });
                 Ok(Some(tested_record(written)))
             }
@@ -320,7 +366,8 @@ impl ModuleTest {
     }
 }
 
-/// Converts the result of a router or filter call.
+/// Converts the result of a router or filter call: whether it keeps the record and its outputs, or
+/// its failure.
 fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRecord {
     match written {
         Ok((is_kept, writes)) => {
@@ -341,7 +388,8 @@ fn tested_record(written: Result<(bool, Vec<RecordWrite>), Failure>) -> TestedRe
     }
 }
 
-/// The reason of an attempt that returned an error. It stays the same when source lines move.
+/// Formats the reason of an attempt in which the module returned an error. Source positions are
+/// removed, so that the text stays the same when lines move.
 fn error_reason(failure: &Failure) -> String {
     format!("error: {}", without_source_positions(&failure.detail))
 }
@@ -357,32 +405,32 @@ fn attempt(verdict: TracedVerdict) -> TestedAttempt {
 impl From<ReplayedOutcome> for TestedRecord {
     fn from(handled: ReplayedOutcome) -> Self {
         let ReplayedOutcome { decision, outputs, failures, drop_reason, sent_calls, .. } = handled;
-        let failures_len = failures.len();
-        let mut attempts: Vec<_> = failures
-            .iter()
-            .cloned()
-            .enumerate()
-            .map(|(at, (failure, after_ms))| {
-                let is_last =
-                    at + 1 == failures_len && matches!(decision, Decision::DeadLettered(_));
-                let reason = match failure.reason {
-                    FailureReason::Rejected | FailureReason::Retry => failure.detail,
-                    FailureReason::Error => error_reason(&failure),
-                    // Omit the detail: it has source positions, which change with every edit.
-                    reason => reason.to_string(),
-                };
-                let verdict =
-                    if is_last { TracedVerdict::DeadLetter } else { TracedVerdict::Retry };
-                TestedAttempt { reason: Some(reason), after_ms, ..attempt(verdict) }
-            })
-            .collect();
-        if !matches!(decision, Decision::DeadLettered(_)) {
+        let is_dead_letter = matches!(decision, Decision::DeadLettered(_));
+
+        let mut attempts = Vec::new();
+        for (index, AttemptFailure { failure, retry_after_ms }) in failures.iter().enumerate() {
+            let is_last = is_dead_letter && index + 1 == failures.len();
+            let verdict = if is_last { TracedVerdict::DeadLetter } else { TracedVerdict::Retry };
+            let reason = match failure.reason {
+                FailureReason::Rejected | FailureReason::Retry => failure.detail.clone(),
+                FailureReason::Error => error_reason(failure),
+                // Omit the detail: it has source positions, which change with every edit.
+                reason => reason.to_string(),
+            };
+            attempts.push(TestedAttempt {
+                reason: Some(reason),
+                after_ms: *retry_after_ms,
+                ..attempt(verdict)
+            });
+        }
+        if !is_dead_letter {
             attempts.push(TestedAttempt { reason: drop_reason, ..attempt(decision.into()) });
         }
-        for (number, call) in sent_calls {
+
+        for SentCall { attempt: number, call } in sent_calls {
             attempts[number as usize - 1].calls.push(call);
         }
-        let failures = failures.into_iter().map(|(failure, _)| failure).collect();
+        let failures = failures.into_iter().map(|failed| failed.failure).collect();
         Self { attempts, outputs: outputs.into_iter().map(output).collect(), failures }
     }
 }

@@ -1,4 +1,6 @@
-//! The offsets of a range that have had no outcome so far. Pure.
+//! A set of offsets that starts as one range, and from which offsets are removed. Does no IO.
+//!
+//! A replay uses it to track the records of its range that have had no outcome yet.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -7,23 +9,29 @@ use logmill_model::Offset;
 
 use crate::Error;
 
-/// [`OffsetSet::prune`] does nothing while there are fewer intervals than this.
+/// The number of intervals below which [`OffsetSet::prune`] does nothing.
 const PRUNE_THRESHOLD: usize = 1024;
 
-/// A set of offsets. Its size is bounded by the records that the lane has parked, and by its resets.
+/// A set of offsets, stored as intervals. In a replay, the number of intervals is bounded by the
+/// records that the lane has parked, and by its resets.
 pub(super) struct OffsetSet {
-    /// The start of each interval, by its end: taking offsets in order changes no key.
+    /// Maps the exclusive end of each interval to its start. The end is the key so that removing
+    /// offsets in ascending order changes no key.
     intervals: BTreeMap<Offset, Offset>,
+    /// The number of intervals at which [`OffsetSet::prune`] runs next.
     prune_at: usize,
 }
 
 impl OffsetSet {
     pub(super) fn new(range: Range<Offset>) -> Self {
-        let interval = (range.start < range.end).then_some((range.end, range.start));
-        Self { intervals: interval.into_iter().collect(), prune_at: PRUNE_THRESHOLD }
+        let mut intervals = BTreeMap::new();
+        if range.start < range.end {
+            intervals.insert(range.end, range.start);
+        }
+        Self { intervals, prune_at: PRUNE_THRESHOLD }
     }
 
-    /// The lowest interval.
+    /// Returns the lowest interval, or `None` if the set is empty.
     pub(super) fn first(&self) -> Option<Range<Offset>> {
         self.intervals.first_key_value().map(|(end, start)| *start..*end)
     }
@@ -34,6 +42,7 @@ impl OffsetSet {
         let Some((&end, start)) = above.next().filter(|(_, start)| **start <= offset) else {
             return false;
         };
+
         let start = std::mem::replace(start, offset.next());
         if offset.next() == end {
             self.intervals.remove(&end);
@@ -53,8 +62,8 @@ impl OffsetSet {
         }
     }
 
-    /// If there are many intervals, removes those that compaction has emptied. `first_from` returns the
-    /// offset of the first record at or after an offset.
+    /// Removes the intervals in which compaction has left no record, once there are many intervals.
+    /// `first_from` returns the offset of the first record at or after an offset.
     pub(super) fn prune(
         &mut self,
         mut first_from: impl FnMut(Offset) -> Result<Option<Offset>, Error>,

@@ -1,7 +1,13 @@
-//! Derives the corrections of a record's or timer's outputs. Does no IO, except through [`Placement`].
+//! Derives the corrections that turn the old outputs of a record or timer, their *cause*, into the
+//! new ones. Does no IO, except through [`Placement`].
 //!
-//! This covers the outputs that readers get at once and that no later value replaces. The old and the new outputs are matched
-//! within each destination and key, in their order:
+//! This covers the outputs that are part of a topic's corrected view: those that readers get at
+//! once, and that no later value replaces. There, each output has an *ID*, which is its offset if
+//! the lane wrote it, and a *place*, which is either that offset or a position between two records
+//! of the log.
+//!
+//! The old and the new outputs are matched within each *group* of equal destination and key, in
+//! their order. The old output that a new one is matched with is its *predecessor*.
 //!
 //! | Match | Correction |
 //! |---|---|
@@ -9,31 +15,34 @@
 //! | Another content or place | `replace`, with the old output's ID |
 //! | Only old | `retract` |
 //! | Only new | `add`, with a new ID. If an earlier repair has retracted such an output, with its ID |
+//!
+//! **An output keeps its ID through all repairs**, so the latest correction of an ID describes it
+//! completely.
 
 use std::collections::{HashMap, HashSet};
 
-use bytes::Bytes;
 use logmill_model::{
     Correction, CorrectionKind, Offset, Place, Record, Timestamp, TopicName, Unplaceable,
     serialize_as_array,
 };
 use logmill_state::internal::RecordWrite;
-use logmill_state::seed::key_hash;
 
 use super::Result;
+use super::hash::{hash_bytes, hash_numbers};
 use super::outputs::RecordedOutput;
 use super::place::LanePlace;
 
-/// Finds the place of a cause's outputs in their topics.
+/// Finds where the outputs of one cause belong in their topics.
 pub(super) trait Placement {
-    /// The partition that the cause would have written an output to.
+    /// Returns the partition that the cause would have written an output to.
     fn partition_of(&self, write: &RecordWrite) -> u32;
 
-    /// The offset at which the cause's outputs to a partition would have begun.
+    /// Returns the offset at which the cause's outputs to a partition would have begun.
     fn first_offset(&mut self, topic: &TopicName, partition: u32) -> Result<Offset>;
 
-    /// Why a correction of a topic cannot be applied by a reader. `needs_place` is false if it concerns a record of the log
-    /// that stays at its offset.
+    /// Returns why readers cannot apply a correction of this topic, or `None` if they can.
+    /// `needs_place` is `false` if the correction concerns a record of the log that stays at its
+    /// offset.
     fn why_unplaceable(&self, topic: &TopicName, needs_place: bool) -> Option<Unplaceable>;
 }
 
@@ -41,22 +50,24 @@ pub(super) trait Placement {
 pub(super) struct Cause {
     /// The ID of the repair.
     pub(super) repair: u64,
-    /// Identifies the cause in all repairs, and differs between deployments.
+    /// A hash that identifies the cause. It is the same in all repairs, and differs between
+    /// deployments.
     pub(super) identity: u64,
-    /// Where it takes effect.
+    /// The point of the lane's history at which the cause takes effect.
     pub(super) place: LanePlace,
-    /// Whether that is not the attempt that has written its outputs to the log.
+    /// Whether the cause now takes effect at another point than the attempt that wrote its outputs
+    /// to the log.
     pub(super) has_moved: bool,
 }
 
-/// A correction, and where it is written.
+/// A correction, with the topic and partition whose record it corrects.
 #[derive(Debug, Clone)]
 pub(super) struct OutputCorrection {
     /// The corrected topic.
     pub(super) topic: TopicName,
     pub(super) partition: u32,
     pub(super) correction: Correction,
-    /// Whether it changes only the place of its record.
+    /// Whether the correction changes only the place of its record, and not the content.
     pub(super) is_move: bool,
 }
 
@@ -65,24 +76,32 @@ serialize_as_array!(OutputCorrection [topic, partition, correction, is_move]);
 /// The outputs that a cause has in the corrected views of its destinations.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CorrectedOutputs {
-    /// In the order in which the cause has written them.
+    /// The outputs that exist now, in the order in which the cause wrote them.
     pub(super) current: Vec<RecordedOutput>,
-    /// The outputs that a repair has retracted, without their values.
+    /// The outputs that a repair has retracted, without their values. A later repair that adds one
+    /// again reuses its ID.
     pub(super) retracted: Vec<RecordedOutput>,
 }
 
 serialize_as_array!(CorrectedOutputs [current, retracted]);
 
-/// The outputs of one cause that have the same destination and key.
+/// Identifies a group of one cause's outputs: their destination topic and their key.
 type Group<'a> = (&'a str, Option<&'a [u8]>);
 
-/// What a new output takes the place of.
+/// The old output whose ID a new output takes over.
 enum Predecessor {
     /// An output that is in the corrected view.
     Current(RecordedOutput),
     /// An output that an earlier repair has retracted.
     Retracted(RecordedOutput),
     None,
+}
+
+/// The members of one [`Group`], as indexes into the old and into the new outputs.
+#[derive(Default)]
+struct GroupMembers {
+    old: Vec<usize>,
+    new: Vec<usize>,
 }
 
 /// Turns the `old` outputs of a cause into the `new` ones. Returns the resulting outputs, and the corrections.
@@ -96,7 +115,7 @@ pub(super) fn correct(
     let new =
         Vec::from_iter(new.iter().map(|write| (*write, RecordedOutput::from((*write).clone()))));
     let mut used_ids: HashSet<Offset> =
-        current.iter().chain(&retracted).filter_map(|it| it.id).collect();
+        current.iter().chain(&retracted).filter_map(|output| output.id).collect();
     let (predecessors, unmatched) = match_outputs(current, &mut retracted, &new);
     let bounds = offset_bounds(&predecessors, &new, cause, placement);
 
@@ -110,11 +129,10 @@ pub(super) fn correct(
     }
 
     let mut current = Vec::new();
-    for (ordinal, (((write, mut output), predecessor), bounds)) in
-        new.into_iter().zip(predecessors).zip(bounds).enumerate()
-    {
+    let matched = new.into_iter().zip(predecessors);
+    for (ordinal, ((write, mut output), predecessor)) in matched.enumerate() {
         let old = match predecessor {
-            // Its record is gone, so nothing can refer to it.
+            // The old output's record is no longer retained, so no correction can refer to it.
             Predecessor::Current(old) if old.id.is_none() => {
                 current.push(old);
                 continue;
@@ -123,17 +141,23 @@ pub(super) fn correct(
             Predecessor::Retracted(old) => Some((CorrectionKind::Add, old)),
             Predecessor::None => None,
         };
-        let previous = old.as_ref().map(|(_, old)| old);
-        output.partition =
-            previous.map_or_else(|| placement.partition_of(write), |old| old.partition);
-        let id = previous
-            .and_then(|old| old.id)
-            .unwrap_or_else(|| new_id(cause, &output, &mut used_ids));
-        output.id = Some(id);
-        locate(&mut output, previous, (cause, ordinal, bounds), &write.topic, placement)?;
 
-        let replaced =
-            old.as_ref().filter(|(kind, _)| *kind == CorrectionKind::Replace).map(|(_, old)| old);
+        let previous = old.as_ref().map(|(_, old)| old);
+        output.partition = match previous {
+            Some(old) => old.partition,
+            None => placement.partition_of(write),
+        };
+        let id = match previous.and_then(|old| old.id) {
+            Some(id) => id,
+            None => new_id(cause, &output, &mut used_ids),
+        };
+        output.id = Some(id);
+        locate(&mut output, previous, cause, ordinal, bounds[ordinal], &write.topic, placement)?;
+
+        let replaced = match &old {
+            Some((CorrectionKind::Replace, old)) => Some(old),
+            _ => None,
+        };
         let is_equal = replaced.is_some_and(|old| has_same_content(old, &output));
         let has_same_place =
             replaced.is_some_and(|old| (old.place, old.time) == (output.place, output.time));
@@ -159,7 +183,8 @@ pub(super) fn correct(
     Ok((CorrectedOutputs { current, retracted }, corrections))
 }
 
-/// Whether two outputs are equal. Their hashes omit a create time that they inherit from their input.
+/// Whether two outputs have the same content. The create times are compared separately, since the
+/// hash omits a create time that an output inherits from its input.
 fn has_same_content(old: &RecordedOutput, new: &RecordedOutput) -> bool {
     let create_ts = |output: &RecordedOutput| Some(output.record.as_ref()?.create_ts);
     old.hash == new.hash && create_ts(old).is_none_or(|time| Some(time) == create_ts(new))
@@ -169,8 +194,8 @@ fn group_of(output: &RecordedOutput) -> Group<'_> {
     (&output.destination, output.record.as_ref().and_then(|record| record.key.as_deref()))
 }
 
-/// Finds the predecessor of each new output, and takes it from the `current` or the `retracted` ones. Also returns the current
-/// ones that have no successor.
+/// Finds the predecessor of each new output, and takes it from the `current` or the `retracted`
+/// outputs. Also returns the current outputs that no new one matches.
 fn match_outputs(
     current: Vec<RecordedOutput>,
     retracted: &mut Vec<RecordedOutput>,
@@ -178,25 +203,26 @@ fn match_outputs(
 ) -> (Vec<Predecessor>, Vec<RecordedOutput>) {
     let mut matches: Vec<Option<usize>> = vec![None; new.len()];
 
-    // An output whose record is gone is known only by its hash.
+    // An output whose record is no longer retained is known only by its hash.
     let mut gone: HashMap<u32, Vec<usize>> = HashMap::new();
-    let mut groups: HashMap<Group<'_>, (Vec<usize>, Vec<usize>)> = HashMap::new();
+    let mut groups: HashMap<Group<'_>, GroupMembers> = HashMap::new();
     for (index, old) in current.iter().enumerate() {
         match old.id {
-            Some(_) => groups.entry(group_of(old)).or_default().0.push(index),
+            Some(_) => groups.entry(group_of(old)).or_default().old.push(index),
             None => gone.entry(old.hash).or_default().push(index),
         }
     }
     for (index, (_, output)) in new.iter().enumerate() {
         matches[index] = gone.get_mut(&output.hash).and_then(Vec::pop);
         if matches[index].is_none() {
-            groups.entry(group_of(output)).or_default().1.push(index);
+            groups.entry(group_of(output)).or_default().new.push(index);
         }
     }
 
-    // The equal outputs at the end of a group are matched first, so that one more or one less does not change all later ones.
+    // Equal outputs at the end of a group are matched from the end, and all others from the front.
+    // So one output more or less in the middle does not change all later ones.
     let mut may_revive = vec![false; new.len()];
-    for (olds, news) in groups.values() {
+    for GroupMembers { old: olds, new: news } in groups.values() {
         let is_equal = |(old, new_index): &(&usize, &usize)| {
             has_same_content(&current[**old], &new[**new_index].1)
         };
@@ -207,8 +233,12 @@ fn match_outputs(
         for (old, new_index) in fronts.chain(ends.take(suffix)) {
             matches[*new_index] = Some(*old);
         }
+
+        // Only a group without current outputs may reuse the IDs of retracted ones.
         if olds.is_empty() {
-            news.iter().for_each(|index| may_revive[*index] = true);
+            for index in news {
+                may_revive[*index] = true;
+            }
         }
     }
 
@@ -226,15 +256,17 @@ fn match_outputs(
     (predecessors, current.into_iter().flatten().collect())
 }
 
-/// How the outputs that stay at their offsets limit the place of another one of the same cause.
+/// The limits on the place of an added or moved output. They follow from the outputs of the same
+/// cause that stay at their offsets, so that the cause's outputs keep their order.
 #[derive(Debug, Clone, Copy, Default)]
 struct OffsetBounds {
-    /// The offset after the preceding one in its partition.
+    /// The offset after the nearest preceding output that stays in the same partition.
     after: Option<Offset>,
-    /// The offset of the following one with its key.
+    /// The offset of the nearest following output that stays and has the same topic and key.
     before: Option<Offset>,
 }
 
+/// Computes the [`OffsetBounds`] of each new output, given their predecessors.
 fn offset_bounds(
     predecessors: &[Predecessor],
     new: &[(&RecordWrite, RecordedOutput)],
@@ -242,6 +274,7 @@ fn offset_bounds(
     placement: &impl Placement,
 ) -> Vec<OffsetBounds> {
     let mut bounds = vec![OffsetBounds::default(); new.len()];
+    // The partition and offset of a new output, if it keeps those of a record in the log.
     let stays_at = |index: usize| match &predecessors[index] {
         Predecessor::Current(old) | Predecessor::Retracted(old) if !cause.has_moved => {
             old.id.filter(|id| !Correction::is_added_id(*id)).map(|offset| (old.partition, offset))
@@ -261,6 +294,7 @@ fn offset_bounds(
             }
         }
     }
+
     let mut following = HashMap::new();
     for (index, (_, output)) in new.iter().enumerate().rev() {
         match stays_at(index) {
@@ -273,16 +307,21 @@ fn offset_bounds(
     bounds
 }
 
-/// Sets the place and the times of a new output that has its ID and partition. `previous` is the output whose ID it has.
+/// Sets the place and the times of a new output that already has its ID and partition. `previous`
+/// is its predecessor, and `ordinal` is its index among the cause's outputs.
 fn locate(
     output: &mut RecordedOutput,
     previous: Option<&RecordedOutput>,
-    (cause, ordinal, bounds): (&Cause, usize, OffsetBounds),
+    cause: &Cause,
+    ordinal: usize,
+    bounds: OffsetBounds,
     topic: &TopicName,
     placement: &mut impl Placement,
 ) -> Result<()> {
     output.appended_ts = previous.and_then(|old| old.appended_ts);
-    if let Some(appended_ts) = output.appended_ts.filter(|_| !cause.has_moved) {
+    if !cause.has_moved
+        && let Some(appended_ts) = output.appended_ts
+    {
         output.place = Place::Original;
         output.time = appended_ts;
         return Ok(());
@@ -290,6 +329,8 @@ fn locate(
 
     let LanePlace { time, attempts, extra } = cause.place;
     let order = [attempts, extra, ordinal as u64];
+    // If an earlier repair has placed the output for the same point of the lane's history, it stays
+    // there.
     let known = previous.and_then(|old| match old.place {
         Place::Inserted { before, order: known }
             if old.time == time && known[..2] == order[..2] =>
@@ -310,6 +351,7 @@ fn locate(
     Ok(())
 }
 
+/// Builds the correction that retracts an output.
 fn retraction(
     cause: &Cause,
     output: &RecordedOutput,
@@ -336,14 +378,16 @@ fn retraction(
     OutputCorrection { topic, partition: output.partition, correction, is_move: false }
 }
 
-/// An ID that no other output of the cause has had: a hash of the cause, the destination, the key and an ordinal.
+/// Allocates an ID that no other output of the cause has had. It is a hash of the cause, the
+/// destination, the key and an ordinal.
 fn new_id(cause: &Cause, output: &RecordedOutput, used: &mut HashSet<Offset>) -> Offset {
     let (destination, key) = group_of(output);
-    let group = [destination.as_bytes(), key.unwrap_or_default()].map(hash);
+    let destination_hash = hash_bytes(destination.as_bytes());
+    let key_hash = hash_bytes(key.unwrap_or_default());
     let mut ordinal = used.len() as u64;
     loop {
-        let parts = [cause.identity, group[0], group[1], ordinal].map(u64::to_be_bytes);
-        let id = Correction::added_id(hash(parts.as_flattened()));
+        let hash = hash_numbers([cause.identity, destination_hash, key_hash, ordinal]);
+        let id = Correction::added_id(hash);
         if used.insert(id) {
             return id;
         }
@@ -351,22 +395,19 @@ fn new_id(cause: &Cause, output: &RecordedOutput, used: &mut HashSet<Offset>) ->
     }
 }
 
-fn hash(bytes: &[u8]) -> u64 {
-    key_hash(Some(bytes), Offset::ZERO)
-}
-
-/// The correction of a delayed output that was already due. Its place among the delivered records is unknown.
+/// Builds the correction of a delayed output that was already due, and whose place among the
+/// delivered records is therefore unknown. `repair` is the repair's ID, and `identity` is the
+/// [identity](Cause::identity) of the output's cause.
 pub(super) fn delayed_correction(
     kind: CorrectionKind,
-    cause: (u64, u64),
+    repair: u64,
+    identity: u64,
     output: &RecordedOutput,
     due: Timestamp,
 ) -> Correction {
-    let (repair, identity) = cause;
-    let parts = [identity, u64::from(output.hash)].map(u64::to_be_bytes);
     Correction {
         kind,
-        id: Correction::added_id(hash(parts.as_flattened())),
+        id: Correction::added_id(hash_numbers([identity, u64::from(output.hash)])),
         repair,
         time: due,
         since: due,
@@ -374,7 +415,7 @@ pub(super) fn delayed_correction(
         hops: output.hops,
         deliver_at: Some(due),
         content: output.record.clone(),
-        old_value: None::<Bytes>,
+        old_value: None,
     }
 }
 

@@ -1,11 +1,15 @@
-//! Reads the outputs of recorded attempts back from their destinations.
+//! Reads the outputs of recorded attempts back from their *destinations*, the partitions that they
+//! were written to.
 //!
-//! To retract an output, or to show how it changes, a replay needs its content. Decisions have only its destination and a
-//! hash. But each batch carries the number of the commit that wrote it, also in a shard to which it was forwarded, so the
-//! commit's batches can be found in the destination.
+//! **Problem.** To retract an output, or to show how it changes, a replay needs its content. But a
+//! lane's *decisions*, its record of each commit, have only the destination and a hash of each
+//! output.
 //!
-//! Retention, compaction and dedupe windows remove some records of those batches, and bindings add others. So **an output is
-//! identified by its recorded hash**, not by its position.
+//! **Approach.** Each batch carries the number of the commit that wrote it, also in a shard to
+//! which it was forwarded. So the commit's batches can be found in the destination.
+//!
+//! **Invariant.** An output is identified by its recorded hash, not by its position. Retention,
+//! compaction and dedupe windows remove some records of those batches, and bindings add others.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -30,37 +34,47 @@ use super::job::Job;
 use crate::limits::REPLAY_READ_BYTES;
 use crate::{Error, StateError};
 
-/// The bytes that are read ahead in all destinations together.
+/// The maximum bytes that one reader of outputs reads ahead, in all destinations together.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
-/// How far the clock of another shard may be behind, in ms. A reader also seeks only across a longer gap.
+/// How far the clock of another shard may be behind this one's, in milliseconds. A reader seeks by
+/// time only if it must skip more than this; otherwise it reads sequentially.
 const SKEW_MS: u64 = 10_000;
-/// How long to wait for outputs that are in a forwarding queue or behind an open transaction, and how often to check.
+/// How long a reader waits for outputs that are in a forwarding queue or behind an open
+/// transaction.
 const PENDING_MAX: Duration = Duration::from_secs(10);
+/// How often a reader checks whether such pending outputs have become readable.
 const PENDING_POLL: Duration = Duration::from_millis(20);
 
 /// An output or HTTP request of a recorded attempt.
 #[derive(Debug, Clone)]
 pub(super) struct RecordedOutput {
-    /// The name of its topic, which is `_requests` for an HTTP request.
+    /// The name of the output's topic. It is `_requests` for an HTTP request, and the topic's ID if
+    /// the topic was deleted.
     pub(super) destination: String,
-    /// Without the headers that the broker has added, except the origin of a request; `None` if it is not retained.
+    /// The record, without the headers that the broker has added, except for the origin header of a
+    /// request. `None` if it is no longer retained.
     pub(super) record: Option<Record>,
     /// The due time of a delayed output.
     pub(super) deliver_at: Option<Timestamp>,
-    /// The hash that the decisions have for it, from [`OutputsHash::add`].
+    /// The hash that the decisions have for the output, from [`OutputsHash::add`].
     pub(super) hash: u32,
-    /// Whether a dedupe window has dropped it.
+    /// Whether a dedupe window has dropped the output.
     pub(super) is_duplicate: bool,
-    /// The ID of a delayed output, unless it was delivered long ago.
+    /// The ID under which a delayed output was scheduled. `None` for other outputs, and if it was
+    /// delivered long ago.
     pub(super) schedule_id: Option<ScheduleId>,
-    /// The number of its partition.
+    /// The index of the output's partition.
     pub(super) partition: u32,
-    /// Its [ID](logmill_model::Correction::id) in the corrected view; `None` if it is in none, or no longer retained.
+    /// The output's [ID](logmill_model::Correction::id) in the corrected view of its topic. `None`
+    /// if it is not part of a corrected view, or is no longer retained.
     pub(super) id: Option<Offset>,
-    /// When it was appended to its partition; `None` unless it is a record of the log.
+    /// When the output was appended to its partition. `None` if it was not found there, as for one
+    /// that a repair has added.
     pub(super) appended_ts: Option<Timestamp>,
-    /// Its place and its time in the corrected view. If it is no longer retained, the time is that of its commit.
+    /// The output's position in the corrected view of its topic.
     pub(super) place: Place,
+    /// The output's time in the corrected view. If it is no longer retained, this is the time of
+    /// its commit.
     pub(super) time: Timestamp,
     pub(super) hops: u8,
 }
@@ -70,7 +84,8 @@ serialize_as_array!(RecordedOutput [
 ]);
 
 impl RecordedOutput {
-    /// Whether it is part of its topic's corrected view. See [`is_correctable`](super::downstream::is_correctable).
+    /// Whether the output is part of its topic's corrected view, so that a repair can fix it with a
+    /// correction. HTTP requests, delayed outputs and last values of compacted topics are not.
     pub(super) fn is_correctable(&self, topics: &ReplayOutputs) -> bool {
         // The name of a deleted topic is its ID.
         self.destination != HttpOutput::TOPIC
@@ -79,7 +94,8 @@ impl RecordedOutput {
             && !self.is_last_value(topics)
     }
 
-    /// See [`is_last_value`](super::downstream::is_last_value). Compaction removes only outputs that have a key.
+    /// Whether the output sets the last value of a key in a compacted topic. A missing record
+    /// counts as having a key, since compaction removes only those.
     pub(super) fn is_last_value(&self, topics: &ReplayOutputs) -> bool {
         topics.compacted.iter().any(|topic| topic.as_str() == self.destination)
             && self.record.as_ref().is_none_or(|record| record.key.is_some())
@@ -87,16 +103,17 @@ impl RecordedOutput {
     }
 }
 
-/// Which commit has written a batch of a destination.
+/// The commit that wrote a batch of a destination.
 pub(super) enum WrittenBy {
     /// The commit of this shard with this number.
     Commit(Csn),
-    /// A commit of this shard, whose number a backup has lost.
+    /// A commit of this shard whose number was lost in a backup.
     UnknownCommit,
     OtherShard,
 }
 
-/// A blocking reader that holds the outputs of one commit. It reads sequentially if the commits ascend.
+/// A blocking reader of recorded outputs. It caches the outputs of one commit, and reads its
+/// destinations sequentially if commits are requested in ascending order.
 pub(super) struct OutputReader {
     db: Arc<Database>,
     runtime: Handle,
@@ -107,30 +124,31 @@ pub(super) struct OutputReader {
     outputs: Vec<Vec<RecordedOutput>>,
 }
 
-/// A position in a destination, which may be in another shard.
+/// The read position in one destination, which may be in another shard.
 #[derive(Default)]
 pub(super) struct DestinationReader {
-    /// The offset after the batches that it has passed.
+    /// The offset after the batches that the reader has consumed.
     next: Offset,
-    /// The append time of the last of those batches.
+    /// The append time of the last consumed batch.
     passed_ts: Timestamp,
-    /// The batches that it has read but not passed.
+    /// The batches that were read ahead, and are not consumed yet.
     ahead: VecDeque<(Envelope, RecordBatch)>,
-    /// The outputs of commits up to this time may have been removed, or have lost their commit's number in a backup.
+    /// The time up to which outputs may be missing for another reason than deduplication: retention
+    /// has removed them, or a backup has lost the number of their commit.
     lost_ts: Timestamp,
 }
 
-/// A read of the batches that some commits have written to one partition.
+/// A read of the batches that a range of commits has written to one partition.
 struct DestinationRead<'a> {
     db: &'a Database,
-    /// The time of the first of those commits.
+    /// The time of the first commit in the range.
     since: Timestamp,
-    /// The last of those commits.
+    /// The last commit in the range.
     until: Csn,
     partition: PartitionId,
     /// The partition's shard and topic, if it is in another shard.
     remote: Option<(ShardId, &'a TopicName)>,
-    /// How much to read at once.
+    /// The size of each read, in bytes.
     bytes_max: usize,
     reader: &'a mut DestinationReader,
 }
@@ -141,12 +159,13 @@ struct Search<'a> {
     catalog: &'a Catalog,
     /// The outputs whose content is looked for, in the order in which they were written.
     wanted: Vec<&'a mut RecordedOutput>,
-    /// The index in `wanted` after the last that was found.
+    /// The index in `wanted` after the last output that was found.
     next: usize,
 }
 
-/// An offset of a partition before which are all batches that this shard's commits up to `end` have written to it. Waits
-/// until those are forwarded.
+/// Returns an offset of a partition that follows all batches which this shard's commits up to `end`
+/// have written to it. If the partition is in another shard, first waits until those batches are
+/// forwarded.
 pub(super) async fn end_of_outputs(
     db: &Database,
     partition: PartitionId,
@@ -185,8 +204,11 @@ async fn has_queued(reader: &Reader, partition: PartitionId, until: Csn) -> Resu
 }
 
 impl DestinationReader {
-    /// The next batch of a partition that was appended during a replay's range. Returns `None` after the batches of the
-    /// commit `end`, and at their [`end_offset`](end_of_outputs), since other shards may keep appending. A later call
+    /// Reads the next batch that was appended to a partition during the replay's range, and returns
+    /// it with the commit that wrote it.
+    ///
+    /// Returns `None` after the batches of the commit `end`. It also stops at their
+    /// [`end_offset`](end_of_outputs), since other shards may keep appending. A later call
     /// continues there.
     pub(super) fn next_batch(
         &mut self,
@@ -211,7 +233,7 @@ impl DestinationReader {
             bytes_max: REPLAY_READ_BYTES,
             reader: self,
         };
-        if read.reader.ahead.is_empty() && !job.wait(read.fill())? {
+        if read.reader.ahead.is_empty() && !job.block_on(read.fill())? {
             return Ok(None);
         }
 
@@ -233,17 +255,17 @@ impl DestinationReader {
         Ok(Some((written_by, envelope, batch)))
     }
 
-    /// Whether the next batch needs no read.
+    /// Whether the next batch is already in memory.
     pub(super) fn has_read_ahead(&self) -> bool {
         !self.ahead.is_empty()
     }
 
-    /// Frees the batches that it has read ahead.
+    /// Frees the batches that were read ahead.
     pub(super) fn shrink(&mut self) {
         self.ahead = VecDeque::new();
     }
 
-    /// Moves past the first batch that it has read ahead, which has this envelope.
+    /// Consumes the first batch that was read ahead, which has this envelope.
     fn pass(&mut self, envelope: &Envelope) {
         self.next = envelope.end_offset();
         self.passed_ts = envelope.append_ts;
@@ -262,10 +284,12 @@ impl OutputReader {
         }
     }
 
-    /// The outputs and requests of the attempt with this index in a commit, in order. Empty unless the attempt is done.
+    /// Returns the outputs and HTTP requests of the attempt with this index in a commit, in order.
+    /// The list is empty unless the attempt's verdict was `done`.
     ///
     /// # Errors
-    /// If a read fails. The error is retryable if the outputs may be readable later.
+    ///
+    /// Fails if a read fails. The error is retryable if the outputs may be readable later.
     pub(super) fn outputs(
         &mut self,
         commit: &RecordedCommit,
@@ -283,6 +307,7 @@ impl OutputReader {
         Ok(self.outputs.get(attempt).cloned().unwrap_or_default())
     }
 
+    /// Reads the outputs of all attempts in a commit, and returns them by attempt.
     fn load(&mut self, commit: &RecordedCommit) -> Result<Vec<Vec<RecordedOutput>>> {
         let db = &*self.db;
         let catalog = &**db.views.catalog();
@@ -311,47 +336,58 @@ impl OutputReader {
     }
 }
 
-/// What the decisions say about the outputs of each attempt in a commit. Also returns the partition of each output, in
-/// the same order.
+/// Lists the outputs of each attempt in a commit as far as its decisions describe them, without
+/// their records. Also returns the partition of each output, in the same order.
 fn outputs_without_content(
     catalog: &Catalog,
     commit: &RecordedCommit,
 ) -> (Vec<Vec<RecordedOutput>>, Vec<PartitionId>) {
     let decisions = &commit.decisions;
-    let names = Vec::from_iter(decisions.written.iter().map(|at| catalog.display_topic(at.topic)));
-    let duplicates: HashSet<_> =
-        decisions.duplicates.iter().map(|at| (at.written as usize, at.position)).collect();
+    let names = Vec::from_iter(
+        decisions.written.iter().map(|partition| catalog.display_topic(partition.topic)),
+    );
+    let duplicates: HashSet<_> = decisions
+        .duplicates
+        .iter()
+        .map(|duplicate| (duplicate.written as usize, duplicate.position))
+        .collect();
     let mut hashes = decisions.output_hashes.iter().copied();
     let mut delayed = decisions.delayed.iter();
     // For each written partition, the number of the commit's records so far.
     let mut positions = vec![0; names.len()];
 
-    let mut all = Vec::new();
+    let mut outputs_by_attempt = Vec::new();
     let mut partitions = Vec::new();
     for attempt in decisions.attempts() {
         let mut outputs = Vec::new();
-        for at in attempt.outputs.iter().flat_map(|(at, count)| (0..*count).map(|_| *at as usize)) {
-            let is_duplicate = duplicates.contains(&(at, positions[at]));
-            positions[at] += 1;
+        // For each of the attempt's records, the index of its partition in `decisions.written`.
+        let indexes =
+            attempt.outputs.iter().flat_map(|(index, count)| (0..*count).map(|_| *index as usize));
+        for index in indexes {
+            let is_duplicate = duplicates.contains(&(index, positions[index]));
+            positions[index] += 1;
             // An attempt without a hash has failed, and this record is its dead letter.
-            let Some(hash) = attempt.hash else { continue };
-            let delay =
-                (decisions.written[at] == PartitionId::SCHEDULES).then(|| delayed.next()).flatten();
-            partitions.push(decisions.written[at]);
+            let Some(attempt_hash) = attempt.hash else { continue };
+
+            let partition = decisions.written[index];
+            let delay = if partition == PartitionId::SCHEDULES { delayed.next() } else { None };
+            let destination = match delay {
+                Some((topic, _)) => catalog.display_topic(*topic),
+                None => names[index].clone(),
+            };
+            let is_only_output = matches!(attempt.outputs, [(_, 1)]);
+            let hash =
+                if is_only_output { attempt_hash } else { hashes.next().unwrap_or(attempt_hash) };
+
+            partitions.push(partition);
             outputs.push(RecordedOutput {
-                destination: delay
-                    .map_or_else(|| names[at].clone(), |(topic, _)| catalog.display_topic(*topic)),
+                destination,
                 record: None,
                 deliver_at: delay.map(|(_, due)| *due),
-                // A single output has the hash of its attempt.
-                hash: if matches!(attempt.outputs, [(_, 1)]) {
-                    hash
-                } else {
-                    hashes.next().unwrap_or(hash)
-                },
+                hash,
                 is_duplicate,
                 schedule_id: None,
-                partition: decisions.written[at].index,
+                partition: partition.index,
                 id: None,
                 appended_ts: None,
                 place: Place::Original,
@@ -359,20 +395,24 @@ fn outputs_without_content(
                 hops: 0,
             });
         }
-        all.push(outputs);
+        outputs_by_attempt.push(outputs);
     }
-    (all, partitions)
+    (outputs_by_attempt, partitions)
 }
 
-/// The hashes that a decision may have for a stored output.
+/// Returns all hashes that the decisions may have for a stored output. The stored record does not
+/// show which of its parts the hash covered.
 pub(super) fn possible_hashes(mut write: RecordWrite) -> Vec<u32> {
     write.record.headers.retain(|header| !header.is_reserved());
     hashes_without_context(&mut write).0.into_flattened()
 }
 
-/// The recorded hash covers a create time and the two headers of a trace context only if the module has set them. The stored
-/// record does not show that, so this returns the hashes of each combination: those at index `n` omit the last `n` headers.
-/// It removes those headers from the record, and returns them too, the last one first.
+/// Computes the possible hashes of a stored output, and strips its trace context.
+///
+/// The recorded hash covers the create time and the two headers of a trace context only if the
+/// module has set them. The stored record does not show that, so this returns the hashes of each
+/// combination. The pair at index `n` omits the last `n` headers, and has the hash without and with
+/// the create time. The removed headers are returned too, the last one first.
 fn hashes_without_context(write: &mut RecordWrite) -> (Vec<[u32; 2]>, Vec<Header>) {
     let mut hashes = Vec::new();
     let mut context = Vec::new();
@@ -392,6 +432,7 @@ fn hashes_without_context(write: &mut RecordWrite) -> (Vec<[u32; 2]>, Vec<Header
 }
 
 impl Search<'_> {
+    /// Reads the commit's batches in the partition, and fills in the records of the wanted outputs.
     async fn run(mut self) -> Result<()> {
         let DestinationRead {
             db, since: append_ts, until: csn, partition, remote, bytes_max, ..
@@ -408,6 +449,7 @@ impl Search<'_> {
                 _ if is_forwarded => None,
                 _ => Some(envelope.csn),
             };
+
             if found > Some(csn) {
                 break;
             } else if found == Some(csn) {
@@ -434,7 +476,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Gives a stored record to the next output that has its hash, if any does.
+    /// Assigns a stored record to the next wanted output that has its hash, if any does. `delta` is
+    /// the record's offset within its batch.
     fn identify(&mut self, envelope: &Envelope, delta: u32, record: Record) {
         let is_delayed = self.read.partition == PartitionId::SCHEDULES;
         let schedule_id = if is_delayed { ScheduleRecord::id_of(&record) } else { None };
@@ -462,24 +505,27 @@ impl Search<'_> {
         }
     }
 
-    /// The output that a stored record stands for.
+    /// Converts a stored record back into the output that the module wrote. Returns `None` if its
+    /// topic was deleted, or it is not an output.
     fn decode(&self, record: Record) -> Option<RecordWrite> {
-        let to = |topic, record| {
+        let write_to = |topic, record| {
             Some(RecordWrite::new(self.catalog.topic_name(topic)?.clone(), record, 0))
         };
         match self.read.partition.topic {
             TopicId::SCHEDULES => {
                 let (schedule, record) = ScheduleRecord::delayed(record).ok()?;
-                Some(RecordWrite { deliver_at: Some(schedule.due), ..to(schedule.topic, record)? })
+                let write = write_to(schedule.topic, record)?;
+                Some(RecordWrite { deliver_at: Some(schedule.due), ..write })
             }
             TopicId::REQUESTS => Some(RecordWrite::new(TopicName::requests(), record, 0)),
-            topic => to(topic, record),
+            topic => write_to(topic, record),
         }
     }
 }
 
 impl DestinationRead<'_> {
-    /// Reads ahead if necessary. Returns false if the partition will get no further batch of the commits.
+    /// Reads ahead until a batch is available, and waits up to [`PENDING_MAX`] for pending ones.
+    /// Returns `false` if the partition will get no further batch of the commits.
     async fn fill(&mut self) -> Result<bool> {
         let mut deadline = None;
         while self.reader.ahead.is_empty() {
@@ -488,7 +534,7 @@ impl DestinationRead<'_> {
                 None => self.read_local().await,
             };
             let is_pending = match is_pending {
-                // The start has moved meanwhile.
+                // Retention has moved the partition's start meanwhile.
                 Err(Error::State(StateError::OffsetOutOfRange { .. })) => true,
                 is_pending => is_pending?,
             };
@@ -539,26 +585,20 @@ impl DestinationRead<'_> {
         }
         // The forwarding queue is read first: a batch that has left it by then has arrived in the other shard.
         let mut is_pending = has_queued(&db.reader, partition, until).await?;
-        for chunk in db
-            .peers
-            .call(
-                to,
-                PeerRequest::table(
-                    topic.clone(),
-                    vec![(partition.index, reader.next)],
-                    self.bytes_max,
-                ),
-            )
-            .await?
+        let from = vec![(partition.index, reader.next)];
+        for chunk in
+            db.peers.call(to, PeerRequest::table(topic.clone(), from, self.bytes_max)).await?
         {
             is_pending |= !chunk.open.is_empty();
             reader.ahead = chunk.batches.iter().map(SentBatch::check).collect::<Result<_, _>>()?;
+
+            // Retention may have removed batches before this chunk.
             if chunk.start >= reader.next.max(Offset(1)) {
-                reader.lost_ts = reader
-                    .ahead
-                    .front()
-                    .map_or_else(|| db.clock.now(), |(first, _)| first.append_ts)
-                    .plus_ms(SKEW_MS);
+                let first_retained_ts = match reader.ahead.front() {
+                    Some((first, _)) => first.append_ts,
+                    None => db.clock.now(),
+                };
+                reader.lost_ts = first_retained_ts.plus_ms(SKEW_MS);
             }
         }
         Ok(is_pending)

@@ -1,8 +1,9 @@
-//! Writes and reads the pages of `_repairs`.
+//! Writes and reads the pages of `_repairs`, the internal topic in which a repair logs its changes.
 //!
-//! A repair may change millions of outcomes and keys, which fit neither one commit nor the memory. So it collects them in
-//! *pages*, each an encoded array of values. It keeps these in temporary files until it is confirmed, and then logs them
-//! one by one. A page has no effect until a [`RepairRecord`](logmill_state::internal::RepairRecord) refers to it.
+//! A repair may change millions of outcomes and keys, which fit neither one commit nor the memory.
+//! So it collects them in *pages*, each an encoded array of values. It keeps these in temporary
+//! files until it is confirmed, and then logs them one by one. A page has no effect until a
+//! [`RepairRecord`](logmill_state::internal::RepairRecord) refers to it.
 
 use bytes::Bytes;
 use logmill_model::Offset;
@@ -16,13 +17,14 @@ use super::job::Job;
 use crate::limits::REPAIR_PAGE_BYTES;
 use crate::spill::SpillMap;
 
-/// The bytes that begin and end a CBOR array of indefinite length (RFC 8949, section 3.2.2).
+/// The byte that begins a CBOR array of indefinite length (RFC 8949, section 3.2.2).
 const ARRAY_START: u8 = 0x9F;
+/// The byte that ends a CBOR array of indefinite length.
 const ARRAY_END: u8 = 0xFF;
 
-/// Values that are yet to be logged.
+/// A buffer of values that are not logged in `_repairs` yet, divided into pages.
 pub(super) struct Pages {
-    /// By their number, from 0.
+    /// The complete pages, by their sequence number from 0.
     closed: SpillMap<Bytes>,
     closed_count: u64,
     /// The encoded values of the page that is being filled.
@@ -34,6 +36,7 @@ impl Pages {
         Self { closed: SpillMap::new(db), closed_count: 0, open: Vec::new() }
     }
 
+    /// Appends a value, and closes the current page once it has reached [`REPAIR_PAGE_BYTES`].
     pub(super) fn push(&mut self, value: &impl Serialize) -> Result<()> {
         self.open.extend_from_slice(REPAIR_PAGE.body(&REPAIR_PAGE.encode(value))?);
         if self.open.len() >= REPAIR_PAGE_BYTES {
@@ -42,7 +45,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Ends the page that is being filled, so that it can leave the memory.
+    /// Closes the page that is being filled, so that it can spill to disk.
     pub(super) fn close(&mut self) -> Result<()> {
         if self.open.is_empty() {
             return Ok(());
@@ -54,12 +57,12 @@ impl Pages {
         Ok(())
     }
 
-    /// Moves all values so far to `_repairs`.
+    /// Logs all buffered values in `_repairs`, and empties the buffer.
     pub(super) fn write(&mut self, job: &Job) -> Result<()> {
         self.close()?;
         for page in self.closed.values(&[]) {
             job.check_running()?;
-            job.wait(job.db.repair_pages.write_page(job.record.deployment, &page?))?;
+            job.block_on(job.db.repair_pages.write_page(job.record.deployment, &page?))?;
         }
         *self = Self::new(&job.db);
         Ok(())
@@ -69,5 +72,5 @@ impl Pages {
 /// Reads the values of the page at the offset `next` of `_repairs`, and moves `next` to the following page.
 pub(super) fn read_page<T: DeserializeOwned>(job: &Job, next: &mut Offset) -> Result<Vec<T>> {
     job.check_running()?;
-    Ok(job.wait(job.db.repair_pages.read_page(job.record.deployment, next))?)
+    Ok(job.block_on(job.db.repair_pages.read_page(job.record.deployment, next))?)
 }

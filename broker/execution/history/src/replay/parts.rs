@@ -1,6 +1,7 @@
-//! The rules for a replay whose deployment or topics are in several shards.
+//! The rules for a replay whose deployment runs outside the controller shard, or in several shards.
 //!
-//! A replay has one *part* in each shard of its deployment, and one in the controller shard, which gives it its ID.
+//! Such a replay has one *part* in each shard of its deployment, and one in the controller shard,
+//! which assigns the replay's ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +16,23 @@ use super::Result;
 use crate::Error;
 use crate::limits::REPLAYS_KEPT;
 
-/// The shards that get a part of a replay, if its deployment runs in `shards`. Empty if that is only the controller.
+/// Returns the shards that get a part of a replay whose deployment runs in `shards`. Returns an
+/// empty list if the controller shard is the only one.
 pub(super) fn shards(shards: &[ShardId]) -> Vec<ShardId> {
     let all = BTreeSet::from_iter(shards.iter().copied().chain([ShardId::CONTROLLER]));
     if all.len() > 1 { Vec::from_iter(all) } else { Vec::new() }
 }
 
-/// Tombstones for the old parts that a new replay in these shards evicts. Fails if one that it depends on
-/// is unavailable, so the controller shard does not start a replay that would be canceled at once.
+/// Returns tombstones for the parts of old replays that a new replay with parts in `shards` evicts
+/// from this shard.
+///
+/// Fails if a shard that must be consulted is unavailable. The controller shard thus starts no
+/// replay that would be canceled at once.
 pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec<ReplaysRecord>> {
     if shards.is_empty() {
         return Ok(Vec::new());
     }
+
     let own = db.directory.shard;
     let replays = Replays::clone(&db.views.replays());
     let mut others = BTreeMap::new();
@@ -40,7 +46,8 @@ pub(super) async fn evict_parts(db: &Database, shards: &[ShardId]) -> Result<Vec
     Ok(replays.forget_parts(own, REPLAYS_KEPT - 1, &others))
 }
 
-/// The ID of a new replay or part. No other replay may start until it is committed.
+/// Returns the ID for a new replay, or for this shard's part of one. The caller must keep other
+/// replays from starting until this one is committed.
 pub(super) fn new_id(db: &Database, request: &ReplayRequest) -> Result<ReplayId> {
     let replays = db.views.replays();
     match request.part_of {
@@ -53,8 +60,9 @@ pub(super) fn new_id(db: &Database, request: &ReplayRequest) -> Result<ReplayId>
     }
 }
 
-/// The number of parts that share the requested rate; `None` if one part does all the work. It does with
-/// `--partition`, since all partitions with one number are in one shard.
+/// Returns the number of parts among which the requested rate is divided, or `None` if one part
+/// does all the work. That is also the case with `--partition`, since all partitions with one
+/// number are in one shard.
 pub(super) fn rate_shares(request: &ReplayRequest, shards: &[ShardId]) -> Option<u64> {
     (request.partition.is_none() && shards.len() > 1).then_some(shards.len() as u64)
 }

@@ -1,4 +1,8 @@
-//! Commits the writes of a replay together with its progress, so that each is written once through any crash.
+//! Commits the writes of a replay together with its progress, so that each is written exactly once,
+//! also across a crash.
+//!
+//! Writes are added one *outcome* at a time: all that the replay writes for one record or timer. A
+//! commit may end only between two outcomes.
 
 use logmill_model::{BatchBuilder, CommitClass, PartitionId, Record, RecordBatch};
 use logmill_runtime::lanes::blocker::Blocker;
@@ -20,29 +24,33 @@ pub(super) struct PendingCommit {
     writes: Vec<PendingWrite>,
     /// Records for `_schedules`, which add or cancel delayed outputs.
     schedules: Vec<Record>,
-    /// Keeps the delayed outputs that are canceled from being delivered until the commit is visible.
+    /// Locks that keep the canceled delayed outputs from being delivered until the commit is
+    /// visible.
     schedule_locks: Vec<Lock>,
-    /// The encoded size of `writes` and `schedules`.
+    /// The encoded size of `writes` and `schedules`, in bytes.
     bytes: usize,
-    /// The number of outcomes, counted from the first that has writes. The writes of one outcome are never
-    /// divided between commits.
+    /// The number of complete outcomes, counted from the first one that has writes.
     outcomes: usize,
     /// Records for `_replays`, such as the replay's progress.
     pub(super) records: Vec<ReplaysRecord>,
-    /// The verdicts that a repair has changed, for traces.
+    /// Records for `_decisions` with the verdicts that a repair has changed, so that traces show
+    /// them.
     pub(super) decisions: Vec<DecisionsRecord>,
 }
 
-/// A shadow output, a correction, a withheld request or a dead letter.
+/// A record to write: a shadow output, a correction, a dead letter, or an HTTP request that awaits
+/// an operator's decision.
 struct PendingWrite {
     write: RecordWrite,
     partition: PartitionChoice,
 }
 
+/// How the partition of a write is chosen.
 #[derive(Clone, Copy)]
 enum PartitionChoice {
-    /// By the record's key, or without one, by this number.
+    /// By the record's key, or by this seed if it has no key.
     ByKey(u64),
+    /// The partition with this index, regardless of the key.
     Exact(u32),
 }
 
@@ -53,7 +61,7 @@ impl PendingCommit {
         self.writes.push(PendingWrite { write, partition: PartitionChoice::ByKey(partition_seed) });
     }
 
-    /// Adds a write to the current outcome that goes to this partition, whatever its key.
+    /// Adds a write to the current outcome that goes to `partition`, regardless of its key.
     pub(super) fn push_to(&mut self, write: RecordWrite, partition: u32) {
         self.bytes += BatchBuilder::encoded_bytes(&write.record);
         self.writes.push(PendingWrite { write, partition: PartitionChoice::Exact(partition) });
@@ -66,24 +74,25 @@ impl PendingCommit {
         self.schedule_locks.extend(lock);
     }
 
-    /// Marks the end of an outcome, after which the commit may end.
+    /// Ends the current outcome, after which the commit may end.
     pub(super) fn end_outcome(&mut self) {
         if !self.writes.is_empty() || !self.schedules.is_empty() {
             self.outcomes += 1;
         }
     }
 
-    /// Whether it should be committed before another outcome is added.
+    /// Whether the contents should be committed before another outcome is added.
     pub(super) fn is_full(&self, job: &Job) -> bool {
         self.outcomes >= job.commit_limit.outcomes_max() || self.bytes >= RUN_BYTES_MAX
     }
 
-    /// Commits everything. Waits and retries, as a lane does, while a destination is full or unavailable.
+    /// Commits everything. Like a lane, it waits and retries while a destination is full or
+    /// unavailable. `on_failure` decides what happens to a record that a binding fails on.
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if the commit can never be accepted, but a smaller one might. The job then starts over with
-    /// a lower [limit](super::job::CommitLimit).
+    /// [`Error::Outdated`] if the commit can never be accepted, but a smaller one might. The job
+    /// then starts over with a lower [limit](super::job::CommitLimit).
     pub(super) fn commit(
         self,
         job: &Job,
@@ -116,6 +125,7 @@ impl PendingCommit {
         Ok(())
     }
 
+    /// Builds the commit, applies the bindings to its writes, and proposes it once.
     fn try_commit(
         &self,
         job: &Job,
@@ -127,7 +137,7 @@ impl PendingCommit {
         // Bindings apply to the writes of a replay as to any other.
         let rules = &job.supervisor.rules;
         let table = rules.table();
-        let applied = job.wait(rules.apply(&table, &mut appends, on_failure));
+        let applied = job.block_on(rules.apply(&table, &mut appends, on_failure));
         let (_copying, reach) = applied.map_err(|error| match error {
             RuntimeError::State(StateError::ShuttingDown) => StateError::ShuttingDown,
             error => to_rejection(error).into(),
@@ -146,12 +156,14 @@ impl PendingCommit {
 
         let preconditions = Vec::from_iter(precondition);
         let committed =
-            job.wait(job.db.committer.commit(Commit { appends, preconditions, class }))?;
+            job.block_on(job.db.committer.commit(Commit { appends, preconditions, class }))?;
         count_duplicates(&committed.duplicates);
         reach.count_unrouted(&committed);
         Ok(())
     }
 
+    /// Packs the writes into one append for each batch. Fails if a destination cannot take records
+    /// now.
     fn appends_of_writes(&self, job: &Job) -> Result<Vec<Append>, StateError> {
         let catalog = job.db.views.catalog();
         let mut batches = BatchAccumulator::default();

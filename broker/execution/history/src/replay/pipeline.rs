@@ -1,7 +1,13 @@
-//! Lists the stages that a repair reaches, and finds out in advance which of them cannot be repaired.
+//! Lists the stages that a repair reaches, and finds out in advance which of them cannot be
+//! repaired.
 //!
-//! No coordinator repairs a pipeline. Each stage has a repair of its own, which reads the [corrections](super::inputs) of its
-//! sources, and a client starts them in the order that this module finds. So an interrupted command only needs to be repeated.
+//! A *stage* is one deployment of a pipeline. The *first stage* is the one that the user repairs,
+//! and a *later stage* reads its outputs, directly or through further stages. An *obstacle* is a
+//! reason why a stage cannot be repaired, with the step that the user can take instead.
+//!
+//! No coordinator repairs a pipeline. Each stage has a repair of its own, which reads the
+//! [corrections](super::inputs) of its sources, and a client starts them in the order that this
+//! module finds. So an interrupted command only needs to be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +26,18 @@ use super::Result;
 #[derive(Clone, Copy)]
 enum Usage {
     Source,
-    /// It was a source within the repaired period.
+    /// The topic was a source within the repaired period, but no longer is.
     FormerSource,
     Table,
     Binding,
 }
 
-/// A stage that reads a topic, and how it does.
-type Reading<'a> = (&'a TopicName, &'a DeploymentName, Usage);
+/// An edge of the stage graph: a later stage reads a topic that an earlier one writes.
+struct Edge<'a> {
+    topic: &'a TopicName,
+    reader: &'a DeploymentName,
+    usage: Usage,
+}
 
 /// The dependencies between the stages, for a repair that starts at the time `since`.
 struct StageGraph<'a> {
@@ -35,8 +45,9 @@ struct StageGraph<'a> {
     since: Timestamp,
 }
 
-/// The deployment `name` and all later stages, each after those that it reads from. A first stage that is part of a cycle is
-/// listed again at the end.
+/// Lists the deployment `name` and all its later stages, each after the stages that it reads from.
+/// A first stage that is part of a cycle is listed again at the end. Names that the principal may
+/// not see are omitted.
 pub(super) fn stages(
     db: &Database,
     principal: &Principal,
@@ -52,6 +63,7 @@ pub(super) fn stages(
             Timestamp::ZERO
         }
     };
+
     let graph = StageGraph { catalog: &catalog, since };
     let replays = db.views.replays();
     let mut order = graph.in_order(name);
@@ -67,7 +79,7 @@ pub(super) fn stages(
     }));
     let indexes: BTreeMap<_, _> = order.iter().copied().zip(0..).collect();
     for (writer, writer_name) in order.iter().enumerate() {
-        for (topic, reader, usage) in graph.readings(writer_name) {
+        for Edge { topic, reader, usage } in graph.edges_from(writer_name) {
             // An input from a later stage closes a cycle, whose stages have an obstacle anyway.
             let Some(&reader) = indexes.get(reader).filter(|reader| **reader > writer) else {
                 continue;
@@ -95,8 +107,8 @@ pub(super) fn stages(
 }
 
 impl<'a> StageGraph<'a> {
-    /// The modules and bindings that read the outputs of any stored version of a deployment.
-    fn readings(&self, name: &DeploymentName) -> Vec<Reading<'a>> {
+    /// Finds the modules and bindings that read the outputs of any stored version of a deployment.
+    fn edges_from(&self, name: &DeploymentName) -> Vec<Edge<'a>> {
         let catalog = self.catalog;
         let versions = catalog.stored_versions(name);
         let outputs =
@@ -110,38 +122,44 @@ impl<'a> StageGraph<'a> {
             ] {
                 for (reader, settings) in catalog.users(topic, role) {
                     if matches!(settings.world(), World::Consumer | World::Binding) {
-                        found.push((topic, reader, usage));
+                        found.push(Edge { topic, reader, usage });
                     }
                 }
             }
-            let former = catalog.deployments().filter(|(reader, _)| self.was_source(topic, reader));
-            found.extend(former.map(|(reader, _)| (topic, reader, Usage::FormerSource)));
+
+            for (reader, _) in catalog.deployments() {
+                if self.was_source(topic, reader) {
+                    found.push(Edge { topic, reader, usage: Usage::FormerSource });
+                }
+            }
         }
         found
     }
 
     /// Whether a topic was removed from the sources of a consumer within the repaired period.
     fn was_source(&self, topic: &TopicName, reader: &DeploymentName) -> bool {
-        let active = self.catalog.settings(reader);
-        if active
-            .is_none_or(|active| active.world() != World::Consumer || active.on.contains(topic))
-        {
+        let Some(active) = self.catalog.settings(reader) else { return false };
+        if active.world() != World::Consumer || active.on.contains(topic) {
             return false;
         }
+
         let versions = self.catalog.stored_versions(reader).map(|(_, version)| version);
         versions.tuple_windows().any(|(version, next)| {
             version.settings.on.contains(topic) && next.created_ts >= self.since
         })
     }
 
-    /// The stages that can be reached from the first, in reverse postorder. Without cycles, that is a topological order.
+    /// Lists the stages that can be reached from `first`, in reverse postorder. Without cycles,
+    /// that is a topological order.
     fn in_order(&self, first: &'a DeploymentName) -> Vec<&'a DeploymentName> {
         let mut finished = Vec::new();
         let mut seen = BTreeSet::from([first]);
-        let mut path = vec![(first, self.readings(first))];
+        let mut path = vec![(first, self.edges_from(first))];
         while let Some((stage, unvisited)) = path.last_mut() {
             match unvisited.pop() {
-                Some((_, next, _)) if seen.insert(next) => path.push((next, self.readings(next))),
+                Some(Edge { reader, .. }) if seen.insert(reader) => {
+                    path.push((reader, self.edges_from(reader)));
+                }
                 Some(_) => {}
                 None => {
                     finished.push(*stage);
@@ -155,8 +173,9 @@ impl<'a> StageGraph<'a> {
 
     /// Whether the outputs of a stage reach that stage again, directly or through further ones.
     fn is_in_cycle(&self, name: &'a DeploymentName) -> bool {
-        let feeds_it = |stage| self.readings(stage).iter().any(|(_, reader, _)| *reader == name);
-        self.in_order(name).into_iter().any(feeds_it)
+        let writes_to_stage =
+            |writer| self.edges_from(writer).iter().any(|edge| edge.reader == name);
+        self.in_order(name).into_iter().any(writes_to_stage)
     }
 }
 
@@ -169,7 +188,8 @@ fn new_obstacle(why: &str, next_step: impl Into<String>) -> StageObstacle {
     StageObstacle { why: why.to_owned(), next_step: next_step.into() }
 }
 
-/// Why a stage cannot get the corrections of a topic that it uses in this way.
+/// Returns why a stage cannot get the corrections of a topic that it uses in this way, or `None` if
+/// it can.
 fn input_obstacle(usage: Usage, is_compacted: bool) -> Option<StageObstacle> {
     let (why, next_step) = match usage {
         Usage::Source if is_compacted => (
@@ -197,7 +217,8 @@ fn input_obstacle(usage: Usage, is_compacted: bool) -> Option<StageObstacle> {
     Some(new_obstacle(why, next_step))
 }
 
-/// Why a later stage cannot be repaired at all.
+/// Returns why a later stage cannot be repaired at all: the principal lacks a right, the stage is
+/// part of a cycle, or it is paused.
 fn obstacle<'a>(
     graph: &StageGraph<'a>,
     principal: &Principal,
@@ -228,7 +249,8 @@ fn obstacle<'a>(
     None
 }
 
-/// Warns if a stage keeps less history than the first one is repaired with.
+/// Returns a warning if a later stage retains too little state history or too few records for a
+/// repair that starts at the time `since`.
 fn warning(
     db: &Database,
     catalog: &Catalog,
@@ -248,11 +270,17 @@ fn warning(
             "it keeps {kept} of state history, so it cannot get older corrections"
         ));
     }
-    settings.on.iter().find_map(|source| {
-        let keep_ms = catalog.topic(source)?.policy.removed_after_ms()?;
-        let kept = format_duration(keep_ms);
-        (since < now.minus_ms(keep_ms)).then(|| {
-            format!("a source keeps records for {kept}, so it cannot get older corrections")
-        })
-    })
+
+    for source in &settings.on {
+        if let Some(topic) = catalog.topic(source)
+            && let Some(keep_ms) = topic.policy.removed_after_ms()
+            && since < now.minus_ms(keep_ms)
+        {
+            let kept = format_duration(keep_ms);
+            return Some(format!(
+                "a source keeps records for {kept}, so it cannot get older corrections"
+            ));
+        }
+    }
+    None
 }

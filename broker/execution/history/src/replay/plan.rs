@@ -1,4 +1,12 @@
-//! Plans a replay: its lanes, where each starts, and the end of their history.
+//! Plans a replay: which lanes it covers, and where each of them starts and ends.
+//!
+//! The *inputs* of a lane are the partitions that it reads. A stream module's lane has several, and
+//! is identified by its *home*, its partition of the timers topic. Any other lane has one input,
+//! which identifies it.
+//!
+//! Within the range of an earlier repair, the recorded state is the faulty version's. A replay can
+//! start there only at a *restart point*, where that repair has stored the right state. So this
+//! module also moves a start out of such a range.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,7 +27,8 @@ use super::{Result, rejected};
 use crate::limits::REPLAY_START_MARGIN_MS;
 use crate::{CatalogError, Error};
 
-/// Rejects a version with a table that the deployment does not have.
+/// Rejects a version that reads a table which the active version lacks, since the past rows of that
+/// table are unknown.
 pub(super) fn check_tables(
     request: &ReplayRequest,
     settings: &DeploymentSpec,
@@ -37,9 +46,10 @@ pub(super) fn check_tables(
     }
 }
 
-/// The topics that have been removed from the sources of a stream module, and that a version with these
-/// settings lacks. Their records have changed the state that the other sources share. Omits those that no
-/// longer exist, or on which the principal has no `deploy` right.
+/// Lists the topics that were removed from the sources of a stream module, and that a version with
+/// these `settings` does not read either. They must be replayed too, since their records have
+/// changed the state that the other sources share. Omits the topics that no longer exist, or on
+/// which the principal lacks the `deploy` right.
 pub(super) fn former_sources(
     principal: &Principal,
     name: &DeploymentName,
@@ -54,6 +64,7 @@ pub(super) fn former_sources(
         catalog.deployment(name).into_iter().flat_map(|record| &record.former_inputs.topics);
     let stored = catalog.stored_versions(name).flat_map(|(_, version)| &version.settings.on);
     let inputs: BTreeSet<TopicName> = removed.chain(stored).cloned().collect();
+
     inputs
         .into_iter()
         .filter(|topic| !active.settings.on.contains(topic) && !settings.on.contains(topic))
@@ -62,7 +73,8 @@ pub(super) fn former_sources(
         .collect()
 }
 
-/// Plans the lanes that have the selected `ranges` or timers.
+/// Plans the lanes that read the selected `ranges`, or whose timers are selected. The caller still
+/// has to move their starts, and to set the plan's start time.
 pub(super) async fn plan(
     db: &Database,
     request: &ReplayRequest,
@@ -104,15 +116,18 @@ pub(super) async fn plan(
     Ok(RecordedOrder { decisions_end, since, is_open_ended, lanes, former_sources })
 }
 
-/// The time of the oldest record, restart point or beginning of these lanes, or else the current time. No attempt is older than its
-/// record.
+/// Returns the earliest time that the replay of these lanes reaches: that of their oldest record,
+/// restart point or start time. No attempt is older than its record. Returns the current time if
+/// there is none.
 pub(super) async fn oldest_time(reader: &Reader, lanes: &[ReplayLane]) -> Result<Timestamp> {
     let mut oldest = reader.clock.now();
     for lane in lanes {
         if let Some(point) = &lane.restart {
             oldest = oldest.min(point.time);
         }
-        oldest = oldest.min(lane.begins_at.unwrap_or(oldest));
+        if let Some(begins_at) = lane.begins_at {
+            oldest = oldest.min(begins_at);
+        }
         for input in &lane.inputs {
             let ends = reader.log.ends(input.source);
             let from = input.from.max(ends.start);
@@ -126,7 +141,7 @@ pub(super) async fn oldest_time(reader: &Reader, lanes: &[ReplayLane]) -> Result
     Ok(oldest)
 }
 
-/// What is needed to plan any lane of one replay.
+/// Plans the individual lanes of one replay.
 struct LanePlanner<'a> {
     db: &'a Database,
     catalog: &'a Catalog,
@@ -136,7 +151,8 @@ struct LanePlanner<'a> {
 }
 
 impl LanePlanner<'_> {
-    /// Converts a range into an input, which also has the lane's current position in that partition.
+    /// Converts a range into an input, by adding the first offset that the lane has not settled in
+    /// that partition.
     fn input(&self, ReplayRange { source, from, to }: ReplayRange) -> ReplayInput {
         let cursor = self.db.views.cursor(LaneId { deployment: self.deployment, source });
         let cursor = cursor.map(|cursor| match cursor.parked_records.range(..).next() {
@@ -146,7 +162,8 @@ impl LanePlanner<'_> {
         ReplayInput { source, from, to, cursor }
     }
 
-    /// Plans the stream lane with the timers partition `home`. `None` if nothing in it is selected.
+    /// Plans the lane of a stream module that has the timers partition `home`. Returns `None` if
+    /// neither its records nor its timers are selected.
     async fn stream_lane(
         &self,
         stream: &StreamSpec,
@@ -188,8 +205,9 @@ impl LanePlanner<'_> {
         }))
     }
 
-    /// Where the timers of a lane with these inputs start. Timers may be retained longer than the records between them, so
-    /// `earliest` starts after the last removed record.
+    /// Returns where the replay starts in the timers partition of a lane with these inputs. Timers
+    /// may be retained longer than the records between them, so `earliest` starts after the last
+    /// removed record.
     fn timers_start(&self, inputs: &[ReplayInput]) -> StartPosition {
         let removed = inputs.iter().filter_map(|input| self.db.views.last_removed_ts(input.source));
         match (self.request.from, removed.max()) {
@@ -199,22 +217,23 @@ impl LanePlanner<'_> {
     }
 }
 
-/// Whether the start or the end of a replay is an offset.
+/// Whether the request gives its start or its end as an offset.
 pub(super) fn has_offset(request: &ReplayRequest) -> bool {
     let is_offset = |at: StartPosition| matches!(at, StartPosition::Offset(_));
     is_offset(request.from) || request.to.is_some_and(is_offset)
 }
 
-/// The inputs of the lane whose first input is `home`, for a version with these settings. Sources that do not exist are
-/// omitted. `None` if the topic of `home` was deleted.
+/// Lists the inputs of the lane whose first input is `home`, for a version with these settings.
+/// Omits sources that do not exist. Returns `None` if the topic of `home` was deleted.
 pub(super) fn inputs_of<'a>(
     catalog: &'a Catalog,
     settings: &'a DeploymentSpec,
     home: PartitionId,
 ) -> Option<Vec<(&'a TopicName, PartitionId)>> {
     let mut inputs = vec![(catalog.topic_name(home.topic)?, home)];
+    let Some(stream) = settings.stream() else { return Some(inputs) };
     for topic in &settings.on {
-        let Some((record, stream)) = catalog.topic(topic).zip(settings.stream()) else { continue };
+        let Some(record) = catalog.topic(topic) else { continue };
         let read = record.local_partitions().filter(|id| stream.lane_of(id.index) == home.index);
         inputs.extend(read.map(|partition| (topic, partition)));
     }
@@ -226,16 +245,18 @@ pub(super) fn inputs_of<'a>(
 pub(super) enum MoveStart {
     /// To the nearest restart point of the repair, or else to its start, so that the replay covers at least the requested period.
     Back,
-    /// To the end of the repair. That suffices for trying a candidate, and needs no older history.
+    /// To the end of the repair. That suffices for trying a version before it is deployed, and
+    /// needs no older history.
     Forward,
 }
 
-/// Moves the start of each lane that lies within one of the deployment's earlier repairs. There, the logged state is the
-/// faulty version's, so a replay can start only at a restart point. Returns the oldest repair that has moved a start.
+/// Moves the start of each lane that lies within one of the deployment's earlier repairs. Returns
+/// the oldest repair that has moved a start, or `None` if no start has moved.
 ///
 /// # Errors
 ///
-/// [`Error::HistoryGone`] if retention has removed the new start, and the module has state.
+/// [`Error::HistoryGone`] if the module has state, and retention has removed records after the new
+/// start.
 pub(super) async fn move_starts(
     db: &Database,
     deployment: DeploymentId,
@@ -254,31 +275,38 @@ pub(super) async fn move_starts(
             };
             let mut repaired: Vec<_> = repair.ranges.iter().copied().filter(is_in_lane).collect();
             let period = period_of(&repair, lane.source);
-            let begins_within = lane
-                .begins_at
-                .zip(period.as_ref())
-                .is_some_and(|(time, period)| period.contains(&time));
+            let begins_within = match (lane.begins_at, &period) {
+                (Some(time), Some(period)) => period.contains(&time),
+                _ => false,
+            };
             if !begins_within && !starts_within(&lane.inputs, &repaired) {
                 continue;
             }
 
             moved_by = Some(id);
             if direction == MoveStart::Forward {
-                repaired.into_iter().for_each(|range| move_after(&mut lane.inputs, range));
-                if let Some((time, period)) = lane.begins_at.as_mut().zip(period) {
+                for range in repaired {
+                    move_after(&mut lane.inputs, range);
+                }
+                if let (Some(time), Some(period)) = (&mut lane.begins_at, period) {
                     *time = period.end.max(*time);
                 }
                 continue;
             }
+
             let own_points = points.iter().filter(|point| point.lane == lane.source);
             lane.restart = own_points.rev().find(|point| precedes(point, lane)).cloned();
             if let Some(time) = &mut lane.begins_at {
                 let repair_start = period.map(|period| period.start.minus_ms(1));
                 let moved = lane.restart.as_ref().map(|point| point.time).or(repair_start);
-                *time = moved.map_or(*time, |moved| moved.min(*time));
+                if let Some(moved) = moved {
+                    *time = moved.min(*time);
+                }
             }
             if let Some(point) = &lane.restart {
-                repaired.iter_mut().for_each(|range| begin_at(range, point));
+                for range in &mut repaired {
+                    begin_at(range, point);
+                }
             }
 
             for range in repaired {
@@ -298,18 +326,20 @@ pub(super) async fn move_starts(
     Ok(moved_by)
 }
 
-/// The committed repairs of a deployment, oldest first.
+/// Returns the committed repairs of a deployment, oldest first.
 fn repairs_of(db: &Database, deployment: DeploymentId) -> Vec<(ReplayId, RepairRecord)> {
     db.views.replays().repairs_of(deployment).map(|(id, repair)| (id, repair.clone())).collect()
 }
 
-/// The times at which a repair has found the logged state of a lane to be wrong: from just after its start to its swap.
+/// Returns the period in which a repair has found the recorded state of a lane to be wrong: from
+/// just after the repair's start until it replaced that state. Returns `None` if the repair does
+/// not cover the lane.
 fn period_of(repair: &RepairRecord, lane: PartitionId) -> Option<Range<Timestamp>> {
     let (_, start) = repair.starts.iter().find(|(source, _)| *source == lane)?;
     Some(start.plus_ms(1)..repair.swapped_ts.unwrap_or(Timestamp(u64::MAX)).plus_ms(1))
 }
 
-/// Whether a restart point precedes all that is planned for a lane.
+/// Whether a restart point precedes all records that are planned for a lane, and its start time.
 fn precedes(point: &RestartPoint, lane: &ReplayLane) -> bool {
     let precedes_records = point.next.iter().all(|(source, next)| {
         lane.inputs.iter().all(|input| input.source != *source || *next <= input.from)
@@ -336,17 +366,22 @@ fn starts_within(inputs: &[ReplayInput], repaired: &[ReplayRange]) -> bool {
     !is_before && !is_after
 }
 
+/// Moves the start of the input in a repaired partition forward, to at least the end of the
+/// repaired range.
 fn move_after(inputs: &mut [ReplayInput], repaired: ReplayRange) {
     if let Some(input) = inputs.iter_mut().find(|input| input.source == repaired.source) {
         input.from = input.from.max(repaired.to);
     }
 }
 
+/// Moves the start of the input in a repaired partition back to the start of the repaired range,
+/// but not before the offset `retained_from`. Adds an input if the lane has none in that partition.
 fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_from: Offset) {
     let ReplayRange { source, from, to } = repaired;
     match inputs.iter_mut().find(|input| input.source == source) {
         Some(input) => input.from = input.from.min(from.max(retained_from)),
-        // One record of this partition suffices to make the lane's window begin with the repair.
+        // One record of this partition suffices to make the lane's replay begin where the repair
+        // did.
         None if from < to => {
             inputs.push(ReplayInput { source, from, to: from.next(), cursor: Some(to) })
         }
@@ -354,7 +389,8 @@ fn move_before(inputs: &mut Vec<ReplayInput>, repaired: ReplayRange, retained_fr
     }
 }
 
-/// The error for history that is gone before a `time`. It suggests a start that no repair moves back before it.
+/// Creates the error for history that is missing before `time`. It suggests a start that works: one
+/// that no earlier repair moves back before `time`.
 pub(super) async fn suggest_start(
     db: &Database,
     deployment: DeploymentId,
@@ -369,14 +405,14 @@ pub(super) async fn suggest_start(
     Error::history_gone(why, first_start_from(db, deployment, time).await)
 }
 
-/// The earliest start that no repair of the deployment moves back before `time`.
+/// Returns the earliest start that no repair of the deployment would move back before `time`.
 pub(super) async fn first_start_from(
     db: &Database,
     deployment: DeploymentId,
     mut time: Timestamp,
 ) -> Timestamp {
     for (_, repair) in repairs_of(db, deployment) {
-        // Without its points, the suggestion is only later than necessary.
+        // If the restart points cannot be read, the suggestion is only later than necessary.
         let points = read_points(db, &repair).await.unwrap_or_default();
         let mut earliest = time;
         for range in &repair.ranges {
@@ -391,13 +427,17 @@ pub(super) async fn first_start_from(
             earliest =
                 earliest.max(next_point.map_or(repair.applied_ts, |point| point.time).plus_ms(1));
         }
-        for (lane, _) in repair.starts.iter().filter(|_| repair.begins_by_time) {
-            if let Some(period) = period_of(&repair, *lane).filter(|period| period.contains(&time))
-            {
-                let next_point =
-                    points.iter().find(|point| point.lane == *lane && point.time >= time);
-                earliest =
-                    earliest.max(next_point.map_or(period.end, |point| point.time.plus_ms(1)));
+
+        if repair.begins_by_time {
+            for (lane, _) in &repair.starts {
+                if let Some(period) = period_of(&repair, *lane)
+                    && period.contains(&time)
+                {
+                    let next_point =
+                        points.iter().find(|point| point.lane == *lane && point.time >= time);
+                    earliest =
+                        earliest.max(next_point.map_or(period.end, |point| point.time.plus_ms(1)));
+                }
             }
         }
         time = earliest;
@@ -405,7 +445,7 @@ pub(super) async fn first_start_from(
     time
 }
 
-/// The error of a repair that has an end position, although its module has state.
+/// Creates the error for a repair that has an end position, although its module has state.
 pub(super) fn end_with_state_error() -> Error {
     rejected(
         "--to combines with --apply only for a module without state, because later records depend on the state",

@@ -1,4 +1,8 @@
-//! Commits the record of a replay in `_replays`, which has its definition and its status.
+//! Commits the [`ReplayRecord`] of a replay, which holds its definition and its status, to the
+//! internal topic `_replays`.
+//!
+//! A replay is *spread* if its deployment runs in several shards. It then has one *part*, with its
+//! own record, in each of them.
 
 use std::sync::Arc;
 
@@ -27,24 +31,28 @@ impl ReplayRecords {
         Self { db: Arc::clone(db), updating: Arc::default() }
     }
 
-    /// Commits a replay, with the tombstones in `records`, and evicts the oldest replays that are not spread.
+    /// Commits the record of a replay, together with the `tombstones` of other records. Also evicts
+    /// the oldest finished replays beyond [`REPLAYS_KEPT`], except spread ones.
     pub(super) async fn commit(
         &self,
         id: ReplayId,
         record: ReplayRecord,
-        mut records: Vec<ReplaysRecord>,
+        tombstones: Vec<ReplaysRecord>,
     ) -> Result<()> {
         let takes_a_kept_slot = record.state.has_ended() && record.shards.is_empty();
         let others_kept = REPLAYS_KEPT - usize::from(takes_a_kept_slot);
+        let mut records = tombstones;
         records.extend(self.db.views.replays().forget(others_kept));
         records.push(ReplaysRecord::Replay(id, Some(Box::new(record))));
+
         let appends = ReplaysRecord::appends(&records)?;
         let class = CommitClass::Housekeeping;
         self.db.committer.commit(Commit { appends, class, ..Commit::default() }).await?;
         Ok(())
     }
 
-    /// Commits a change to a replay, unless it has ended.
+    /// Applies `change` to the record of a replay, and commits the result. Does nothing if the
+    /// replay is unknown or has ended, except that a finished part can still be canceled.
     pub(super) async fn update(
         &self,
         id: ReplayId,
@@ -65,15 +73,16 @@ impl ReplayRecords {
         self.commit(id, record, Vec::new()).await
     }
 
-    /// Ends a replay as done, as incomplete or as failed.
+    /// Commits the final status of a replay: failed if there is a `failure`, incomplete if it is a
+    /// repair that leaves work for the user, and otherwise done.
     pub(super) async fn end(&self, id: ReplayId, failure: Option<&Error>) -> Result<()> {
         let end = |record: &mut ReplayRecord| {
-            let mut repair = record.repair.iter();
+            let is_incomplete = record.repair.as_ref().is_some_and(|summary| {
+                !summary.incomplete_reasons(record.name.as_str()).is_empty()
+            });
             record.state = if failure.is_some() {
                 ReplayState::Failed
-            } else if repair
-                .any(|summary| !summary.incomplete_reasons(record.name.as_str()).is_empty())
-            {
+            } else if is_incomplete {
                 ReplayState::Incomplete
             } else {
                 ReplayState::Done

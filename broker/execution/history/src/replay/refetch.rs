@@ -1,8 +1,10 @@
-//! Gets the responses to the safe HTTP calls that a replayed version makes, and that its lane did not.
+//! Fetches the responses to the *safe* HTTP calls, those without an effect on their receiver, that
+//! a replayed version makes and its lane did not.
 //!
-//! These are the only requests that a repair sends, and only with `--refetch`. They get today's answers. Each response is logged
-//! in `_repairs` at once, so that a repair which starts over does not send the call again. A committed repair keeps those that
-//! it has used among its amendments, from which all later replays answer the same calls.
+//! These are the only requests that a repair sends, and only with `--refetch`. They get today's
+//! responses. Each response is logged in the internal topic `_repairs` at once, so that a repair
+//! which starts over does not send the call again. A repair also commits the responses that it has
+//! used together with its result, and all later replays take them from there.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,19 +12,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-use logmill_model::{CallResponse, DeploymentId, HttpOutput, Offset, Timer};
+use logmill_model::{CallResponse, DeploymentId, HttpOutput, Timer, serialize_as_array};
 use logmill_runtime::lanes::deployment_store::DeploymentStore;
 use logmill_runtime::lanes::status::SharedStatus;
 use logmill_runtime::lanes::stream::fingerprint;
 use logmill_state::database::Database;
 use logmill_state::internal::{CallHistory, REPAIR_PAGE, RecordPosition, StoredCall};
-use logmill_state::seed::key_hash;
 use logmill_wasm::CancelFlag;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::amendments::RepairEntry;
+use super::hash::{hash_bytes, hash_numbers};
 use super::job::{Job, POLL_INTERVAL};
 use super::pages::{Pages, read_page};
 use super::{Result, rejected};
@@ -30,22 +32,42 @@ use crate::StateError;
 use crate::limits::{REPAIR_RESPONSE_AGE_MS_MAX, REPAIR_STOPPED_CALL_WAIT};
 use crate::spill::{SpillMap, key_of};
 
-/// After this time without a response, the replay shows which call it waits for.
+/// How long a call may go without a response before the replay's status shows that it waits for
+/// that call.
 const SLOW_CALL: Duration = Duration::from_secs(2);
 
-/// Identifies a call in all replays: hashes of its record or timer, of its name, and of its request.
+/// Identifies a call in all replays, by the hashes of its record or timer, of its name, and of its
+/// request.
 pub(super) type CallKey = [u64; 3];
+
+/// Whether a replay sends the safe calls that have no known response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refetch {
+    Allowed,
+    Forbidden,
+}
+
+/// A response in the cache of a replayed version.
+struct KnownResponse {
+    response: CallResponse,
+    /// Whether later replays will find the response: it is recorded or committed already, or will
+    /// be committed with this repair. Otherwise its first use adds it to this repair.
+    is_kept: bool,
+}
+
+serialize_as_array!(KnownResponse [response, is_kept]);
 
 /// A safe call that has no known response.
 pub(super) struct UnansweredCall {
     pub(super) key: CallKey,
     pub(super) record: RecordPosition,
-    /// The record's history, which awaits the call.
+    /// The record's call history, in which this call is pending.
     pub(super) history: CallHistory,
     pub(super) request: HttpOutput,
 }
 
-/// The responses that repairs have fetched. All lanes of a replayed version share this.
+/// The cache of responses that repairs have fetched, and the means to fetch further ones. All lanes
+/// of a replayed version share it.
 pub(super) struct Responses {
     db: Arc<Database>,
     runtime: Handle,
@@ -53,33 +75,33 @@ pub(super) struct Responses {
     deployment: DeploymentId,
     stop: CancelFlag,
     are_lanes_stopped: Arc<AtomicBool>,
-    /// Shows why the replay waits.
+    /// The replay's status, which shows a slow call.
     status: SharedStatus,
     /// Whether the replay may send calls.
     pub(super) may_send: bool,
-    /// Each response, and whether later replays will find it. Otherwise its first use adds it to `unlogged`.
-    known: Mutex<SpillMap<(CallResponse, bool)>>,
+    known: Mutex<SpillMap<KnownResponse>>,
     /// The [`RepairEntry`]s of the responses that this repair has used, until it logs them.
     pub(super) unlogged: Mutex<Pages>,
+    /// The number of responses that were added to `unlogged`.
     used: AtomicU64,
 }
 
-/// The key of a call of a timer, or else of the record at this position.
+/// Returns the key of a call that `timer` makes, or if that is `None`, that the record at the
+/// position `record` makes.
 pub(super) fn call_key(
     timer: Option<&Timer>,
     record: RecordPosition,
     call: &StoredCall,
 ) -> CallKey {
-    let hash = |bytes: &[u8]| key_hash(Some(bytes), Offset::ZERO);
     let cause = match timer {
         Some(timer) => fingerprint(timer),
-        None => hash(key_of(record).map(u64::to_be_bytes).as_flattened()),
+        None => hash_numbers(key_of(record)),
     };
-    [cause, hash(call.name.as_bytes()), call.digest.hash()]
+    [cause, hash_bytes(call.name.as_bytes()), call.digest.hash()]
 }
 
 impl Responses {
-    pub(super) fn new(job: &Job, may_send: bool) -> Self {
+    pub(super) fn new(job: &Job, refetch: Refetch) -> Self {
         Self {
             db: Arc::clone(&job.db),
             runtime: job.runtime.clone(),
@@ -88,47 +110,58 @@ impl Responses {
             stop: job.stop.clone(),
             are_lanes_stopped: Arc::clone(&job.are_lanes_stopped),
             status: job.status.clone(),
-            may_send,
+            may_send: refetch == Refetch::Allowed,
             known: Mutex::new(SpillMap::new(&job.db)),
             unlogged: Mutex::new(Pages::new(&job.db)),
             used: AtomicU64::new(0),
         }
     }
 
-    /// Adds the recent responses of repairs that were interrupted or not confirmed. Call this before [`add_committed`](Self::add_committed).
+    /// Loads the recent responses of repairs that were interrupted or not confirmed. Call this
+    /// before [`add_committed`](Self::add_committed), whose responses take precedence.
     pub(super) fn load_uncommitted(&self, job: &Job) -> Result<()> {
         let since = job.db.clock.now().minus_ms(REPAIR_RESPONSE_AGE_MS_MAX);
-        for mut page in job.wait(job.db.repair_pages.calls_pages_since(self.deployment, since))? {
+        for mut page in
+            job.block_on(job.db.repair_pages.calls_pages_since(self.deployment, since))?
+        {
             for entry in read_page(job, &mut page)? {
                 if let RepairEntry::Response(key, response) = entry {
-                    self.known.lock().insert(&key, &(*response, false))?;
+                    let known = KnownResponse { response: *response, is_kept: false };
+                    self.known.lock().insert(&key, &known)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Adds a response that later replays find by themselves: a committed repair has used it, or a lane has recorded it.
+    /// Adds a response that later replays find without this repair, because a committed repair has
+    /// used it or a lane has recorded it.
     pub(super) fn add_committed(&self, key: CallKey, response: CallResponse) -> Result<()> {
-        self.known.lock().insert(&key, &(response, true))
+        self.known.lock().insert(&key, &KnownResponse { response, is_kept: true })
     }
 
-    /// The number of responses that the replay has used, and that no committed repair has.
+    /// Returns the number of responses that this replay has used, and that no committed repair has
+    /// stored.
     pub(super) fn used_count(&self) -> u64 {
         self.used.load(Relaxed)
     }
 
-    /// The response to a call, if a repair has fetched it.
+    /// Returns the cached response to a call, if there is one. A response of an uncommitted repair
+    /// then becomes part of this repair.
     pub(super) fn get(&self, key: CallKey) -> Result<Option<CallResponse>> {
-        let Some((response, is_kept)) = self.known.lock().get(&key)? else { return Ok(None) };
+        let Some(KnownResponse { response, is_kept }) = self.known.lock().get(&key)? else {
+            return Ok(None);
+        };
         if !is_kept {
             self.keep(key, &response)?;
         }
         Ok(Some(response))
     }
 
+    /// Caches a response, and adds it to the entries that this repair commits.
     fn keep(&self, key: CallKey, response: &CallResponse) -> Result<()> {
-        self.known.lock().insert(&key, &(response.clone(), true))?;
+        let known = KnownResponse { response: response.clone(), is_kept: true };
+        self.known.lock().insert(&key, &known)?;
         self.used.fetch_add(1, Relaxed);
         self.unlogged.lock().push(&RepairEntry::Response(key, Box::new(response.clone())))
     }
@@ -136,7 +169,9 @@ impl Responses {
     /// Sends a call within the deployment's limits and with its retries, and logs the response.
     ///
     /// # Errors
-    /// A rejection if the call gets no response. The module must not see that, since it would replace a result by a failure.
+    ///
+    /// A rejection of the replay if the call gets no response. The module must not see that
+    /// failure, since the repair would then replace a result with a failure.
     pub(super) fn fetch(&self, call: &UnansweredCall) -> Result<CallResponse> {
         let line = call.request.line_without_query();
         let failed = |why: &str| {
@@ -174,6 +209,7 @@ impl Responses {
         if is_reported {
             self.status.report(None);
         }
+
         let response = result.map_err(|failure| match failure.status {
             Some(status) => failed(&format!("the receiver responded with {status}")),
             None => failed(&failure.reason),

@@ -1,9 +1,10 @@
-//! A repair: a replay of the active version whose result is applied.
+//! A repair: a replay of the active version whose result is applied to the deployment.
 //!
-//! A repair must replace the state of lanes that keep changing it, and replaying days of history takes too long to stop
-//! them meanwhile. So it works like the live migration of a virtual machine, in *rounds*. Each round replays what the
-//! lanes have committed since the previous one, and only the final round stops them. That replays few records, but also
-//! logs a step for each key and HTTP request that differs.
+//! **Problem.** A repair must replace the state of lanes that keep changing it. Replaying days of
+//! history takes too long to stop the lanes meanwhile.
+//!
+//! **Approach.** A repair works like the live migration of a virtual machine. It repeatedly catches
+//! up with the running lanes, and stops them only for the last few records.
 //!
 //! | Phase | Lanes | Work |
 //! |---|---|---|
@@ -13,8 +14,29 @@
 //! | 4. Commit | Stopped | Makes the final round, logs the changes of [`state`], claims, dead letters, [`requests`] and [last values](super::last_values), commits everything with one record, and applies the [swap](logmill_runtime::lanes::deployment_store::swap) |
 //! | 5. Publication | Run | Writes the corrections and the withheld requests |
 //!
-//! **Nothing has an effect before the record of phase 4, and the repair cannot fail after it.** Until then, it computes
-//! its result again after a restart, or if a lane or an operator changes something that the result depends on.
+//! **Invariant.** Nothing has an effect before the record of phase 4, and the repair cannot fail
+//! after it. Until then, the repair computes its result again after a restart, or if a lane or an
+//! operator changes something that the result depends on. Such a result is *outdated*.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | decision | The outcome of one attempt, as the lane recorded it in `_decisions` |
+//! | amendment | A repair's replacement for a recorded outcome |
+//! | effective outcome | The latest amendment of a record or timer, or else its decision |
+//! | span | The attempts of one lane that are replayed, from the first to the last |
+//! | round | One pass that replays what the lanes have committed since the previous pass. Only the *final round* stops the lanes |
+//! | findings | The amendments and counts that the rounds have collected |
+//! | page | An array of amendments or other changes in the internal topic `_repairs`. It has no effect until the repair is committed |
+//! | swap | The steps that apply a committed repair before the lanes resume: they replace state, claims and dead letters |
+//! | restart point | A stored difference between the repaired and the recorded state, from which a later replay can start |
+//! | last value | The latest record of a key in a compacted output topic |
+//! | retracted | Of an output or HTTP request: made by the lane, but not by the repaired version |
+//! | withheld | Of a record or HTTP request: not allowed to take effect, because that would need an action in the past |
+//! | inserted attempt | An attempt that the lane never made, at an added, moved or late record |
+//! | claimant | The record that took effect with an idempotency key |
+//! | later stage | A deployment that is repaired only to apply the corrections of its sources |
 
 mod inputs;
 mod lane;
@@ -64,7 +86,8 @@ use state::LiveStateLoader;
 pub(super) enum StopLanes {
     /// Only for the final round.
     ForFinalRound,
-    /// For the whole computation. This is the fallback if running lanes have repeatedly outdated the result.
+    /// For all work after the confirmation. This is the fallback if running lanes have repeatedly
+    /// outdated the result.
     OnConfirmation,
 }
 
@@ -77,35 +100,43 @@ struct Repair<'a> {
     version: Version,
     /// The lanes that have attempts in the repair's range.
     lanes: Vec<LaneRepair<'a>>,
+    /// The findings that all lanes contribute to.
     shared: Arc<SharedFindings>,
     requests: RequestIndex,
-    /// The [`RepairEntry`]s of the final round that belong to no lane.
+    /// The [`RepairEntry`]s that the final round produces for the deployment as a whole: new claims
+    /// and withheld requests.
     entries: Pages,
-    /// The [`SwapStep`]s that belong to no lane.
+    /// The [`SwapStep`]s for the deployment as a whole. Each lane has further steps in its
+    /// findings.
     swap: Pages,
     summary: RepairSummary,
-    /// See [`RepairSummary::start_for_late`].
+    /// The start from which a repair would also admit the late records that belong before this
+    /// repair's start. `None` if there are none, or if the retained history is too short.
     start_for_late: Option<Timestamp>,
 }
 
-/// Where the pages of a repair begin in `_repairs`.
+/// The offsets in `_repairs` at which the sections of a repair's pages begin.
 #[derive(Clone, Copy)]
 struct FirstPages {
-    /// The contents of its restart points, which are the first of all.
+    /// The first page with the contents of restart points, which is the repair's first page.
     restart_contents: Offset,
+    /// The first page of the list of restart points.
     restart_points: Offset,
     amendments: Offset,
 }
 
-/// The properties of the deployment whose change outdates a result.
+/// The properties of the deployment that a repair's result depends on. If they change, the result
+/// is outdated.
 #[derive(PartialEq, Eq)]
 struct Assumptions {
-    /// Each partition that has a cursor, with the cursor's generation. A reset starts a new generation.
+    /// The partitions that have a cursor, each with the cursor's generation. A reset starts a new generation.
     inputs: Vec<(PartitionId, u32)>,
+    /// Whether the deployment is a stream module, or has ever set state.
     has_state: bool,
 }
 
-/// Keeps the deployment's lanes stopped, and its definition unchanged, until it is dropped.
+/// A guard that keeps the deployment's lanes stopped and its definition locked. Dropping it
+/// restarts the lanes.
 struct StoppedLanes<'a> {
     job: &'a Job,
     _deployment_lock: Box<dyn Send + 'a>,
@@ -116,18 +147,19 @@ impl Drop for StoppedLanes<'_> {
         let Job { supervisor, record, are_lanes_stopped, .. } = self.job;
         are_lanes_stopped.store(false, Relaxed);
         if !supervisor.stopping.is_canceled() {
-            self.job.wait(supervisor.activate(&record.name));
+            self.job.block_on(supervisor.activate(&record.name));
         }
     }
 }
 
-/// Continues a repair from its durable phase to the end.
+/// Runs a repair to its end, beginning with the phase that its durable records show.
 pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
     let committed = || job.db.views.replays().repair(job.id);
     if job.record.state == ReplayState::Paused {
         job.sleep_until(Instant::now() + REPAIR_STALL_MAX)?;
         return Err(rejected("it was paused for a day, and has changed nothing"));
     }
+
     if committed().is_none() {
         // After a restart, the stored summary may already await its confirmation, or have it.
         let mut previewed = None;
@@ -144,23 +176,27 @@ pub(super) fn run(job: &Job, stop: StopLanes) -> Result<()> {
     }
 
     // Completes a swap that a restart has interrupted.
-    job.wait(job.store.recover(&job.db))?;
+    job.block_on(job.store.recover(&job.db))?;
     match committed() {
         Some(repair) => publish::publish(job, repair),
         None => Ok(()),
     }
 }
 
+/// Blocks until the user confirms the repair, and returns the impacts that the user has accepted.
+/// Fails after [`REPAIR_CONFIRM_WAIT`], or if another version becomes active.
 fn await_confirmation(job: &Job) -> Result<RepairChoices> {
     let deadline = Instant::now() + REPAIR_CONFIRM_WAIT;
     loop {
         // Keeps a confirmation from being acknowledged while the repair gives up.
-        let control = job.wait_unless_stopped(job.control.lock())?;
+        let control = job.block_on_unless_stopped(job.control.lock())?;
         if let Some(choices) = job.current_record().choices.clone() {
             return Ok(choices);
         }
         if Instant::now() > deadline {
-            job.wait(job.records.update(job.id, |record| record.state = ReplayState::Previewed))?;
+            job.block_on(
+                job.records.update(job.id, |record| record.state = ReplayState::Previewed),
+            )?;
             return Err(rejected("it was not confirmed within an hour"));
         }
         drop(control);
@@ -170,7 +206,8 @@ fn await_confirmation(job: &Job) -> Result<RepairChoices> {
     }
 }
 
-/// Catches up with the lanes and commits. Computes the result from the beginning unless it was `previewed`.
+/// Catches up with the lanes, stops them and commits the repair. `previewed` is the result of the
+/// preview. It is `None` if a restart has lost it, and is then computed again.
 fn apply(
     job: &Job,
     previewed: Option<Repair<'_>>,
@@ -199,8 +236,11 @@ fn apply(
     repair.commit(first_pages)
 }
 
-/// Stops the lanes, if possible at a moment when no record or timer whose content the repair changes waits for an HTTP call. The
-/// lane would finish that one with its old content, and leave the repair incomplete.
+/// Stops the lanes, preferably while no record or timer whose content the repair changes is waiting
+/// for an HTTP response.
+///
+/// The lane would finish such a record with its old content, which leaves the repair incomplete.
+/// After [`REPAIR_CALLS_WAIT`], the lanes are stopped regardless.
 fn stop_lanes_between_calls<'a>(
     repair: &mut Repair<'a>,
     choices: &RepairChoices,
@@ -211,9 +251,12 @@ fn stop_lanes_between_calls<'a>(
     let is_waiting = |repair: &Repair<'_>| {
         repair.summary.remaining.awaiting_retry > 0 && job.store.calls.has_any()
     };
+
     while may_call && Instant::now() < deadline {
         if !is_waiting(repair) {
             let stopped = stop_lanes(job)?;
+            // A call may have begun before the lanes stopped. If so, dropping the guard restarts
+            // them.
             repair.next_round(Round::Intermediate)?;
             if !is_waiting(repair) {
                 return Ok(stopped);
@@ -227,10 +270,11 @@ fn stop_lanes_between_calls<'a>(
 
 fn stop_lanes(job: &Job) -> Result<StoppedLanes<'_>> {
     let name = &job.record.name;
-    let _deployment_lock = Box::new(job.wait_unless_stopped(job.supervisor.control.lock(name))?);
+    let _deployment_lock =
+        Box::new(job.block_on_unless_stopped(job.supervisor.control.lock(name))?);
     let stopped = StoppedLanes { job, _deployment_lock };
     job.are_lanes_stopped.store(true, Relaxed);
-    job.wait(job.supervisor.stop_lanes(name));
+    job.block_on(job.supervisor.stop_lanes(name));
     Ok(stopped)
 }
 
@@ -243,7 +287,8 @@ fn check_version_is_active(job: &Job) -> Result<()> {
 }
 
 impl Assumptions {
-    /// Reads the current basis. Fails if the repair can no longer be applied at all.
+    /// Reads the current values from the deployment. Fails if the repair can no longer be applied
+    /// at all.
     fn read(job: &Job) -> Result<Self> {
         let Job { db, record, .. } = job;
         check_version_is_active(job)?;
@@ -251,25 +296,28 @@ impl Assumptions {
 
         let mut inputs = Vec::new();
         for (lane, cursor) in db.views.lanes_of(record.deployment) {
-            if let Some(why) = db.quarantine.lane(lane).or_else(|| db.quarantine.dead_letters()) {
+            let quarantine = db.quarantine.lane(lane).or_else(|| db.quarantine.dead_letters());
+            if let Some(why) = quarantine {
                 return Err(StateError::Quarantined(why.to_owned()).into());
             }
             inputs.push((lane.source, cursor.record.generation));
         }
-        let has_state = has_state(db, record.deployment, &record.version.version.settings);
+        let has_state = has_state(db, record.deployment, job.settings());
         Ok(Self { inputs, has_state })
     }
 }
 
 impl<'a> Repair<'a> {
-    /// Makes the first round, which replays the whole range.
+    /// Analyzes the whole range, checks that the repair is allowed, and makes the first round.
     fn compute(job: &'a Job) -> Result<Self> {
-        // With an end, it would miss the later corrections, but count them as applied.
+        // A repair with an end position would skip the corrections after it, but count them as
+        // applied. So it reads only those that are applied already.
         let is_open_ended = job.record.order.is_open_ended;
         let corrections =
             if is_open_ended { CorrectionScope::All } else { CorrectionScope::Applied };
         let mut repair = Self::analyze(job, corrections)?;
         inputs::check(job, &repair.analysis)?;
+
         if job.record.options.is_later_stage {
             if repair.analysis.has_other_versions() {
                 Self::check_unchanged_without_corrections(job)?;
@@ -277,17 +325,19 @@ impl<'a> Repair<'a> {
                 inputs::check_no_addition_precedes_version(job, &repair.analysis)?;
             }
         }
+
         repair.make_first_round()?;
         Ok(repair)
     }
 
-    /// Rejects the repair of a later stage whose active version differs on the input that it has had so far. Nobody has asked to
-    /// apply that version to the past: Tuesday's change of a price would silently apply to Monday.
+    /// Rejects the repair of a later stage if its active version changes outcomes even without the
+    /// new corrections. The user has not asked to apply that version to the past: Tuesday's price
+    /// change would silently apply to Monday.
     fn check_unchanged_without_corrections(job: &'a Job) -> Result<()> {
         let mut check = Self::analyze(job, CorrectionScope::Applied)?;
         let differs = match check.make_first_round() {
             Ok(()) => check.has_differences(),
-            // Its calls differ.
+            // The version makes other HTTP calls than the recorded ones.
             Err(Error::StartTooEarly { .. }) => true,
             Err(_) if !check.summary.unanswered_calls.is_empty() => true,
             Err(error) => return Err(error),
@@ -295,15 +345,16 @@ impl<'a> Repair<'a> {
         if !differs {
             return Ok(());
         }
+
         discard_progress(job)?;
-        job.wait(job.records.update(job.id, |record| record.repair = None))?;
+        job.block_on(job.records.update(job.id, |record| record.repair = None))?;
         Err(inputs::needs_repair_by_name(
             job,
             "its active version has other results than the earlier ones even without the corrections",
         ))
     }
 
-    /// Analyzes the whole range.
+    /// Creates a repair that has analyzed the whole range, but has not replayed anything yet.
     fn analyze(job: &'a Job, corrections: CorrectionScope) -> Result<Self> {
         let assumptions = Assumptions::read(job)?;
         let (analysis, mut versions) = Analysis::new(job, corrections)?;
@@ -330,13 +381,14 @@ impl<'a> Repair<'a> {
         Ok(repair)
     }
 
+    /// Replays the whole range in each lane that has attempts in it.
     fn make_first_round(&mut self) -> Result<()> {
         let job = self.job;
         discard_progress(job)?;
         self.version.claims.find_live_corrected()?;
 
-        // A lane without a window has no attempt in the range. The active version makes all its later attempts, so
-        // these need no repair either, and the set of lanes never changes.
+        // A lane without a span has no attempt in the range. The active version makes all its later
+        // attempts, so these need no repair either, and the set of lanes never changes.
         let selection = if self.assumptions.has_state { Selection::All } else { Selection::Ranges };
         for lane in self.analysis.lanes.values().filter(|lane| lane.span.is_some()) {
             self.lanes.push(LaneRepair::new(job, lane, &self.version, selection, &self.shared)?);
@@ -344,12 +396,13 @@ impl<'a> Repair<'a> {
         self.replay_lanes(Round::Intermediate)
     }
 
-    /// Replays the commits since the previous round.
+    /// Replays the commits that the lanes have made since the previous round.
     ///
     /// # Errors
     ///
-    /// [`Error::Outdated`] if the [`Assumptions`] has changed, or a dead letter was redriven, edited or purged meanwhile. The
-    /// latter changes how its earlier attempts are replayed, and those are already part of the result.
+    /// [`Error::Outdated`] if the [`Assumptions`] have changed, or a dead letter was redriven,
+    /// edited or purged meanwhile. That changes how the record's earlier attempts are replayed, and
+    /// those are already part of the result.
     fn next_round(&mut self, round: Round) -> Result<()> {
         let redrives_before = self.analysis.redrives;
         self.analyze_new_commits()?;
@@ -361,7 +414,8 @@ impl<'a> Repair<'a> {
         self.replay_lanes(round)
     }
 
-    /// Extends the analysis to the commits that are durable now, and checks that the basis still holds.
+    /// Extends the analysis to the commits that are durable now. Fails with [`Error::Outdated`] if
+    /// the [`Assumptions`] have changed.
     fn analyze_new_commits(&mut self) -> Result<()> {
         let job = self.job;
         let end = job.db.log.durable_csn();
@@ -385,54 +439,78 @@ impl<'a> Repair<'a> {
         self.job.in_parallel(&mut self.lanes, |lane| {
             lane.run_round(&context, &analyses[&lane.replay.id.source])
         })?;
+        self.summarize_round(round)
+    }
 
+    /// Rebuilds the summary from the lanes' results, and decides about the effects that span lanes:
+    /// last values, HTTP requests and claims. The final round also adds their steps to the swap.
+    fn summarize_round(&mut self, round: Round) -> Result<()> {
         self.summary =
             RepairSummary { start_for_late: self.start_for_late, ..RepairSummary::default() };
         for lane in &mut self.lanes {
             self.summary.add(std::mem::take(&mut lane.summary));
         }
-        // An unanswered call is a conflict too, but one that the user can resolve without a later start.
+
+        // A safe call without a response is also a call conflict. It is reported first, because the
+        // user can resolve it with `--refetch` instead of a later start.
         self.check_calls_are_answered()?;
-        // A version cannot have renamed its own state. Only wrong input has made it touch those names.
+        // A version cannot have renamed its own state. If it leaves names untouched now, only wrong
+        // input made it touch them before.
         if !self.analysis.has_other_versions() {
             self.summary.unread_state.clear();
         }
         CallConflicts::check(self.lanes.iter_mut().map(|lane| &lane.findings().call_conflicts))?;
+
         self.summary.counts.calls_refetched = self.version.responses.used_count();
         inputs::summarize(self.job, &self.analysis, &mut self.summary);
         self.compare_last_values(round)?;
         self.decide_requests(round)?;
         self.list_affected_stages();
-        self.version.claims.check_watched_keys()?;
-        let (remaining, claims) = (&mut self.summary.remaining, &self.version.claims);
+        self.summarize_claims()
+    }
+
+    /// Counts the claims that the repair adds, releases or leaves wrong. Fails with
+    /// [`Error::Outdated`] if a lane has meanwhile claimed a key that the result depends on.
+    fn summarize_claims(&mut self) -> Result<()> {
+        let claims = &self.version.claims;
+        claims.check_watched_keys()?;
+
+        let RepairSummary { counts, remaining, .. } = &mut self.summary;
         remaining.false_duplicates = claims.false_duplicates()?;
         remaining.obsolete_claims = claims.count_obsolete(self.job.db.entry_time())?;
         remaining.blocked_by_obsolete_claims = claims.count_blocked_by_obsolete()?;
-        self.version.claims.for_each_invalidated(|_| {
-            self.summary.counts.claims += 1;
+
+        claims.for_each_invalidated(|_| {
+            counts.claims += 1;
             Ok(())
         })?;
-        self.version.claims.for_each_new(|_, _| {
-            self.summary.counts.claims += 1;
+        claims.for_each_new(|_, _| {
+            counts.claims += 1;
             Ok(())
         })
     }
 
-    /// Rejects a repair that would have to send safe calls, but may not. Its description then lists them.
+    /// Rejects the repair if its version makes safe HTTP calls that have no recorded response, and
+    /// the user has not passed `--refetch`. Stores the number of those calls by host, so that the
+    /// repair's description lists them.
     fn check_calls_are_answered(&self) -> Result<()> {
         if self.summary.unanswered_calls.is_empty() {
             return Ok(());
         }
+
         let unanswered_calls = self.summary.unanswered_calls.clone();
         let summary = RepairSummary { unanswered_calls, ..RepairSummary::default() };
-        self.job
-            .wait(self.job.records.update(self.job.id, |record| record.repair = Some(summary)))?;
+        self.job.block_on(
+            self.job.records.update(self.job.id, |record| record.repair = Some(summary)),
+        )?;
         Err(rejected(format!(
             "it makes safe calls that are new or have changed (about {}); pass --refetch to send them, and get today's answers",
             self.summary.unanswered_calls_text()
         )))
     }
 
+    /// Counts the keys of compacted outputs whose last value differs. The final round also adds
+    /// their new values to the swap.
     fn compare_last_values(&mut self, round: Round) -> Result<()> {
         let coverage =
             Coverage { end: self.analysis.end, is_from_beginning: self.analysis.is_from_beginning };
@@ -440,6 +518,8 @@ impl<'a> Repair<'a> {
         self.shared.last_values.lock().compare(self.job, coverage, &mut self.summary, swap)
     }
 
+    /// Decides what happens to the retracted and the added HTTP requests. Only the final round logs
+    /// these decisions.
     fn decide_requests(&mut self, round: Round) -> Result<()> {
         let steps = (round == Round::Final)
             .then_some(RequestSteps { entries: &mut self.entries, swap: &mut self.swap });
@@ -453,7 +533,7 @@ impl<'a> Repair<'a> {
         )
     }
 
-    /// The output topics in which this repair has found differences.
+    /// Returns the output topics in which this repair has found differences.
     fn corrected_topics(&mut self) -> BTreeSet<TopicName> {
         let mut topics = self.summary.rewritten_topics.clone();
         for lane in &mut self.lanes {
@@ -462,12 +542,17 @@ impl<'a> Repair<'a> {
         topics
     }
 
+    /// Returns the output topics in which this repair retracts delayed records that may still be
+    /// pending.
     fn topics_with_delays(&mut self) -> BTreeSet<TopicName> {
         self.lanes.iter_mut().flat_map(|lane| lane.findings().topics_with_delays.clone()).collect()
     }
 
-    /// Adds the readers of corrected outputs to the summary, and the sources that have been corrected. Those of earlier
-    /// repairs count too, since repeating a repair does not put their readers right.
+    /// Adds the affected parts of the pipeline to the summary: the corrected output topics, their
+    /// readers, and the inputs whose corrections this repair cannot apply.
+    ///
+    /// Topics that earlier repairs have corrected within the range count too, since repeating a
+    /// repair does not fix their readers.
     fn list_affected_stages(&mut self) {
         let record = &self.job.record;
         let settings = &record.version.version.settings;
@@ -480,7 +565,8 @@ impl<'a> Repair<'a> {
             if repair.deployment == record.deployment {
                 corrected.extend(repair.corrected_topics.iter().cloned());
             } else {
-                // The other sources are read with their corrections.
+                // Only tables and compacted sources are listed. All other sources are read with
+                // their corrections.
                 let rewritten =
                     settings.on.iter().filter(|source| repair.rewritten_topics.contains(*source));
                 let inputs = rewritten.chain(settings.tables());
@@ -496,7 +582,7 @@ impl<'a> Repair<'a> {
         self.summary.corrected_topics = corrected;
     }
 
-    /// The number of records and timers that all rounds have replayed.
+    /// Returns the number of records and timers that all rounds so far have replayed.
     fn replayed_records(&self) -> u64 {
         self.lanes.iter().map(|lane| lane.replay.progress.counts.records).sum()
     }
@@ -512,30 +598,33 @@ impl<'a> Repair<'a> {
     fn store_preview(&self) -> Result<()> {
         let job = self.job;
         let state = if self.has_differences() { ReplayState::Ready } else { ReplayState::Running };
-        job.wait(job.records.update(job.id, |record| {
+        job.block_on(job.records.update(job.id, |record| {
             record.state = state;
             record.repair = Some(self.summary.clone());
         }))
     }
 
-    /// Ends a repair that has no differences: notes in the cursors that the corrections of the sources change nothing.
+    /// Finishes a repair that has found no differences. It only records in the cursors that the
+    /// sources' corrections are applied, so that the deployment is no longer stale.
     fn store_progress(&self) -> Result<()> {
         let job = self.job;
         let changed = inputs::new_progress(job, &self.analysis, &self.summary);
         if changed.is_empty() {
             return Ok(());
         }
+
         let _stopped = stop_lanes(job)?;
         if Assumptions::read(job)? != self.assumptions {
             return Err(Error::Outdated);
         }
         for (source, progress) in changed {
-            job.wait(job.store.apply_corrections(&job.db, source, progress))?;
+            job.block_on(job.store.apply_corrections(&job.db, source, progress))?;
         }
         Ok(())
     }
 
-    /// Makes rounds while the lanes run, until little remains for the final one.
+    /// Makes rounds while the lanes keep running, until little work remains for the final round, or
+    /// [`REPAIR_ROUNDS_MAX`] is reached.
     fn catch_up(&mut self, choices: &RepairChoices) -> Result<()> {
         for _ in 0..REPAIR_ROUNDS_MAX {
             let records_before = self.replayed_records();
@@ -555,12 +644,13 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// The offset in `_repairs` that the deployment's next page gets.
+    /// Returns the offset in `_repairs` at which the deployment's next page will be logged.
     fn next_page(&self) -> Offset {
         self.job.db.repair_pages.end_offset(self.job.record.deployment)
     }
 
-    /// Logs the restart points of the first round, while the lanes run.
+    /// Logs the restart points of the first round while the lanes keep running: first their
+    /// contents, and then their list.
     fn log_restart_points(&mut self) -> Result<FirstPages> {
         let restart_contents = self.next_page();
         let mut list = Pages::new(&self.job.db);
@@ -577,24 +667,23 @@ impl<'a> Repair<'a> {
     fn log_amendments(&mut self, choices: &RepairChoices) -> Result<()> {
         self.summary.check_accepted(choices).map_err(rejected)?;
         let catalog = self.job.db.views.catalog();
+
         for lane in &mut self.lanes {
             let findings = lane.findings();
-            let lacks_corrections = |name: &&TopicName| {
-                catalog.topic(name).is_some() && catalog.corrections_of(name).is_none()
-            };
-            if let Some(topic) =
-                findings.summary.topics_with_corrections.iter().find(lacks_corrections)
-            {
-                return Err(rejected(format!(
-                    "it needs the topic {topic}.corrections; run `logmill topic create {topic}.corrections`, and start it again"
-                )));
+            for topic in &findings.summary.topics_with_corrections {
+                if catalog.topic(topic).is_some() && catalog.corrections_of(topic).is_none() {
+                    return Err(rejected(format!(
+                        "it needs the topic {topic}.corrections; run `logmill topic create {topic}.corrections`, and start it again"
+                    )));
+                }
             }
             findings.entries.write(self.job)?;
         }
         self.version.responses.unlogged.lock().write(self.job)
     }
 
-    /// Commits the result of the final round, and swaps it in.
+    /// Logs the last pages, commits the repair with one record in `_replays`, and applies the swap.
+    /// The lanes must be stopped.
     fn commit(mut self, first: FirstPages) -> Result<()> {
         let Job { db, id, record, store, .. } = self.job;
         let swap_start = self.log_remaining_pages()?;
@@ -603,6 +692,7 @@ impl<'a> Repair<'a> {
         let mut replay = Box::new(ReplayRecord::clone(&self.job.current_record()));
         replay.repair = Some(self.summary.clone());
         let mut records = vec![ReplaysRecord::Replay(*id, Some(replay))];
+
         let has_changes = first.amendments < end;
         if has_changes {
             let repair = RepairRecord {
@@ -624,25 +714,26 @@ impl<'a> Repair<'a> {
             records.push(ReplaysRecord::Repair(*id, Some(repair)));
         }
 
-        self.job.wait(store.swaps.commit(db, &records))?;
-        Ok(self.job.wait(store.recover(db))?)
+        self.job.block_on(store.swaps.commit(db, &records))?;
+        Ok(self.job.block_on(store.recover(db))?)
     }
 
-    /// Logs what only the final round knows: the last amendments, and then the swap. Returns the swap's first page.
+    /// Logs the pages that only the final round can produce: the new claims and withheld requests,
+    /// and then the swap. Returns the offset of the swap's first page.
     fn log_remaining_pages(&mut self) -> Result<Offset> {
         let job = self.job;
 
-        // A released key may be among the new claims, so it comes first.
+        // A released key may be claimed again for another record, so the releases come first.
         let claims = &self.version.claims;
         claims.for_each_invalidated(|key| self.swap.push(&SwapStep::Release(key)))?;
 
         // Later replays need every new claim. The lanes need only the claims that are still within the window.
         let window_start = job.db.clock.now().minus_ms(claims.window_ms);
-        claims.for_each_new(|key, (record, time)| {
+        claims.for_each_new(|key, claimant| {
             let hash = Fingerprint::from_key(&key).hash();
-            self.entries.push(&RepairEntry::Claim(hash, (record, time)))?;
-            if time > window_start {
-                self.swap.push(&SwapStep::Claim(key, record, time))?;
+            self.entries.push(&RepairEntry::Claim(hash, claimant))?;
+            if claimant.time > window_start {
+                self.swap.push(&SwapStep::Claim(key, claimant.record, claimant.time))?;
             }
             Ok(())
         })?;
@@ -660,7 +751,7 @@ impl<'a> Repair<'a> {
         Ok(swap_start)
     }
 
-    /// The time from which each lane was replayed.
+    /// Returns the source partition of each lane, with the time from which the lane was replayed.
     fn starts(&self) -> Vec<(PartitionId, Timestamp)> {
         let mut starts = Vec::new();
         for lane in self.lanes.iter().map(|lane| &self.analysis.lanes[&lane.replay.id.source]) {
@@ -671,7 +762,8 @@ impl<'a> Repair<'a> {
         starts
     }
 
-    /// The offsets that the repair covers, in each partition in which its lanes have attempts.
+    /// Returns the offsets that the repair covers, for each partition in which its lanes have made
+    /// attempts.
     fn covered_ranges(&self) -> Vec<ReplayRange> {
         let is_open_ended = self.job.record.order.is_open_ended;
         let mut ranges = Vec::new();
@@ -685,8 +777,8 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Deletes the progress and examples of an earlier computation. A repair cannot resume one, since its result was
-/// only in memory and temporary files.
+/// Deletes the progress and examples of this repair's previous try. A repair cannot resume a try,
+/// since its result was only in memory and temporary files.
 fn discard_progress(job: &Job) -> Result<()> {
     let mut tombstones = PendingCommit::default();
     if let Some((_, replay)) = job.db.views.replays().get(job.id) {
@@ -699,10 +791,12 @@ fn discard_progress(job: &Job) -> Result<()> {
     Ok(())
 }
 
-/// The offsets that a repair covers in the partition `source`, whose attempts end before the offset `reached`.
+/// Returns the offsets that a repair covers in the partition `source`, whose attempts end before
+/// the offset `reached`.
 ///
-/// If no record of the partition was in the planned range, the result starts at the highest possible offset. This
-/// partition then never keeps a later replay from counting as one that starts before the repair.
+/// If no record of the partition was in the planned range, the result starts at the highest
+/// possible offset. Any start of a later replay then counts as preceding the repair in this
+/// partition.
 fn covered_range(
     planned: &[ReplayInput],
     source: PartitionId,

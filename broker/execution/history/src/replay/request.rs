@@ -1,7 +1,13 @@
-//! Checks a request for a replay, and resolves it into a [`ReplayRecord`]: the versions, the offsets and the lanes.
+//! Checks a request for a replay, and resolves it into a [`ReplayRecord`]: the versions, the
+//! offsets and the lanes.
 //!
-//! Relative times such as `-7d` and the active version are resolved once, when the replay is created. So it continues
-//! with the same start and version after a restart.
+//! Relative times such as `-7d` and the active version are resolved once, when the replay is
+//! created. So the replay continues with the same start and version after a restart.
+//!
+//! A *candidate* is a version that is replayed before it is deployed, and the *baseline* is a
+//! version that the outcomes are compared with. A *later stage* is a deployment that is repaired
+//! only to apply the corrections of its sources. A lane *begins by time* if the replay may *insert*
+//! attempts that the lane never made, at added, moved or late records.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -19,8 +25,8 @@ use logmill_state::internal::{
     ReplayedVersion, VersionRecord,
 };
 use logmill_wire::{
-    DeployRequest, RepairImpact, ReplayBaseline, ReplayMode, ReplayRemoval, ReplayRequest,
-    ReplayState,
+    DeployRequest, RepairImpact, ReplayBaseline, ReplayId, ReplayMode, ReplayRemoval,
+    ReplayRequest, ReplayState,
 };
 
 use super::inputs::{UnappliedCorrections, corrected_sources, skew_ms};
@@ -30,7 +36,7 @@ use super::{Result, downstream, module_of, parts, plan, rejected};
 use crate::limits::CORRECTION_SKEW_MS;
 use crate::{CatalogError, Error, StateError};
 
-/// A request, and what is needed to resolve it.
+/// Resolves one request for a replay, on behalf of a principal.
 pub(super) struct Resolver<'a> {
     pub(super) supervisor: &'a Supervisor,
     pub(super) db: &'a Database,
@@ -39,17 +45,18 @@ pub(super) struct Resolver<'a> {
     pub(super) request: &'a ReplayRequest,
 }
 
-/// The records that a request asks for.
+/// The records that a request selects.
 #[derive(Default)]
 struct Selected {
-    /// One for each selected partition of the sources in this shard.
+    /// One range of offsets for each selected source partition in this shard.
     ranges: Vec<ReplayRange>,
     /// The parts of the requested period that retention has removed.
     removed: Vec<ReplayRemoval>,
 }
 
 impl Resolver<'_> {
-    /// Returns the record of the new replay, and a hold that keeps its records until it is committed.
+    /// Resolves the request into the record of a new replay. Also returns a guard that keeps the
+    /// source records from being removed until that record is committed.
     pub(super) async fn resolve(&self) -> Result<(ReplayRecord, StartHold)> {
         if !self.request.is_later_stage {
             return self.resolve_range().await;
@@ -59,8 +66,9 @@ impl Resolver<'_> {
         Resolver { request: &request, ..*self }.resolve_range().await
     }
 
-    /// Where a repair must start to give the local lanes the corrections that they lack, and to repeat what an incomplete
-    /// one has left.
+    /// Returns where the repair of a later stage must start: early enough to give this shard's
+    /// lanes the corrections that they lack, and to repeat what an incomplete repair has left. It
+    /// is `latest` if there is nothing to do.
     async fn start_of_later_stage(&self) -> Result<StartPosition> {
         let Self { db, catalog, principal, request, .. } = *self;
         let deployment = catalog.existing(&request.name)?.id;
@@ -76,6 +84,7 @@ impl Resolver<'_> {
         let is_in_history = |since: &Timestamp| {
             created_ts.max(*since) >= db.state_history.configured_since(deployment)
         };
+
         let mut starts = Vec::new();
         for (source, progress) in corrected_sources(db, deployment) {
             let unapplied =
@@ -89,7 +98,7 @@ impl Resolver<'_> {
                         request.name
                     )));
                 }
-                // This time is from the lane's own clock.
+                // This time is from the lane's own clock, so it needs no allowance for skew.
                 Some(since)
                     if since == progress.start_ts || Some(since) == progress.lacks_since =>
                 {
@@ -98,11 +107,15 @@ impl Resolver<'_> {
                 Some(since) => starts.push(since.minus_ms(skew_ms)),
                 None => {}
             }
-            let requested = self.start_time().unwrap_or_default();
-            starts.extend(
-                progress.incomplete_since.map(|since| since.max(requested)).filter(is_in_history),
-            );
+
+            if let Some(incomplete_since) = progress.incomplete_since {
+                let since = incomplete_since.max(self.start_time().unwrap_or_default());
+                if is_in_history(&since) {
+                    starts.push(since);
+                }
+            }
         }
+
         Ok(match starts.into_iter().min() {
             None => StartPosition::Latest,
             // The state of that time is no longer known, but it was empty at the beginning.
@@ -115,7 +128,7 @@ impl Resolver<'_> {
         })
     }
 
-    /// Resolves a request whose start is final.
+    /// Resolves a request whose start needs no further adjustment for corrections.
     async fn resolve_range(&self) -> Result<(ReplayRecord, StartHold)> {
         let Self { db, catalog, principal, request, .. } = *self;
         let name = &request.name;
@@ -154,29 +167,7 @@ impl Resolver<'_> {
         }
 
         let mut order = plan::plan(db, request, deployment.id, settings, &former, &ranges).await?;
-        if request.admit_late && settings.stream().is_none_or(|stream| stream.event_time.is_none())
-        {
-            return Err(rejected(format!(
-                "{name} has no event time, so none of its records is late"
-            )));
-        }
-        if self.may_insert(deployment.id, settings) {
-            let begins_at = self.begin_time(&order.lanes).await?;
-            order.lanes.iter_mut().for_each(|lane| lane.begins_at = Some(begins_at));
-            if order.is_open_ended && !has_state(db, deployment.id, settings) {
-                self.include_backlogs(deployment.id, &mut order.lanes, begins_at);
-            }
-        }
-        let direction = if version.is_candidate { MoveStart::Forward } else { MoveStart::Back };
-        let moved_by =
-            plan::move_starts(db, deployment.id, settings, &mut order, direction).await?;
-        // A lane that begins by time may have added records, but no other ones.
-        for lane in order.lanes.iter_mut().filter(|lane| lane.begins_at.is_none()) {
-            lane.inputs.retain(|input| input.from < input.to);
-        }
-        // A candidate is also tried on the state of the lanes that have no record in the period.
-        order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
-        order.since = plan::oldest_time(&db.reader, &order.lanes).await?;
+        let moved_by = self.adjust_starts(deployment.id, &version, &mut order).await?;
 
         let record = ReplayRecord {
             deployment: deployment.id,
@@ -210,29 +201,79 @@ impl Resolver<'_> {
         Ok((record, hold))
     }
 
-    /// Whether a version with these settings may get attempts that the lanes have not made, between their recorded ones.
+    /// Completes a plan: sets the start time of lanes that begin by time, moves starts out of
+    /// earlier repairs, and drops the lanes that have nothing to replay. Returns the oldest repair
+    /// that has moved a start.
+    async fn adjust_starts(
+        &self,
+        deployment: DeploymentId,
+        version: &ReplayedVersion,
+        order: &mut RecordedOrder,
+    ) -> Result<Option<ReplayId>> {
+        let Self { db, request, .. } = *self;
+        let settings = &version.version.settings;
+        let has_event_time = settings.stream().is_some_and(|stream| !stream.event_time.is_none());
+        if request.admit_late && !has_event_time {
+            return Err(rejected(format!(
+                "{} has no event time, so none of its records is late",
+                request.name
+            )));
+        }
+
+        if self.may_insert(deployment, settings) {
+            let begins_at = self.begin_time(&order.lanes).await?;
+            for lane in &mut order.lanes {
+                lane.begins_at = Some(begins_at);
+            }
+            if order.is_open_ended && !has_state(db, deployment, settings) {
+                self.include_backlogs(deployment, &mut order.lanes, begins_at);
+            }
+        }
+
+        let direction = if version.is_candidate { MoveStart::Forward } else { MoveStart::Back };
+        let moved_by = plan::move_starts(db, deployment, settings, order, direction).await?;
+
+        // A lane that begins by time keeps its empty inputs, since records may be added to them.
+        for lane in order.lanes.iter_mut().filter(|lane| lane.begins_at.is_none()) {
+            lane.inputs.retain(|input| input.from < input.to);
+        }
+        // A candidate is also tried on the state of the lanes that have no record in the period.
+        order.lanes.retain(|lane| !lane.inputs.is_empty() || version.is_candidate);
+        order.since = plan::oldest_time(&db.reader, &order.lanes).await?;
+        Ok(moved_by)
+    }
+
+    /// Whether the replay of a version with these settings may insert attempts. It may if late
+    /// records are admitted or the grace has grown, if a source has corrections, or if an earlier
+    /// repair may have inserted any.
     fn may_insert(&self, deployment: DeploymentId, settings: &DeploymentSpec) -> bool {
         let Self { db, catalog, request, .. } = *self;
         let has_nothing_to_do = request.is_later_stage && request.from == StartPosition::Latest;
         if has_nothing_to_do || settings.consumer().is_none() {
             return false;
         }
+
         let grace_of = |settings: &DeploymentSpec| {
             settings
                 .stream()
                 .filter(|stream| !stream.event_time.is_none())
                 .map(|stream| stream.grace_ms)
         };
-        let mut graces =
-            catalog.stored_versions(&request.name).filter_map(|(_, it)| grace_of(&it.settings));
+        let mut graces = catalog
+            .stored_versions(&request.name)
+            .filter_map(|(_, version)| grace_of(&version.settings));
         request.admit_late
             || graces.any(|earlier| Some(earlier) < grace_of(settings))
             || !corrected_sources(db, deployment).is_empty()
             || db.views.replays().repairs_of(deployment).any(|(_, repair)| repair.begins_by_time)
     }
 
-    /// Extends the range of each lane that began to read a corrected source, or was reset, at the time `begins_at` or later. It has
-    /// then read older records too. Without state, a replay repeats only the attempts at records in its range.
+    /// Extends the range of each lane that began to read a corrected source, or was reset, at or
+    /// after the time `begins_at`.
+    ///
+    /// Such a lane has read records that are older than `begins_at` within the replayed period.
+    /// Without state, a replay repeats only the attempts at records in its range, so it would miss
+    /// those.
     fn include_backlogs(
         &self,
         deployment: DeploymentId,
@@ -250,7 +291,7 @@ impl Resolver<'_> {
         }
     }
 
-    /// The time that the requested start stands for.
+    /// Converts the requested start into a time, for lanes that begin by time.
     async fn begin_time(&self, lanes: &[ReplayLane]) -> Result<Timestamp> {
         let Self { db, catalog, request, .. } = *self;
         let sources = || lanes.iter().flat_map(|lane| &lane.inputs).map(|input| input.source);
@@ -272,7 +313,9 @@ impl Resolver<'_> {
         }
     }
 
-    /// The readers and the properties of the outputs of a version with these settings.
+    /// Finds the readers and the properties of the output topics of a version with these settings.
+    /// A part of a spread replay takes the readers from the request, since only the controller
+    /// shard knows them all.
     fn outputs(&self, settings: &DeploymentSpec) -> ReplayOutputs {
         let Self { db, catalog, principal, request, .. } = *self;
         let downstream = match request.part_of {
@@ -284,14 +327,16 @@ impl Resolver<'_> {
         ReplayOutputs { downstream, compacted, may_be_missed }
     }
 
-    /// What a repair holds if its attempts were all made `since` a time. `None` for other replays.
+    /// Returns the history that a repair keeps from retention and compaction, if its oldest attempt
+    /// was made at the time `since`. Returns `None` for other replays.
     fn repair_hold(
         &self,
         deployment: DeploymentId,
         settings: &DeploymentSpec,
         since: Timestamp,
     ) -> Option<RepairHold> {
-        // The cleaner goes on until the hold is committed, which takes much less than this part of the margin.
+        // Compaction continues until the hold is committed, which takes much less than a tenth of
+        // the margin of the state history.
         const MARGIN_PARTS: u64 = 10;
         if self.request.mode != ReplayMode::Repair {
             return None;
@@ -304,7 +349,8 @@ impl Resolver<'_> {
         })
     }
 
-    /// The version to replay and the one to compare it with, once they are authorized and compiled.
+    /// Authorizes and compiles the version to replay and the baseline, if there is one, and returns
+    /// both.
     async fn versions(&self) -> Result<(ReplayedVersion, Option<ReplayedVersion>)> {
         let Self { catalog, principal, request, .. } = *self;
         let version = match &request.deploy {
@@ -327,6 +373,7 @@ impl Resolver<'_> {
                 rejected(format!("the module of version {} cannot be used: {error}", used.number))
             })?;
         }
+
         principal.authorize_state_history(catalog, &request.name)?;
         if version.is_candidate {
             shards_for(catalog, &request.name, &version.version.settings)
@@ -335,7 +382,8 @@ impl Resolver<'_> {
         Ok((version, baseline))
     }
 
-    /// The deployment's version with this number, or else its active one.
+    /// Returns the deployment's version with this number, or its active version if `number` is
+    /// `None`.
     fn stored_version(&self, number: Option<u32>) -> Result<ReplayedVersion> {
         let name = &self.request.name;
         let deployment = self.catalog.existing(name)?;
@@ -347,7 +395,7 @@ impl Resolver<'_> {
         Ok(ReplayedVersion { number, is_candidate: false, limits: deployment.limits, version })
     }
 
-    /// The version that deploying a candidate would create.
+    /// Builds the version that deploying a candidate would create, without storing it.
     async fn candidate_version(&self, candidate: &DeployRequest) -> Result<ReplayedVersion> {
         let Self { catalog, principal, request, .. } = *self;
         if candidate.name != request.name {
@@ -419,7 +467,7 @@ impl Resolver<'_> {
         Ok(selected)
     }
 
-    /// The requested partitions of the sources, in all shards.
+    /// Lists the source partitions that the request selects, in all shards.
     fn select_partitions<'s>(
         &self,
         settings: &'s DeploymentSpec,
@@ -470,8 +518,9 @@ impl Resolver<'_> {
         rejected(format!("{} reads no such partition", self.request.name))
     }
 
-    /// The time from which removed records are reported as missing. `None` if none can be missing: a removed offset is
-    /// rejected, and `earliest` asks only for the records that exist, except in a repair.
+    /// Returns the time from which removed records are reported as missing, or `None` if none can
+    /// be missing. A removed offset is rejected anyway, and `earliest` selects only the records
+    /// that exist, except in a repair.
     fn start_time(&self) -> Option<Timestamp> {
         match self.request.from {
             StartPosition::Time(time) => Some(time),
@@ -483,7 +532,8 @@ impl Resolver<'_> {
         }
     }
 
-    /// The offsets of the requested period in one partition.
+    /// Resolves the requested period into the offsets of one partition. Fails if they reach into an
+    /// open transaction, or end before they start.
     async fn range_in(&self, topic: &TopicName, source: PartitionId) -> Result<ReplayRange> {
         let index = source.index;
         let from = self.offset_of(topic, source, self.request.from).await?;
@@ -520,7 +570,8 @@ impl Resolver<'_> {
     }
 }
 
-/// The ranges that the plan has for the `selected` partitions. Earlier repairs may have moved or emptied them.
+/// Returns the ranges that the final plan has for the `selected` partitions. Earlier repairs may
+/// have moved or emptied them.
 fn planned_ranges(selected: &[ReplayRange], order: &RecordedOrder) -> Vec<ReplayRange> {
     let inputs = order.lanes.iter().flat_map(|lane| &lane.inputs);
     let planned: HashMap<_, _> = inputs.map(|input| (input.source, input.range())).collect();
@@ -536,7 +587,8 @@ fn check_options(request: &ReplayRequest) -> Result<()> {
     if !request.accept.is_empty() && !is_repair {
         return Err(rejected("only a repair can accept an impact"));
     }
-    if let Some(impact) = request.accept.iter().find(|it| **it != RepairImpact::MissedOutputs) {
+    let mut accepted = request.accept.iter();
+    if let Some(impact) = accepted.find(|impact| **impact != RepairImpact::MissedOutputs) {
         return Err(rejected(format!("{impact} is accepted when the repair is confirmed")));
     }
     if (request.refetch || request.is_later_stage) && !is_repair {
@@ -550,7 +602,7 @@ fn check_options(request: &ReplayRequest) -> Result<()> {
     Ok(())
 }
 
-/// Rejects the options that a repair does not have.
+/// Rejects the options that cannot be combined with a repair.
 fn check_repair_options(request: &ReplayRequest) -> Result<()> {
     let options = [
         ("--topic", request.topic.is_some()),

@@ -1,8 +1,12 @@
 //! Restart points: places within the range of a repair at which a later replay can start.
 //!
-//! Within that range, `_state` has the faulty version's state. Without restart points, a later replay would have to go back
-//! to the start of the repair, which soon leaves the state history. So at each day of its range, a repair logs how its
-//! lane differs from the recorded one. A later replay loads the recorded state at the point, and applies these differences.
+//! **Problem.** Within the range of a repair, the recorded state in `_state` is the faulty
+//! version's. A later replay would have to go back to the start of the repair, which soon leaves
+//! the retained state history.
+//!
+//! **Approach.** For each day of its range, a repair logs how the repaired lane differs from the
+//! recorded one. A later replay loads the recorded state at such a point, and applies these
+//! differences.
 
 use logmill_model::Timestamp;
 use logmill_state::database::Database;
@@ -16,39 +20,44 @@ use super::job::Job;
 use super::pages::read_page;
 use super::runner::{EarlierAttempts, Runner};
 
-/// The shortest time between two points, in milliseconds.
+/// The shortest interval between two restart points, in milliseconds.
 const INTERVAL_MS_MIN: u64 = 1000;
 
-/// An item in the pages of a restart point.
+/// A part of the stored contents of a restart point.
 #[derive(Serialize, Deserialize)]
 pub(super) enum RestartEntry {
-    /// Keys whose repaired value differs from the recorded one.
+    /// State keys whose repaired value differs from the recorded one, with the repaired value.
     State(Vec<Change>),
     /// A record or timer that has attempts on both sides of the point.
     Unfinished(Box<EarlierAttempts>),
-    /// Which added and moved records were inserted before the point.
+    /// The progress of inserting added and moved records, as of the point.
     Insertions(InsertionProgress),
 }
 
 /// Chooses the commits of a lane before which a repair logs a restart point: the first one of each interval.
 pub(super) struct RestartSchedule {
     interval_ms: u64,
-    /// The recorded state is unknown before this time.
+    /// The time from which the recorded state is known. No point precedes it.
     since: Timestamp,
-    /// The interval of the last point, or of the first commit.
+    /// The number of the interval that has the last point, or else the first commit. `None` before
+    /// the first commit.
     last_interval: Option<u64>,
 }
 
 impl RestartSchedule {
-    /// The interval is the margin of the state history, which is a day unless that history is shorter. So a start within
-    /// the configured history has a point within the retained one.
+    /// Creates the schedule of a repair. Returns `None` for any other replay.
+    ///
+    /// The interval is the time for which state history is retained beyond its configured length: a
+    /// day, unless the history is shorter. So a start within the configured history has a point
+    /// within the retained one.
     pub(super) fn for_repair(job: &Job) -> Option<Self> {
         let interval_ms =
             job.db.state_history.margin_ms(job.record.deployment).max(INTERVAL_MS_MIN);
         Some(Self { interval_ms, since: job.record.hold?.state_known_since, last_interval: None })
     }
 
-    /// Whether a point precedes the lane's next commit, which has this append time.
+    /// Returns whether a restart point precedes the lane's next commit, which was appended at
+    /// `time`. If so, its interval gets no further point.
     pub(super) fn is_due(&mut self, time: Timestamp) -> bool {
         let interval = time.0 / self.interval_ms;
         let last = self.last_interval.get_or_insert(interval);
@@ -60,7 +69,7 @@ impl RestartSchedule {
     }
 }
 
-/// The restart points of a repair. Those of one lane are in the order of time.
+/// Reads the restart points of a repair. The points of each lane are in the order of time.
 pub(super) async fn read_points(db: &Database, repair: &RepairRecord) -> Result<Vec<RestartPoint>> {
     let mut points = Vec::new();
     let mut next = repair.restart_points.start;
@@ -71,7 +80,8 @@ pub(super) async fn read_points(db: &Database, repair: &RepairRecord) -> Result<
     Ok(points)
 }
 
-/// Gives a runner that has the recorded state at a point what the repair had there. Returns how far its insertions had come.
+/// Applies the contents of a restart point to a runner that has the recorded state at that point.
+/// Returns the progress of inserting added and moved records, if the point has one.
 pub(super) fn restore(
     job: &Job,
     point: &RestartPoint,

@@ -1,9 +1,15 @@
-//! Runs one version of a module in one lane, on a private copy of the state. Nothing is written to the log.
+//! Runs one version of a module in one lane, on a private copy of the state. Nothing is written to
+//! the log.
 //!
-//! The [events](super::events) supply the order and the time, so **no real time needs to pass**, and results are
-//! deterministic. As in a lane, the module pulls one attempt after the other in a *batch call*, which avoids the cost of
-//! entering it for each record. For each batch call, a [`Runner`] borrows an instance, and lends it a [`CallDriver`].
-//! The driver's outcomes are buffered, and the runner hands them out in the order of the steps.
+//! The runner gets *steps*: the lane's [events](super::events), such as attempts and advances of
+//! the clocks. These supply the order and the time, so **no real time needs to pass, and results
+//! are deterministic**. Besides the outcome of its own attempt, a step may yield the outcomes of
+//! *new timers*, which the version fires although the lane did not.
+//!
+//! As in a lane, the module pulls one attempt after the other in a *batch call*, which avoids the
+//! cost of entering it for each record. For each batch call, a [`Runner`] borrows an instance of
+//! the module, and lends it a [`CallDriver`]. The driver buffers the outcomes, and the runner hands
+//! them out in the order of the steps.
 
 mod call_driver;
 mod state;
@@ -36,22 +42,24 @@ pub(super) use call_driver::{EarlierAttempts, Purpose};
 pub(super) use state::{PrivateState, add_keys};
 pub(super) use unread::{NameSampler, UntouchedNames};
 
-/// The instances of one version that no batch call is using. The lanes of a replay share them, since starting one can take
-/// seconds. There are at most as many as there were batch calls at once.
+/// The pool of a version's idle module instances. The lanes of a replay share it, since starting an
+/// instance can take seconds. It grows to the number of batch calls that have run at once.
 pub(super) type SharedInstances = Arc<Mutex<Vec<Box<dyn Handler>>>>;
 
 /// One version of a module in one lane, with its private state.
 pub(super) struct Runner {
     pub(super) consumer: Arc<Consumer>,
     instances: SharedInstances,
-    /// The memory of the instance after the last batch call, or 0 if that call has lost it.
+    /// The memory of the instance after the last batch call, in bytes. 0 if that call has lost the
+    /// instance.
     memory_bytes: u64,
-    /// `None` during a batch call, which owns it.
+    /// The driver. It is `None` during a batch call, which takes ownership of it.
     driver: Option<Box<CallDriver>>,
 }
 
 impl Runner {
-    /// Creates a runner with empty state. Without a `job`, as in a module test, the state stays in memory.
+    /// Creates a runner with empty state. `job` has the replay and the version's fetched HTTP
+    /// responses. It is `None` in a module test, whose state stays in memory.
     pub(super) fn new(
         consumer: Consumer,
         claims: ReplayClaims,
@@ -67,7 +75,7 @@ impl Runner {
         }
     }
 
-    /// Creates the runner of a version in the lane that has this source.
+    /// Creates the runner of a version for the lane whose source partition is `lane`.
     pub(super) fn for_lane(job: &Job, version: &Version, lane: PartitionId) -> Result<Self> {
         let Version { replayed, guest, instances, claims: shared_claims, responses } = version;
         let ReplayedVersion { number, version, .. } = replayed;
@@ -83,6 +91,7 @@ impl Runner {
                 LaneSpec::new(name, *number, version, topic, topic_id, partition, &guest.log);
             inputs.push(input.expect("a consumer has lanes"));
         }
+
         let stream = version.settings.stream().map(|spec| StreamContext::new(spec, &catalog));
         let (_, settings) = consumer_of(version)?;
         let consumer = Consumer::new(inputs, stream, version, settings, guest);
@@ -96,13 +105,13 @@ impl Runner {
         self.driver.as_mut().expect("no batch call is running")
     }
 
-    /// The version's private state and claims.
+    /// Returns the version's private state and claims.
     pub(super) fn state(&mut self) -> &mut PrivateState {
         &mut self.driver().state
     }
 
-    /// The earliest due time of a timer or expiring entry, in processing time and in event time. Valid only while
-    /// nothing is due.
+    /// Returns the earliest due time of any timer or expiring entry, first in processing time and
+    /// then in event time. Valid only while nothing is due.
     pub(super) fn next_due_times(&self) -> [Option<Timestamp>; 2] {
         let driver = self.driver.as_ref().expect("no batch call is running");
         driver.state.store.state.due.next_times()
@@ -114,22 +123,25 @@ impl Runner {
         self.memory_bytes = 0;
     }
 
-    /// Continues with another state.
+    /// Replaces the version's private state, and discards its buffered changes.
     pub(super) fn replace_state(&mut self, state: Arc<LaneState>) {
         self.state().replace(state);
     }
 
-    /// What the version has made of the records and timers that have further recorded attempts.
+    /// Iterates over the results so far of the records and timers that have further recorded
+    /// attempts.
     pub(super) fn unfinished(&mut self) -> impl Iterator<Item = Result<EarlierAttempts>> {
         self.driver().unfinished.values(&[])
     }
 
-    /// Continues with a record or timer that was [unfinished](Self::unfinished) at a restart point.
+    /// Restores a record or timer that was [unfinished](Self::unfinished) at the point from which
+    /// this replay starts.
     pub(super) fn restore_unfinished(&mut self, attempts: EarlierAttempts) -> Result<()> {
         self.driver().restore_unfinished(attempts)
     }
 
-    /// Lets the records of an input appear as those of another topic.
+    /// Changes the topic name that the module sees for the records of an input. A module test uses
+    /// this to merge its sources.
     pub(super) fn rename_input(&mut self, input: usize, topic: &TopicName) {
         if self.consumer.inputs[input].topic != *topic {
             Arc::make_mut(&mut self.consumer).inputs[input].topic.clone_from(topic);
@@ -137,23 +149,24 @@ impl Runner {
         }
     }
 
-    /// Answers HTTP calls with these responses, in a module test.
+    /// Sets the responses that the module's HTTP calls get in a module test.
     pub(super) fn set_responses(&mut self, responses: TestResponses) {
         self.driver().test_responses = responses;
     }
 
-    /// The memory of the instance, in bytes.
+    /// Returns the memory of the instance after the last batch call, in bytes.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.memory_bytes
     }
 
-    /// Continues with these steps. All outcomes of the earlier steps must have been taken.
+    /// Gives the runner its next steps. All outcomes of the previous steps must have been taken.
     pub(super) fn feed(&mut self, steps: Arc<Vec<Step>>) {
         self.driver().feed(steps);
     }
 
-    /// Runs the module until the next outcome of the step with this index is known. Returns the timer if that outcome is
-    /// of a new timer. The outcomes of new timers precede the outcome of the step's own attempt.
+    /// Runs the module until the next outcome of the step with this index is known. Returns the
+    /// timer if that outcome belongs to a new timer. The outcomes of new timers precede the outcome
+    /// of the step's own attempt.
     pub(super) fn next_new_timer(&mut self, step: usize) -> Result<Option<&Timer>> {
         while self.is_drained() && !self.driver().has_passed(step) {
             self.make_batch_call()?;
@@ -162,8 +175,9 @@ impl Runner {
         Ok(next.and_then(|next| next.new_timer.as_deref()))
     }
 
-    /// Takes the next outcome if it belongs to this step and `new_timer`. With `None`, takes the outcome of the step's own
-    /// attempt. Call [`next_new_timer`](Self::next_new_timer) first.
+    /// Takes the next outcome if it belongs to this step and to `new_timer`. If `new_timer` is
+    /// `None`, takes the outcome of the step's own attempt. Call
+    /// [`next_new_timer`](Self::next_new_timer) first.
     pub(super) fn take(
         &mut self,
         step: usize,
@@ -176,12 +190,14 @@ impl Runner {
         taken.map(|taken| taken.outcome)
     }
 
-    /// Whether a step that the runner has passed is an attempt at a timer to which the version has given another value.
+    /// Whether a completed step is an attempt at a timer that has another value in this version
+    /// than it had in the lane.
     pub(super) fn has_changed_timer(&mut self, step: usize) -> bool {
         self.driver().changed_timers.binary_search(&step).is_ok()
     }
 
-    /// Whether a step that the runner has passed is an attempt at a timer which the version does not have.
+    /// Whether a completed step is an attempt at a timer that the lane fired, but that this version
+    /// has not set.
     pub(super) fn is_timer_absent(&mut self, step: usize) -> bool {
         self.driver().absent_timers.binary_search(&step).is_ok()
     }
@@ -191,7 +207,7 @@ impl Runner {
         self.driver().outcomes.is_empty()
     }
 
-    /// Makes a call that belongs to no step, and returns its outcome.
+    /// Makes a call that belongs to no step, as in a module test, and returns its outcome.
     pub(super) fn call(&mut self, call: Call, purpose: Purpose) -> Result<ReplayedOutcome> {
         self.driver().start_without_step(call, purpose);
         loop {
@@ -205,7 +221,7 @@ impl Runner {
         }
     }
 
-    /// Makes one batch call, unless the steps end before any needs the module.
+    /// Makes one batch call, unless the remaining steps need no call of the module.
     fn make_batch_call(&mut self) -> Result<()> {
         if !self.driver().begin_batch()? {
             return Ok(());
@@ -218,10 +234,12 @@ impl Runner {
         result
     }
 
-    /// Makes the batch call that the driver has begun. Starts an instance if `handler` has none, and removes it if it is lost.
+    /// Makes the batch call that the driver has prepared. Starts an instance if `handler` is
+    /// `None`, and sets `handler` to `None` if the instance cannot be used again.
     fn call_instance(&mut self, handler: &mut Option<Box<dyn Handler>>) -> Result<()> {
         let driver = self.driver.as_mut().expect("no batch call is running");
         let instance = self.consumer.instance(handler, driver.call()).map_err(Error::blocked)?;
+
         let lent = self.driver.take().expect("it was just used");
         let (returned, unsettled) = instance.handle_batch(lent);
         let returned = (returned as Box<dyn Any>).downcast().expect("it is the same driver");

@@ -1,11 +1,15 @@
-//! Reads a deployment's decisions and state changes once for all lanes of a replay.
+//! Reads a deployment's recorded commits and state changes once for all lanes of a replay.
 //!
-//! A deployment has one partition of `_decisions` and one of `_state`, in which the commits of its lanes alternate. But a replay
-//! runs each lane separately. If each read those partitions, 64 lanes would read the history 64 times.
+//! **Problem.** A deployment has one partition of `_decisions` and one of `_state`, in which the
+//! commits of its lanes alternate. But a replay runs each lane separately. If each read those
+//! partitions, 64 lanes would read the history 64 times.
 //!
-//! So the first lane that needs a part of a partition reads a *block* of it, sorts its batches by lane, and puts them into a
-//! [`SpillMap`]. Any other lane then reads only its own share of that block. The copies take up to twice as much temporary space as
-//! these two partitions have in the log for the replayed range. Batches never change, so a copy cannot be outdated.
+//! **Approach.** The first lane that needs a part of a partition reads a *block* of it, divides its
+//! batches into one *slice* per lane, and stores the slices in a [`SpillMap`]. Any other lane then
+//! reads only its own slice of that block. The slices take up to twice as much temporary space as
+//! these two partitions have in the log for the replayed range.
+//!
+//! **Invariant.** Batches never change, so a slice cannot become outdated.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -20,34 +24,43 @@ use super::Result;
 use crate::limits::REPLAY_BLOCK_BYTES;
 use crate::spill::SpillMap;
 
-/// A part of a partition in which no offset is missing.
+/// A contiguous part of a partition, in which no offset is missing, as one lane reads it.
 pub(super) struct Chunk {
-    /// Its batches, in order. Those of other lanes may be left out.
+    /// The batches of the chunk, in order. Batches of other lanes may be left out.
     pub(super) batches: VecDeque<StoredBatch>,
-    /// The envelope of its last batch, of whichever lane.
+    /// The envelope of the chunk's last batch, which may belong to another lane.
     pub(super) last: Envelope,
 }
 
-/// The blocks that the lanes of one replay have read.
+/// A cache of the blocks that the lanes of one replay have read.
 pub(super) struct SharedScan {
-    /// The lanes that are replayed. The batches of others are not kept.
+    /// The source partitions of the lanes that are replayed. The batches of other lanes are not
+    /// kept.
     lanes: HashSet<PartitionId>,
-    /// Each block by its partition and its first offset, with the envelope of its last batch. It is locked while a block is read.
+    /// The envelope of each block's last batch, by the block's partition and first offset. The lock
+    /// is held while a block is read, so no two lanes read the same one.
     blocks: Mutex<BTreeMap<(PartitionId, Offset), Envelope>>,
-    /// The share of each lane in each block, by [`slice_key`]: the envelope and the bytes of each batch.
+    /// The slice of each lane in each block, by [`slice_key`]. A slice is the encoded envelope and
+    /// the bytes of each of its batches.
     slices: SpillMap<Bytes>,
 }
 
 impl Chunk {
-    /// The part of `batches` that continues at the offset `from` without a gap. `None` if the first batch does not.
+    /// Creates a chunk from the leading `batches` that continue at the offset `from` without a gap.
+    /// Returns `None` if the first batch does not.
     pub(super) fn without_gaps(batches: Vec<StoredBatch>, from: Offset) -> Option<Self> {
         let mut end = from;
+        let mut contiguous = 0;
+        for stored in &batches {
+            if stored.envelope.base_offset > end {
+                break;
+            }
+            end = stored.envelope.end_offset();
+            contiguous += 1;
+        }
+
         let mut batches = VecDeque::from(batches);
-        let continuing = batches.iter().take_while(|stored| {
-            let previous_end = std::mem::replace(&mut end, stored.envelope.end_offset());
-            stored.envelope.base_offset <= previous_end
-        });
-        batches.truncate(continuing.count());
+        batches.truncate(contiguous);
         Some(Self { last: batches.back()?.envelope, batches })
     }
 }
@@ -57,9 +70,11 @@ impl SharedScan {
         Self { lanes, blocks: Mutex::default(), slices: SpillMap::new(db) }
     }
 
-    /// A page that contains the offset `from`, with at least the batches of `lane`. Returns `None` if that offset is missing.
+    /// Returns a chunk that contains the offset `from`, with at least the batches of `lane`.
+    /// Returns `None` if that offset is missing.
     ///
-    /// `read` returns about the given number of bytes of the partition's batches, from that offset on.
+    /// `read` is called if no cached block has the offset. It must return about the given number of
+    /// bytes of the partition's batches, from that offset on.
     pub(super) fn chunk(
         &self,
         partition: PartitionId,
@@ -89,12 +104,13 @@ impl SharedScan {
             blocks.insert((partition, from), last);
         }
         // The lane would otherwise hold the batches of all others while it runs.
-        chunk.batches.retain(|stored| only_lane_of(stored).is_none_or(|owner| owner == lane));
+        chunk.batches.retain(|stored| only_lane_of(stored).is_none_or(|only| only == lane));
         Ok(Some(chunk))
     }
 
-    /// Stores a block that begins at the offset `start`, and returns the envelope of its last batch. The block ends with the page,
-    /// at the offset `end`, or before a batch that does not belong to one lane. Returns `None` if it would be empty.
+    /// Stores the slices of a block that begins at the offset `start`, and returns the envelope of
+    /// the block's last batch. The block ends with the chunk, at the offset `end`, or before a
+    /// batch that does not belong to a single lane. Returns `None` if it would be empty.
     fn write_slices(&self, chunk: &Chunk, start: Offset, end: Offset) -> Result<Option<Envelope>> {
         let mut slices = HashMap::<_, Vec<u8>>::new();
         let mut last = None;
@@ -113,6 +129,7 @@ impl SharedScan {
         Ok(last)
     }
 
+    /// Decodes the batches of a lane in the cached block that begins at the offset `start`.
     fn read_slice(
         &self,
         partition: PartitionId,
@@ -131,13 +148,14 @@ impl SharedScan {
     }
 }
 
-/// The key of a lane's share in the block that begins at `start`. The shares of one lane are adjacent.
+/// Returns the key of a lane's slice in the block that begins at `start`. The slices of one lane
+/// sort next to each other.
 fn slice_key(partition: PartitionId, start: Offset, lane: PartitionId) -> [u64; 4] {
     [partition.topic.0, lane.topic.0, lane.index.into(), start.0]
 }
 
-/// The lane that all records of a batch belong to. `None` if there is no such lane, or if compaction has rewritten the batch and
-/// so may have removed the records of any lane.
+/// Returns the lane that all records of a batch belong to. Returns `None` if there is no such lane,
+/// or if compaction has rewritten the batch and so may have removed the records of any lane.
 fn only_lane_of(stored: &StoredBatch) -> Option<PartitionId> {
     if stored.envelope.rewritten {
         return None;
@@ -195,7 +213,8 @@ mod tests {
             for _ in 0..=self.log.len() {
                 let read = |_| {
                     self.reads.set(self.reads.get() + 1);
-                    let later = self.log.iter().filter(|it| it.envelope.end_offset() > next);
+                    let later =
+                        self.log.iter().filter(|stored| stored.envelope.end_offset() > next);
                     Ok(later.take(READ_BATCHES).cloned().collect())
                 };
                 let Some(chunk) = self.scan.chunk(PARTITION, next, lane(index), read).unwrap()

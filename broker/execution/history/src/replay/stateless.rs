@@ -1,10 +1,13 @@
 //! Replays routers and filters, which are the *stateless* deployments.
 //!
-//! They have no lanes and record no decisions, so there is no history to follow and no recorded outcome to compare with.
-//! Instead, each stored record of the range is passed once to the replayed version, and to the baseline version if there is one.
+//! They have no lanes and record no outcomes, so there is no history to follow and nothing recorded
+//! to compare with. Instead, each stored record of the range is passed once to the replayed
+//! version, and to the *baseline* version that it is compared with, if there is one. A *shadow*
+//! replay writes the outputs to topics named `TOPIC.replay-ID`.
 //!
-//! The next offset of a partition is committed together with the counts, examples and shadow outputs of the records
-//! before it. Each commit is conditional on the previous one, so every record is counted and written once.
+//! The next offset of a partition is committed together with the counts, example differences and
+//! shadow outputs of the records before it. Each commit is conditional on the previous one, so
+//! **every record is counted and written exactly once**.
 
 pub(super) mod checks;
 mod module;
@@ -28,7 +31,7 @@ use super::{Result, rejected, shadow_topic};
 use crate::limits::REPLAY_COMMIT_EVERY;
 use module::StatelessModule;
 
-/// Whether this is the world of a router or filter.
+/// Whether a deployment of this kind is a router or a filter.
 pub(super) fn is_stateless(world: World) -> bool {
     matches!(world, World::Router | World::Filter)
 }
@@ -47,15 +50,17 @@ pub(super) fn run(job: &Job) -> Result<()> {
     })
 }
 
-/// A partition that is being replayed.
+/// The replay of a router or filter on one partition.
 struct PartitionReplay<'a> {
     job: &'a Job,
     topic: TopicName,
     range: ReplayRange,
     replayed: StatelessModule,
-    /// `None` without `--compare`, or if that version does not read the topic.
+    /// The version to compare with. `None` without `--compare`, or if that version does not read
+    /// the topic.
     baseline: Option<StatelessModule>,
-    /// Includes the records whose results are in `pending`.
+    /// The partition's position and counts, including the records whose results are in `pending`
+    /// and not committed yet.
     progress: ReplayProgressRecord,
     pending: PendingCommit,
     last_commit_at: Instant,
@@ -100,7 +105,8 @@ impl<'a> PartitionReplay<'a> {
         self.commit()
     }
 
-    /// The next record of the range, with its offset; `None` at the end of the range.
+    /// Reads the next record of the range with its offset, or returns `None` at the end of the
+    /// range.
     fn read_next(&self, reader: &mut HistoryReader) -> Result<Option<(Offset, StoredRecord)>> {
         let ReplayRange { source, from, to } = self.range;
         let next = self.progress.next.first().map_or(from, |(_, next)| *next);
@@ -187,7 +193,8 @@ impl<'a> PartitionReplay<'a> {
         self.pending.records.push(ReplaysRecord::Difference(self.job.id, source, offset, example));
     }
 
-    /// Shadow outputs exist only for comparison, so none is delayed.
+    /// Adds a record's outputs to the next commit, redirected to their shadow topics. They exist
+    /// only for comparison, so delays are removed.
     fn write_shadow_outputs(&mut self, offset: Offset, outputs: Vec<RecordWrite>) -> Result<()> {
         let partition_seed = self.replayed.partition_seed(offset);
         for write in outputs {
@@ -215,7 +222,7 @@ impl<'a> PartitionReplay<'a> {
     }
 }
 
-/// The name of a source partition's topic. Fails if that topic was deleted.
+/// Returns the name of a source partition's topic. Fails if that topic was deleted.
 fn topic_name(job: &Job, source: PartitionId) -> Result<TopicName> {
     let name = job.db.views.catalog().topic_name(source.topic).cloned();
     name.ok_or_else(|| rejected("its source topic was deleted"))

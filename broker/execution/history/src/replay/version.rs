@@ -10,31 +10,33 @@ use logmill_state::internal::ReplayedVersion;
 use super::claims::SharedClaims;
 use super::inputs::CorrectedInputs;
 use super::job::Job;
-use super::refetch::Responses;
+use super::refetch::{Refetch, Responses};
 use super::runner::SharedInstances;
 use super::{Result, consumer_of};
 
-/// A replayed version, with what its lanes share.
+/// A compiled version of a deployment, with the resources that all lanes of its replay share.
 pub(super) struct Version {
     pub(super) replayed: ReplayedVersion,
     pub(super) guest: Guest,
     pub(super) instances: SharedInstances,
+    /// The idempotency keys that are taken, as this version sees them.
     pub(super) claims: Arc<SharedClaims>,
+    /// The responses that repairs have fetched for this version's safe HTTP calls.
     pub(super) responses: Arc<Responses>,
 }
 
 impl Version {
-    /// Compiles a version, for a replay of these inputs. With `may_refetch`, it sends the safe calls that have no response.
+    /// Compiles a version for a replay. `inputs` has the corrections of the deployment's sources.
     pub(super) fn new(
         job: &Job,
         replayed: &ReplayedVersion,
         inputs: &Arc<CorrectedInputs>,
-        may_refetch: bool,
+        refetch: Refetch,
     ) -> Result<Self> {
         let version = &replayed.version;
         let (digest, settings) = consumer_of(version)?;
         let guest = Guest {
-            module: job.wait(job.supervisor.modules.get(digest))?,
+            module: job.block_on(job.supervisor.modules.get(digest))?,
             seed_key: job.db.views.catalog().existing(&job.record.name)?.as_ref().into(),
             world: World::Consumer,
             limits: replayed.limits,
@@ -42,10 +44,11 @@ impl Version {
             log: Arc::default(),
             cancel: job.stop.clone(),
         };
-        // It only extracts idempotency keys from records, so it needs no inputs.
+
+        // This consumer only extracts idempotency keys from records, so it needs no inputs.
         let key_extractor = Consumer::new(Vec::new(), None, version, settings, &guest);
         let claims = SharedClaims::new(job, settings, key_extractor, Arc::clone(inputs))?;
-        let responses = Arc::new(Responses::new(job, may_refetch));
+        let responses = Arc::new(Responses::new(job, refetch));
         Ok(Self {
             replayed: replayed.clone(),
             guest,

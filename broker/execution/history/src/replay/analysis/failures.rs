@@ -1,7 +1,12 @@
 //! Follows a failed record through its dead letters, redrives, resets and repairs. Does no IO.
 //!
-//! A replay treats all attempts from a record's first one to its last redrive as one unit, because the record must take
-//! effect at most once. If the replayed version succeeds in the first attempt, the redrive is not repeated.
+//! A replay treats all attempts from a record's first one to its last redrive as one unit, its
+//! *failure history*, because the record must take effect at most once. If the replayed version
+//! succeeds in the first attempt, the redrive is not repeated.
+//!
+//! A history consists of *series* of attempts, each of which ends with a final outcome: the first
+//! series, and one for each redrive. A history is *superseded* if a reset of the cursor has since
+//! made the lane process the record again.
 
 use logmill_model::Csn;
 use logmill_state::internal::RecordPosition;
@@ -17,20 +22,22 @@ use crate::replay::history::is_dead_letter;
 pub(in crate::replay) struct FailureHistory {
     /// The commit of the first attempt.
     first_attempt: Csn,
-    /// The commits in which the lane gave the record a final outcome: the first one, and one more for each redrive.
+    /// The last commit of each series of attempts, in order.
     settled_in: Vec<Csn>,
-    /// Whether the record is a dead letter after the last of those commits, and after all repairs.
+    /// Whether the record is a dead letter after its last series of attempts, and after all
+    /// repairs.
     is_dead_letter: bool,
     /// Whether a reset has made the lane process the record again, so that these attempts no longer count.
     is_superseded: bool,
-    /// Whether a repair has closed its dead letter, and used the record's original value.
+    /// Whether a repair has closed the record's dead letter, and has used its original value rather
+    /// than an operator's edit.
     is_repaired_unedited: bool,
-    /// If the last redrive has not failed, the commit of that redrive's first attempt. It has succeeded, or has found the
-    /// record to be a duplicate.
+    /// The commit in which the last redrive began, if that redrive did not fail: it succeeded, or
+    /// found the record to be a duplicate.
     pub(in crate::replay) final_redrive: Option<Csn>,
     /// The commit in which the record last made an HTTP call, if it has made any.
     pub(in crate::replay) last_call: Option<Csn>,
-    /// `None` if retention has removed its dead letters.
+    /// The record's latest dead letter. `None` if it has none, or retention has removed it.
     pub(in crate::replay) dead_letter: Option<LatestDeadLetter>,
 }
 
@@ -38,7 +45,7 @@ pub(in crate::replay) struct FailureHistory {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(in crate::replay) struct LatestDeadLetter {
     pub(in crate::replay) position: RecordPosition,
-    /// The commit that appended it.
+    /// The commit that appended the dead letter.
     pub(super) csn: Csn,
     pub(in crate::replay) status: DeadLetterStatus,
     pub(in crate::replay) is_edited: bool,
@@ -46,15 +53,17 @@ pub(in crate::replay) struct LatestDeadLetter {
 
 /// A series of attempts at a record that has ended with a final outcome.
 pub(super) struct AttemptSeries<'a> {
-    /// The commits of its first and its last attempt.
+    /// The commit of the first attempt.
     pub(super) first_attempt: Csn,
+    /// The commit of the last attempt.
     pub(super) last_attempt: Csn,
     /// The outcome that the lane recorded.
     pub(super) decision: Decision,
     pub(super) is_redriven: bool,
-    /// The commit in which it last made an HTTP call, if it has made any.
+    /// The commit in which the record last made an HTTP call during this series, if it has made
+    /// any.
     pub(super) last_call: Option<Csn>,
-    /// Set if a repair has changed that outcome.
+    /// A repair's replacement for the recorded outcome, if there is one.
     pub(super) amendment: Option<&'a Amendment>,
 }
 
@@ -64,7 +73,7 @@ impl AttemptSeries<'_> {
         self.is_redriven || is_dead_letter(self.decision) || self.ends_as_dead_letter()
     }
 
-    /// Whether its outcome is a dead letter after all repairs.
+    /// Whether the series ends as a dead letter, after any change by a repair.
     fn ends_as_dead_letter(&self) -> bool {
         match self.amendment {
             Some(amendment) => amendment.outcome.decision.is_some_and(is_dead_letter),
@@ -74,7 +83,8 @@ impl AttemptSeries<'_> {
 }
 
 impl FailureHistory {
-    /// The failed attempts in these commits, whose retries a reset has ended.
+    /// Creates the superseded history of a record that was awaiting a retry when a reset removed it
+    /// from the lane. Its failed attempts are in the commits from `first_attempt` to `last_commit`.
     pub(super) fn abandoned(first_attempt: Csn, last_commit: Csn) -> Self {
         Self {
             first_attempt,
@@ -84,7 +94,7 @@ impl FailureHistory {
         }
     }
 
-    /// Whether an attempt at its record in this commit belongs to it.
+    /// Whether the record's attempt in the commit `csn` belongs to this history.
     pub(super) fn includes(&self, csn: Csn) -> bool {
         self.settled_in.last().is_some_and(|last| (self.first_attempt..=*last).contains(&csn))
     }
@@ -94,7 +104,8 @@ impl FailureHistory {
         self.settled_in.iter().any(|settled| csn < *settled && *settled <= end)
     }
 
-    /// Whether the attempts that include the commit `csn` have ended in a dead letter that no repair has closed.
+    /// Whether the series that includes the commit `csn` ended in failure: the record is still a
+    /// dead letter, or only a later redrive has dealt with it.
     pub(in crate::replay) fn has_failed_at(&self, csn: Csn) -> bool {
         self.is_dead_letter || self.final_redrive.is_some_and(|start| csn < start)
     }
@@ -104,12 +115,14 @@ impl FailureHistory {
         self.is_dead_letter || self.final_redrive.is_some()
     }
 
-    /// Whether retention has removed its dead letter, so that an operator may have purged or edited it unseen.
+    /// Whether retention has removed the record's dead letter, so that the replay cannot know
+    /// whether an operator has purged or edited it.
     pub(in crate::replay) fn is_forgotten(&self) -> bool {
         !self.settled_in.is_empty() && self.dead_letter.is_none() && !self.is_repaired_unedited
     }
 
-    /// Why a replay in this mode does not repeat these attempts, if it does not.
+    /// Returns why a replay in this mode skips the attempts of this history, or `None` if it
+    /// repeats them.
     pub(in crate::replay) fn skip_reason(&self, mode: ReplayMode) -> Option<SkipReason> {
         if self.is_superseded {
             return Some(SkipReason::Superseded);
@@ -126,13 +139,14 @@ impl FailureHistory {
     }
 }
 
-/// Adds a final outcome to the failure histories of its record.
+/// Adds a series of attempts to the failure histories of its record.
 ///
-/// A redrive continues the latest history. Any other outcome follows a reset, and supersedes the dead letters so far.
-pub(super) fn add_series(all: &mut Vec<FailureHistory>, series: &AttemptSeries<'_>) {
+/// A redrive continues the latest history. Any other series follows a reset, and supersedes the
+/// histories that ended as dead letters.
+pub(super) fn add_series(histories: &mut Vec<FailureHistory>, series: &AttemptSeries<'_>) {
     let continued =
-        all.pop_if(|last| series.is_redriven && last.is_dead_letter && !last.is_superseded);
-    for earlier in all.iter_mut().filter(|earlier| earlier.is_dead_letter) {
+        histories.pop_if(|last| series.is_redriven && last.is_dead_letter && !last.is_superseded);
+    for earlier in histories.iter_mut().filter(|earlier| earlier.is_dead_letter) {
         earlier.is_superseded = true;
     }
     if !series.involves_dead_letter() {
@@ -149,13 +163,14 @@ pub(super) fn add_series(all: &mut Vec<FailureHistory>, series: &AttemptSeries<'
     history.final_redrive = (is_redriven && !is_dead_letter(decision)).then_some(first_attempt);
     history.is_repaired_unedited =
         !history.is_dead_letter && amendment.is_some_and(|amendment| !amendment.is_edited);
-    all.push(history);
+    histories.push(history);
 }
 
-/// Gives a dead letter to the latest history that had failed by the time when it was appended, unless that history
-/// has a newer one. Dead letters may be added in any order.
-pub(super) fn add_dead_letter(all: &mut [FailureHistory], dead_letter: LatestDeadLetter) {
-    if let Some(history) = all.iter_mut().rfind(|history| history.settled_in[0] <= dead_letter.csn)
+/// Assigns a dead letter to the latest history that had failed when the dead letter was appended,
+/// unless that history has a newer one. Dead letters may be added in any order.
+pub(super) fn add_dead_letter(histories: &mut [FailureHistory], dead_letter: LatestDeadLetter) {
+    let had_failed = |history: &&mut FailureHistory| history.settled_in[0] <= dead_letter.csn;
+    if let Some(history) = histories.iter_mut().rfind(had_failed)
         && history.dead_letter.is_none_or(|known| known.csn <= dead_letter.csn)
     {
         history.dead_letter = Some(dead_letter);

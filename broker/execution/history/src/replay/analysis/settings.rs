@@ -1,12 +1,15 @@
-//! Finds the settings of the active version that a recorded commit was made without. Does no IO.
+//! Detects settings of the active version that conflict with those of a recorded commit. Does no
+//! IO.
 //!
-//! A replay gives a module the recorded table rows and watermarks. If the lane had no such table, or took its watermarks
-//! from another time, the module would compute wrong results from them without failing. So a repair rejects such a range.
+//! A replay gives a module the recorded table rows and watermarks. If the lane had no such table,
+//! or derived its watermarks from another event time, the module would compute wrong results
+//! without failing. So a repair rejects such a range.
 
 use logmill_model::StreamSpec;
 
-/// Why a repair with the `active` settings cannot cover a commit that was made with the `recorded` ones, and what the user
-/// can do besides starting later. `None` if it can.
+/// Explains why a repair with the `active` settings cannot cover a commit that was made with the
+/// `recorded` ones, and what the user can do besides starting later. Returns `None` if the settings
+/// do not conflict.
 pub(super) fn conflict(active: &StreamSpec, recorded: &StreamSpec) -> Option<String> {
     if let Some(table) = active.tables.iter().find(|table| !recorded.tables.contains(table)) {
         return Some(format!(

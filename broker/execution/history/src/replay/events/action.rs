@@ -1,10 +1,13 @@
-//! Decides whether a replay repeats a recorded attempt. Does no IO.
+//! Decides whether a replay repeats a recorded attempt, based on what happened to its record later.
+//! Does no IO.
+//!
+//! The rules keep a record from taking effect twice, or against an operator's decision.
 
 use logmill_model::{Csn, FailureReason};
 use logmill_wasm::Failure;
 use logmill_wire::{Decision, SkipReason};
 
-/// What the replayed version does with an attempt.
+/// The way in which a replay handles a recorded attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::replay) enum Action {
     /// The module is called.
@@ -19,7 +22,8 @@ pub(in crate::replay) enum Action {
     Retract,
 }
 
-/// What is known about a recorded attempt and the later fate of its record.
+/// The facts about a recorded attempt, and about the later fate of its record, that decide its
+/// [`Action`].
 #[derive(Clone, Copy)]
 pub(super) struct AttemptFacts {
     /// The commit of the attempt.
@@ -29,21 +33,25 @@ pub(super) struct AttemptFacts {
     pub(super) is_retained: bool,
     /// Whether a correction has retracted the record.
     pub(super) is_retracted: bool,
-    /// If the attempt was retried and the record still awaits a retry, the commit of its first attempt.
+    /// The commit of the record's first attempt, if this attempt has no final outcome and the
+    /// record is still parked today.
     pub(super) parked_since: Option<Csn>,
-    /// Set if the record was purged, processed again after a reset, or awaits a redrive.
+    /// The reason to skip the record, if it was purged, was processed again after a reset, or
+    /// awaits a redrive.
     pub(super) skip_reason: Option<SkipReason>,
-    /// If an operator has edited the record's dead letter and its redrive has not failed, the commit in which that
-    /// redrive began.
+    /// The commit in which the record's last redrive began, if an operator had edited its dead
+    /// letter and that redrive did not fail.
     pub(super) edited_redrive: Option<Csn>,
-    /// Whether the attempt has failed, and a retry has succeeded.
+    /// Whether the attempt failed, and a later retry succeeded.
     pub(super) is_retried_successfully: bool,
-    /// If the record has become a dead letter, the commit in which it last made an HTTP call.
+    /// The commit in which the record last made an HTTP call, if the record has become a dead
+    /// letter.
     pub(super) last_call: Option<Csn>,
 }
 
 impl Action {
-    /// Chooses the action. It is never [`Action::Fail`], which depends on the record's key.
+    /// Chooses the action for an attempt. Never returns [`Action::Fail`], which the caller derives
+    /// from the record's key.
     pub(super) fn choose(facts: AttemptFacts) -> Self {
         let runs_again = facts.decision.runs_again();
         if runs_again && facts.parked_since.is_some_and(|since| since <= facts.csn) {
@@ -68,7 +76,8 @@ impl Action {
         if precedes_edited_redrive || facts.is_retried_successfully {
             return Self::Defer;
         }
-        // Only the attempts after the last call have all the record's responses, and show which calls are pinned.
+        // Only the attempts after the last call have all the record's responses, and show which
+        // calls may have had an effect.
         let precedes_call = facts.last_call.is_some_and(|last| facts.csn <= last);
         if facts.decision == Decision::Waiting || precedes_call {
             return Self::Defer;

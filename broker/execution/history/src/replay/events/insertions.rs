@@ -1,18 +1,25 @@
-//! Inserts attempts between the recorded ones: for records that a correction has added or moved, and for late records.
+//! Inserts attempts between the recorded ones: for records that a correction has added or moved,
+//! and for late records.
 //!
-//! **The problem.** Such a record should have been handled at a point at which the lane did not have it. Replaying the lane with
-//! new clocks would change the attempt in which each timer fires, and so the identity of everything that the timers did.
+//! **Problem.** Such a record should have been handled at a point at which the lane did not have
+//! it. Replaying the lane with new clocks would change the attempt in which each timer fires, and
+//! so the identity of everything that the timers did.
 //!
-//! **The approach.** All recorded events keep their clocks. An inserted attempt runs between two of them, with the clocks of the
-//! preceding ones, and as in a lane it waits behind the open records of its key.
+//! **Approach.** All recorded events keep their clocks. An inserted attempt runs between two of
+//! them, with the clocks of the preceding ones.
 //!
-//! | Record | Inserted |
+//! | Record | Arrives |
 //! |---|---|
 //! | Added or moved | After the preceding record of its partition. Before the following one, or before a clock passes it |
 //! | Late | Before the watermark passes its event time |
 //!
-//! **The invariant.** The point of an insertion depends only on the history before it and on the next event, so every replay
-//! finds the same one. The exception is an addition at the end of the history, whose amendment has its place.
+//! A record *arrives* at the point where the lane should have read it. As in a lane, it is then
+//! *blocked* while an earlier record of its key is *open*, which means read but not finished. The
+//! *head* of a source partition is its next added or moved record that has not arrived.
+//!
+//! **Invariant.** The point of an insertion depends only on the history before it and on the next
+//! event, so every replay finds the same one. The exception is an addition at the end of the
+//! history, whose point the repair stores with its outcome.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -37,74 +44,88 @@ use crate::replay::place::{EffectPlace, LanePlace, LogPlace};
 use crate::replay::{Result, rejected};
 use crate::spill::{SpillMap, key_of};
 
-/// A record that has arrived in the lane, and is attempted as soon as its key allows.
+/// An added, moved or late record that has arrived in the lane, and is attempted as soon as no
+/// earlier record of its key is open.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
     pub(super) position: RecordPosition,
-    /// Set for a late record.
+    /// The details of a late record. `None` for a record that arrives because it was added or
+    /// moved.
     pub(super) late: Option<LateRecord>,
-    /// When it would have been appended.
+    /// The time at which the record would have been appended.
     time: Timestamp,
-    /// Set for a stream module.
+    /// The clocks that a stream module sees in the record's attempt. `None` for other modules.
     pub(super) clocks: Option<Clocks>,
-    /// See [`OpenRecords::next_arrival`].
+    /// The record's arrival number, which orders it among the open records of its key.
     number: u64,
+    /// The hash of the key whose order the lane keeps. `None` if the record waits for no other.
+    ordering_key: Option<OrderingKey>,
 }
 
-/// How far the insertions of a lane have come. A restart point stores this.
+/// The progress of a lane's insertions. A repair stores it, so that later replays can start in the
+/// middle of its range.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::replay) struct InsertionProgress {
     inputs: Vec<InputProgress>,
-    /// The place after the last event.
+    /// The position in the lane's history after the last event or insertion.
     place: LanePlace,
     /// For a stream module, the clocks by which all timers have fired, except those of keys with open records.
     clocks: Option<Clocks>,
 }
 
+/// The progress of inserting the added and moved records of one source partition.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct InputProgress {
     source: PartitionId,
-    /// The lowest key of the added and moved records that are still to come.
+    /// The lowest position of the added and moved records that have not arrived yet.
     next: InsertionKey,
     /// Added and moved records that are older than this precede the replay, and are not inserted.
     since: Timestamp,
 }
 
-/// The next added or moved record of a source.
+/// The next added or moved record of a source partition.
 struct Head {
     key: InsertionKey,
     record: CorrectedRecord,
-    /// Where an earlier repair has inserted it.
+    /// The position in the lane's history at which an earlier repair has inserted the record, if
+    /// any has.
     earlier_place: Option<LanePlace>,
 }
 
-/// The insertions of one lane.
+/// Decides where the added, moved and late records of one lane are inserted among its recorded
+/// events.
 pub(super) struct Insertions {
     progress: InsertionProgress,
-    /// For each input of `progress`; `None` after its last record.
+    /// The head of each partition in `progress.inputs`. `None` once all its added and moved records
+    /// have arrived.
     heads: Vec<Option<Head>>,
     /// The last commit of the lane that has had an event.
     last_commit: Csn,
+    /// The next late record to arrive, in the order of event time.
     next_late: Option<LateRecord>,
-    /// The records that were inserted, if any is late. A late record may be an added or moved one too.
+    /// The records that have arrived, so that one which is both late and added or moved arrives
+    /// only once. `None` if the lane has no late records.
     inserted: Option<SpillMap<()>>,
     open: OpenRecords,
-    /// By key, the arrivals that wait behind open records.
+    /// The arrivals that wait behind open records, by ordering key and in the order of arrival.
     blocked: HashMap<OrderingKey, VecDeque<Arrival>>,
     blocked_count: usize,
-    /// The keys whose first held arrival no open record precedes.
+    /// The keys whose first blocked arrival is no longer preceded by an open record.
     unblocked_keys: BTreeSet<OrderingKey>,
     has_event_time: bool,
-    /// See [`skew_ms`].
+    /// How far the clock of the shard that wrote a record may be ahead of this shard's, in
+    /// milliseconds.
     skew_ms: u64,
     /// Reads the late records.
     reader: HistoryReader,
-    /// Amendments from this time on are of attempts that the replay can insert.
+    /// The time from which this replay inserts attempts. Attempts that earlier repairs inserted
+    /// before it are outside the replay.
     pub(super) since: Timestamp,
 }
 
 impl Insertions {
-    /// Begins at the start of a lane's window. `None` if the lane's replay inserts nothing.
+    /// Prepares the insertions from the start of a lane's span, the part of its history that is
+    /// replayed. Returns `None` if the lane's replay inserts nothing.
     pub(super) fn new(
         job: &Job,
         analysis: &LaneAnalysis,
@@ -113,13 +134,17 @@ impl Insertions {
         let (Some(begins_at), Some(span)) = (analysis.plan.begins_at, &analysis.span) else {
             return Ok(None);
         };
-        let sources = consumer.inputs[usize::from(consumer.stream.is_some())..].iter();
-        let sources = Vec::from_iter(sources.map(|input| input.source));
+
+        // The first input of a stream module is its timers partition, which has no corrections.
+        let inputs = &consumer.inputs[usize::from(consumer.stream.is_some())..];
+        let sources = Vec::from_iter(inputs.iter().map(|input| input.source));
         let reader = || HistoryReader::from_start(job);
         // A repair has waited until the lane has read the predecessors of all added records.
         let first_unread = |source| span.first_attempted(source).unwrap_or(Offset(u64::MAX));
         let starts = sources.iter().map(|source| (*source, first_unread(*source)));
         let next_late = analysis.late.after(None)?;
+        let has_event_time =
+            consumer.stream.as_ref().is_some_and(|stream| !stream.spec.event_time.is_none());
 
         let mut insertions = Self {
             progress: InsertionProgress::at_start(analysis, span, begins_at, &sources),
@@ -131,10 +156,7 @@ impl Insertions {
             blocked: HashMap::new(),
             blocked_count: 0,
             unblocked_keys: BTreeSet::new(),
-            has_event_time: consumer
-                .stream
-                .as_ref()
-                .is_some_and(|it| !it.spec.event_time.is_none()),
+            has_event_time,
             skew_ms: skew_ms(&job.db),
             reader: reader(),
             since: begins_at,
@@ -143,39 +165,42 @@ impl Insertions {
         Ok(Some(insertions))
     }
 
-    /// What a restart point must store here. `None` while an arrival is held, so that there can be no such point.
+    /// Returns the progress for a restart point to store. Returns `None` while an arrival is
+    /// blocked, because the progress cannot describe that.
     pub(super) fn progress(&self) -> Option<InsertionProgress> {
         (self.blocked_count == 0).then(|| self.progress.clone())
     }
 
-    /// Continues from a restart point.
+    /// Continues from the progress that a restart point has stored.
     pub(super) fn restore(
         &mut self,
         analysis: &LaneAnalysis,
         mut stored: InsertionProgress,
     ) -> Result<()> {
         for input in &mut self.progress.inputs {
-            let known = stored.inputs.iter().find(|known| known.source == input.source);
-            *input = *known.unwrap_or(input);
+            if let Some(known) = stored.inputs.iter().find(|known| known.source == input.source) {
+                *input = *known;
+            }
         }
+
         stored.inputs = std::mem::take(&mut self.progress.inputs);
         self.since = stored.place.time.plus_ms(1);
         self.progress = stored;
         self.load_heads(analysis)
     }
 
-    /// The number of arrivals that wait behind open records.
+    /// Returns the number of arrivals that wait behind open records.
     pub(super) fn blocked_count(&self) -> usize {
         self.blocked_count
     }
 
-    /// The number of sources whose next added or moved record has not arrived. At the end of the history, such a record waits
-    /// for a preceding one that has had no attempt.
+    /// Returns the number of source partitions whose next added or moved record has not arrived. At
+    /// the end of the history, such a record waits for a preceding one that has had no attempt.
     pub(super) fn waiting_sources(&self) -> usize {
         self.heads.iter().flatten().count()
     }
 
-    /// Frees the batches that it has read.
+    /// Frees the batches that the readers have cached.
     pub(super) fn shrink(&mut self) {
         self.open.shrink();
         self.reader.shrink();
@@ -187,8 +212,9 @@ impl Insertions {
         Ok(())
     }
 
-    /// Takes the next record to attempt before the event `next`, or with `None`, at the end of the history. Returns it with its
-    /// place. `end` is the last commit of that history.
+    /// Takes the next record that must be attempted before the event `next`, and returns it with
+    /// the place of its attempt. `next` is `None` at the end of the history, whose last commit is
+    /// `end`.
     pub(super) fn take_due(
         &mut self,
         analysis: &LaneAnalysis,
@@ -199,11 +225,12 @@ impl Insertions {
             if let Some(arrival) = self.take_unblocked(next) {
                 return Ok(Some((arrival, self.place_of(&arrival, next, end))));
             }
+
             let arrived = match self.take_placed(analysis, next)? {
                 Some(arrived) => Some(arrived),
                 None => self.take_late(analysis, next)?,
             };
-            let Some((arrival, key)) = arrived else { return Ok(None) };
+            let Some(arrival) = arrived else { return Ok(None) };
 
             if let Some(inserted) = &self.inserted {
                 if inserted.get(&key_of(arrival.position))?.is_some() {
@@ -211,7 +238,8 @@ impl Insertions {
                 }
                 inserted.insert(&key_of(arrival.position), &())?;
             }
-            match key {
+
+            match arrival.ordering_key {
                 Some(key)
                     if self.open.first_arrival(key).is_some()
                         || self.blocked.contains_key(&key) =>
@@ -223,12 +251,12 @@ impl Insertions {
         }
     }
 
-    /// Takes the earliest added or moved record that is due before the event `next`.
+    /// Takes the earliest added or moved record that arrives before the event `next`.
     fn take_placed(
         &mut self,
         analysis: &LaneAnalysis,
         next: Option<&QueuedEvent>,
-    ) -> Result<Option<(Arrival, Option<OrderingKey>)>> {
+    ) -> Result<Option<Arrival>> {
         let mut earliest: Option<(Timestamp, usize)> = None;
         for input in 0..self.heads.len() {
             if let Some(time) = self.due_time(analysis, input, next)?
@@ -242,17 +270,17 @@ impl Insertions {
         let source = self.progress.inputs[input].source;
         let record = self.pass_head(analysis, input)?;
         let content = record.content().expect("an inserted record has content");
-        let arrival = Arrival {
+        Ok(Some(Arrival {
             position: RecordPosition { partition: source, offset: record.id },
             late: None,
             time,
             clocks: self.clocks_at(time, next),
             number: self.open.next_arrival(),
-        };
-        Ok(Some((arrival, self.open.ordering_key(content.key()))))
+            ordering_key: self.open.ordering_key(content.key()),
+        }))
     }
 
-    /// Moves an input to its next added or moved record, and returns the current one.
+    /// Takes the head of the source partition with the index `input`, and loads the next one.
     fn pass_head(&mut self, analysis: &LaneAnalysis, input: usize) -> Result<CorrectedRecord> {
         let Head { key, record, .. } = self.heads[input].take().expect("the input has a head");
         self.progress.inputs[input].next = key.next();
@@ -260,7 +288,8 @@ impl Insertions {
         Ok(record)
     }
 
-    /// The time of an input's next added or moved record, if that is due before the event `next`.
+    /// Returns the append time of a source partition's head if the head arrives before the event
+    /// `next`. Drops the heads that lie among records which a reset has skipped.
     #[inline]
     fn due_time(
         &mut self,
@@ -272,11 +301,14 @@ impl Insertions {
         while let Some(head) = &self.heads[input] {
             let time = head.record.time;
             let before = head.key.before();
-            let successor = next.and_then(|next| next.offset_in(source)).filter(|it| *it >= before);
+            // The offset of the record in `next`, if that follows the head in its partition.
+            let successor =
+                next.and_then(|next| next.offset_in(source)).filter(|offset| *offset >= before);
             if successor.is_none() && next.is_some_and(|next| !self.is_passed_by(head, next)) {
                 return Ok(None);
             }
 
+            // The head arrives only once the lane has read all records before it.
             let position = RecordPosition { partition: source, offset: before };
             if self.open.open_waiting_before(position)? {
                 return Ok(Some(time));
@@ -292,7 +324,8 @@ impl Insertions {
         Ok(None)
     }
 
-    /// Whether the event `next` happened after an added or moved record would have arrived.
+    /// Whether the event `next` happened after an added or moved record would have arrived, judging
+    /// by the event's time and clocks.
     fn is_passed_by(&self, head: &Head, next: &QueuedEvent) -> bool {
         let time = head.record.time;
         if head.earlier_place.is_some_and(|place| place.time >= time && place < next.place.lane) {
@@ -301,7 +334,8 @@ impl Insertions {
 
         let clocks = match &next.event {
             Event::Reset => return false,
-            // A lane copies a row within that delay, so these were written after the record.
+            // A lane copies a row within `TABLE_DELAY`, so these rows were written after the
+            // record.
             Event::Rows(rows) => {
                 return !rows.is_empty() && next.now > time.plus_ms(2 * as_ms(TABLE_DELAY));
             }
@@ -321,8 +355,9 @@ impl Insertions {
         raises_watermark || clocks.get(TimeDomain::Processing) > time
     }
 
-    /// The clocks of a record that arrives at a time: the preceding ones, with the processing time advanced as far as the next
-    /// event allows.
+    /// Returns the clocks for a record that arrives at `time`: those of the preceding events, with
+    /// the processing time advanced as far as the event `next` allows. Returns `None` unless this
+    /// is a stream module.
     fn clocks_at(&self, time: Timestamp, next: Option<&QueuedEvent>) -> Option<Clocks> {
         let settled = self.progress.clocks?;
         let limit =
@@ -336,28 +371,29 @@ impl Insertions {
         Some(clocks)
     }
 
-    /// Takes the next late record if the event `next` would pass its event time.
+    /// Takes the next late record if the watermark of the event `next` would pass its event time.
     fn take_late(
         &mut self,
         analysis: &LaneAnalysis,
         next: Option<&QueuedEvent>,
-    ) -> Result<Option<(Arrival, Option<OrderingKey>)>> {
+    ) -> Result<Option<Arrival>> {
         let Some(next) = next.filter(|next| next.history_ts == analysis.late.history_ts) else {
             return Ok(None);
         };
-        let is_passed =
-            |late: &mut LateRecord| next.clocks().is_some_and(|it| it.watermark > late.event_ts);
+        let is_passed = |late: &mut LateRecord| {
+            next.clocks().is_some_and(|clocks| clocks.watermark > late.event_ts)
+        };
         while let Some(late) = self.next_late.take_if(is_passed) {
             self.next_late = analysis.late.after(Some(&late))?;
             let Some(stored) = self.read(analysis, late.position)? else { continue };
-            let arrival = Arrival {
+            return Ok(Some(Arrival {
                 position: late.position,
                 late: Some(late),
                 time: next.place.lane.time,
                 clocks: self.progress.clocks,
                 number: self.open.next_arrival(),
-            };
-            return Ok(Some((arrival, self.open.ordering_key(stored.record.key()))));
+                ordering_key: self.open.ordering_key(stored.record.key()),
+            }));
         }
         Ok(None)
     }
@@ -374,6 +410,8 @@ impl Insertions {
         }
     }
 
+    /// Queues an arrival behind the open records of its key. Fails if [`INSERTIONS_BLOCKED_MAX`]
+    /// arrivals are blocked already.
     fn block(&mut self, key: OrderingKey, arrival: Arrival) -> Result<()> {
         if self.blocked_count == INSERTIONS_BLOCKED_MAX {
             return Err(rejected(format!(
@@ -385,7 +423,8 @@ impl Insertions {
         Ok(())
     }
 
-    /// Takes a held arrival that no open record precedes any more, if it must be attempted before the event `next`.
+    /// Takes a blocked arrival that no open record precedes any more, if it must be attempted
+    /// before the event `next`.
     fn take_unblocked(&mut self, next: Option<&QueuedEvent>) -> Option<Arrival> {
         let key = self.unblocked_keys.iter().copied().find(|key| match next {
             Some(next) => self.must_precede(*key, &self.blocked[key][0], next),
@@ -397,8 +436,9 @@ impl Insertions {
         Some(arrival)
     }
 
-    /// Whether an unblocked arrival must be attempted before an event. In a stream module it waits as long as possible, since the
-    /// lane has yet to fire those timers of its key that were held with it.
+    /// Whether an unblocked arrival must be attempted before the event `next`. In a stream module
+    /// it waits as long as possible, since the lane must first fire the timers of its key that
+    /// waited for the same open record.
     fn must_precede(&self, key: OrderingKey, arrival: &Arrival, next: &QueuedEvent) -> bool {
         let Some(own) = arrival.clocks else { return true };
         match &next.event {
@@ -416,7 +456,8 @@ impl Insertions {
         }
     }
 
-    /// Updates whether a key is among the unblocked ones.
+    /// Adds a key to `unblocked_keys` or removes it, after its open records or blocked arrivals
+    /// have changed.
     fn update_unblocked(&mut self, key: OrderingKey) {
         let first = self.blocked.get(&key).and_then(VecDeque::front).map(|arrival| arrival.number);
         match first {
@@ -433,11 +474,14 @@ impl Insertions {
         }
     }
 
-    /// The place of an attempt that is inserted before the event `next`.
+    /// Assigns the place of an attempt that is inserted before the event `next`, and advances the
+    /// progress to it. `end` is the last commit of the history.
     fn place_of(&mut self, arrival: &Arrival, next: Option<&QueuedEvent>, end: Csn) -> EffectPlace {
         let between = |before| LogPlace { after: self.last_commit, before, within: None };
         let time = arrival.time.max(self.progress.place.time);
         let place = match next {
+            // The attempt joins the commit of `next` if that commit has already begun, or is not
+            // later than the attempt.
             Some(next)
                 if next.place.log.before <= self.last_commit || next.place.lane.time <= time =>
             {
@@ -460,7 +504,8 @@ impl Insertions {
         place
     }
 
-    /// Accounts for a recorded event, once everything that is due before it has been taken.
+    /// Advances the progress past a recorded event. All arrivals that are due before the event must
+    /// have been taken.
     pub(super) fn note_event(
         &mut self,
         analysis: &LaneAnalysis,
@@ -468,6 +513,7 @@ impl Insertions {
     ) -> Result<()> {
         self.last_commit = self.last_commit.max(queued.place.log.before);
         self.progress.place = LanePlace { extra: 0, ..queued.place.lane };
+
         let mut settled = None;
         match &queued.event {
             Event::Reset => self.progress.clocks = self.progress.clocks.map(|_| Clocks::default()),
@@ -487,12 +533,15 @@ impl Insertions {
         Ok(())
     }
 
+    /// Opens or closes the record of a recorded attempt, depending on whether the attempt is its
+    /// last, and unblocks the arrivals that waited for it.
     fn note_attempt(&mut self, analysis: &LaneAnalysis, attempt: &Attempt) -> Result<()> {
         let position = attempt.position;
         if attempt.timer.is_none() && attempt.is_first() {
             self.open.note_read(position)?;
         }
-        let runs_again = attempt.recorded.as_ref().is_some_and(|it| it.decision.runs_again());
+        let runs_again =
+            attempt.recorded.as_ref().is_some_and(|recorded| recorded.decision.runs_again());
         if !runs_again && self.open.is_empty() && self.blocked_count == 0 {
             return Ok(());
         }
@@ -523,7 +572,8 @@ impl Insertions {
 }
 
 impl InsertionProgress {
-    /// The progress at the start of a window that begins at a time.
+    /// Returns the progress at the start of a span, for a replay that begins at the time
+    /// `begins_at`.
     fn at_start(
         analysis: &LaneAnalysis,
         span: &AttemptSpan,
@@ -533,7 +583,7 @@ impl InsertionProgress {
         let mut inputs = Vec::new();
         for &source in sources {
             let Some(input) = analysis.inputs.partition(source) else { continue };
-            // A lane that begins to read within the window gets the records of earlier times too.
+            // A lane that begins to read within the span gets the records of earlier times too.
             let since =
                 if begins_at <= input.progress.start_ts { Timestamp::ZERO } else { begins_at };
             let next = InsertionKey::first_before(input.progress.start);
@@ -545,7 +595,8 @@ impl InsertionProgress {
 }
 
 impl InputProgress {
-    /// The first added or moved record from `next` on that the lane would have read within the replay.
+    /// Finds the partition's head: the first added or moved record from `next` on that the lane
+    /// would have read within the replay.
     fn head(&self, analysis: &LaneAnalysis) -> Result<Option<Head>> {
         let Some(input) = analysis.inputs.partition(self.source) else { return Ok(None) };
         let mut next = self.next;
@@ -555,11 +606,13 @@ impl InputProgress {
             {
                 continue;
             }
+
             let mut earlier_place = None;
             if Correction::is_added_id(record.id) {
                 let position = RecordPosition { partition: self.source, offset: record.id };
                 let key = AmendmentKey::for_addition(position, input.progress.start_ts);
-                earlier_place = analysis.amendments.get(key.parts())?.and_then(|it| it.place);
+                let amendment = analysis.amendments.get(key.parts())?;
+                earlier_place = amendment.and_then(|amendment| amendment.place);
             }
             return Ok(Some(Head { key, record, earlier_place }));
         }

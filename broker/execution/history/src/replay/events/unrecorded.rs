@@ -1,8 +1,12 @@
 //! Reads the records of a replay's range that have no recorded attempt.
 //!
-//! A dry run also covers records that the lane has never handled: those from before the deployment began, those of a
-//! source that only a candidate reads, and those that the lane has yet to reach. They are returned in the order of
-//! their commits.
+//! A dry run or shadow replay also covers records that the lane has never handled: those from
+//! before the deployment began, those of a source that only the replayed version reads, and those
+//! that the lane has not reached yet. They are returned in the order of the commits that appended
+//! them.
+//!
+//! A record is *remaining* until the replay has seen an outcome for it, or has returned it from
+//! here.
 
 use logmill_model::{Envelope, Offset, PartitionId};
 use logmill_runtime::lanes::call::Consumer;
@@ -28,29 +32,30 @@ pub(super) enum Sources {
 pub(super) struct UnrecordedRecord {
     pub(super) position: RecordPosition,
     pub(super) stored: StoredRecord,
-    /// Whether its outcome is reported. Otherwise it only changes the state.
+    /// Whether the record's outcome is reported. Otherwise the record only changes the state.
     pub(super) is_selected: bool,
 }
 
 /// The records in a lane's ranges that have had no outcome so far in the replay. Always empty in a repair.
 pub(super) struct UnrecordedRecords<'a> {
     job: &'a Job,
-    /// The source of the lane, which identifies its progress.
+    /// The source partition that identifies the lane in the replay's progress.
     lane: PartitionId,
     inputs: Vec<Input>,
 }
 
-/// One partition of a source.
+/// The remaining records of one source partition.
 struct Input {
     source: PartitionId,
-    /// Whether the user has asked for this partition.
+    /// Whether the replay was requested for this partition, so that its outcomes are reported.
     is_selected: bool,
-    /// Whether its topic has been removed from the deployment, so that only its recorded attempts count.
+    /// Whether the partition's topic has been removed from the deployment's sources, so that only
+    /// its recorded attempts count.
     is_former: bool,
     remaining: OffsetSet,
-    /// The offset at which the lane began to read it; `None` if the lane never has.
+    /// The offset at which the lane began to read the partition, or `None` if it never has.
     lane_start: Option<Offset>,
-    /// The first remaining record, once it was read.
+    /// The first remaining record and its offset, once it has been read ahead.
     head: Option<(Offset, StoredRecord)>,
 }
 
@@ -65,7 +70,8 @@ impl Input {
         }
     }
 
-    /// Reads the first remaining record into `head`, and skips the offsets that have none.
+    /// Reads the first remaining record into `head`, and drops the remaining offsets that have no
+    /// record. Fails if retention has removed a selected record.
     fn read_head(
         &mut self,
         job: &Job,
@@ -113,12 +119,13 @@ impl<'a> UnrecordedRecords<'a> {
         inputs.peek().is_some() && !inputs.any(|input| input.is_in(Sources::BeforeLane))
     }
 
-    /// Whether the user has asked for this partition.
+    /// Whether the replay was requested for this partition, so that its outcomes are reported.
     pub(super) fn is_selected(&self, partition: PartitionId) -> bool {
         self.inputs.iter().any(|input| input.source == partition && input.is_selected)
     }
 
-    /// Removes a record that has a recorded outcome. Returns false if it is outside the range, or had one before.
+    /// Removes a record that has a recorded outcome from the remaining ones. Returns `false` if it
+    /// is outside the range, or has had an outcome before.
     pub(super) fn remove(
         &mut self,
         record: RecordPosition,
@@ -136,7 +143,8 @@ impl<'a> UnrecordedRecords<'a> {
         Ok(was_remaining)
     }
 
-    /// Takes the record that was committed first among some sources, if its batch `is_due`.
+    /// Takes the oldest remaining record of these `sources`, if `is_due` accepts the envelope of
+    /// its batch.
     pub(super) fn take_next(
         &mut self,
         sources: Sources,

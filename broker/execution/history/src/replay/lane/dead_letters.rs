@@ -1,4 +1,9 @@
-//! Reports the records and timers that are still dead letters after a repair, and brings those dead letters up to date.
+//! Reports the records and timers that are still dead letters after a repair, and brings those dead
+//! letters up to date.
+//!
+//! Such a record either fails in the repaired version too, or is *withheld*: the version succeeds,
+//! but that success would need an action in the past. The new dead letters are written by the
+//! *swap*, the step that applies the repair.
 
 use bytes::Bytes;
 use logmill_model::{DeadLetter, FailureReason, Record};
@@ -12,17 +17,19 @@ use crate::replay::downstream::WithholdReason;
 use crate::replay::events::Attempt;
 use crate::replay::history::is_dead_letter;
 
-/// What a repair knows about a record or timer that its open dead letter may not show.
+/// The changes that a repair makes to an open dead letter.
 #[derive(Default)]
 struct DeadLetterUpdate {
-    /// The reason for which it is a dead letter now, and the details.
+    /// The reason for which the record is a dead letter now, and the details. `None` keeps the
+    /// existing ones.
     cause: Option<(FailureReason, String)>,
-    /// The value that the replayed version has given its timer.
+    /// The value that the replayed version has given the timer. `None` for a record.
     value: Option<Bytes>,
 }
 
 impl LaneReplay<'_> {
-    /// Accounts for a failure that stands, although the replayed version has succeeded.
+    /// Counts a withheld record or timer as skipped. A repair also lists it in its summary, and
+    /// updates its dead letter.
     pub(super) fn report_withheld(
         &mut self,
         attempt: &Attempt,
@@ -48,7 +55,8 @@ impl LaneReplay<'_> {
         self.update_dead_letter(attempt, update)
     }
 
-    /// In a repair, lists a dead letter with its current cause if the replayed version fails on it too.
+    /// In a repair, handles a dead letter on which the replayed version fails too: lists it in the
+    /// summary, and updates it with the current cause.
     pub(super) fn report_if_still_failing(
         &mut self,
         attempt: &Attempt,
@@ -56,8 +64,7 @@ impl LaneReplay<'_> {
     ) -> Result<()> {
         let effective =
             attempt.recorded.as_ref().and_then(|recorded| recorded.effective.outcome.decision);
-        let (Some(findings), Some((failure, _))) = (&mut self.findings, outcome.failures.last())
-        else {
+        let (Some(findings), Some(failure)) = (&mut self.findings, outcome.last_failure()) else {
             return Ok(());
         };
         if !is_dead_letter(outcome.decision) || !effective.is_some_and(is_dead_letter) {
@@ -78,7 +85,8 @@ impl LaneReplay<'_> {
         )
     }
 
-    /// Makes the swap replace the open dead letter of an attempt, unless that is up to date.
+    /// Adds a step to the swap that replaces the open dead letter of an attempt's record, unless
+    /// that dead letter is up to date.
     fn update_dead_letter(&mut self, attempt: &Attempt, update: DeadLetterUpdate) -> Result<()> {
         let job = self.job;
         let Some(position) =
@@ -86,16 +94,19 @@ impl LaneReplay<'_> {
         else {
             return Ok(());
         };
-        // After a split, this shard has only a copy, which nobody redrives.
+        // After a split, this shard has only a copy of the dead letter, which is never redriven.
         if job.db.views.catalog().forwarded_to(position.partition).is_some() {
             return Ok(());
         }
+
         let Some(stored) = self.dead_letter_reader.record(position)? else { return Ok(()) };
         let dead_letter = stored.record.to_record();
         let is_corrected = attempt.recorded.as_ref().is_some_and(|recorded| recorded.is_corrected);
-        let corrected = match attempt.stored.as_ref().filter(|_| is_corrected) {
-            Some(corrected) => with_content(&dead_letter, corrected.record.to_record()),
-            None => dead_letter.clone(),
+        let corrected = match &attempt.stored {
+            Some(corrected) if is_corrected => {
+                with_content(&dead_letter, corrected.record.to_record())
+            }
+            _ => dead_letter.clone(),
         };
         let updated = update.apply(&corrected, job.record.version.number).unwrap_or(corrected);
         if updated == dead_letter {
@@ -103,15 +114,17 @@ impl LaneReplay<'_> {
         }
         let Some(findings) = &mut self.findings else { return Ok(()) };
 
-        // Another text alone is no reason to repair. The swap brings it along if there is one.
-        let is_duplicate = |dead_letter| {
-            DeadLetter::from_record(dead_letter).is_some_and(|it| it.is_probable_duplicate())
+        // A changed error text does not count as a difference, so it alone causes no repair. It is
+        // still updated if the repair is applied.
+        let is_duplicate = |record| {
+            DeadLetter::from_record(record).is_some_and(|failure| failure.is_probable_duplicate())
         };
         if DeadLetter::original(&updated) != DeadLetter::original(&dead_letter)
             || is_duplicate(&updated) != is_duplicate(&dead_letter)
         {
             findings.summary.counts.dead_letters_updated += 1;
         }
+
         let Some(topic) = job.db.views.catalog().topic_name(position.partition.topic).cloned()
         else {
             return Ok(());
@@ -121,7 +134,8 @@ impl LaneReplay<'_> {
     }
 }
 
-/// The dead letter with the corrected content of its record. That does not count as an edit.
+/// Returns a dead letter with its record replaced by the corrected `content`. Unlike an operator's
+/// change, that does not count as an edit.
 fn with_content(dead_letter: &Record, mut content: Record) -> Record {
     content
         .headers
@@ -130,8 +144,9 @@ fn with_content(dead_letter: &Record, mut content: Record) -> Record {
 }
 
 impl DeadLetterUpdate {
-    /// The dead letter that replaces `dead_letter` after a repair with this version; `None` if nothing changes. A new cause is
-    /// added to its history. A new value does not count as an edit, and does not replace one.
+    /// Returns the updated dead letter, or `None` if nothing changes. `version` is the repair's
+    /// version. A new cause is added to the dead letter's history. A new value does not count as an
+    /// edit, and does not replace an operator's edit.
     fn apply(self, dead_letter: &Record, version: u32) -> Option<Record> {
         let latest = DeadLetter::from_record(dead_letter)?.latest();
         let mut updated = dead_letter.clone();
@@ -148,7 +163,8 @@ impl DeadLetterUpdate {
             if current.reason != latest.reason
                 || headline(&current.detail) != headline(&latest.detail)
             {
-                // Its time decides whether a reset has superseded it, so that stays.
+                // The time of the last failure decides whether a reset has superseded the dead
+                // letter, so it stays.
                 let DeadLetter { attempts, last_failed_ts, .. } = latest;
                 updated = DeadLetter { attempts, last_failed_ts, ..current }.attach_to(&updated);
             }

@@ -1,5 +1,13 @@
-//! Compares the replayed outcome of a record or timer with its earlier one. A difference is counted, may be kept as an
-//! example, and in a repair becomes an amendment.
+//! Compares the replayed outcome of a record or timer, the *subject*, with its earlier outcome.
+//!
+//! The earlier outcome is that of a *baseline* version if the replay has one. Otherwise it is the
+//! *effective* outcome: the one that the lane recorded, or that the latest repair gave it. A
+//! difference is counted, and may be stored as an *example* for the user. In a repair, it also
+//! becomes an *amendment*, which replaces the effective outcome and lists the corrections of its
+//! outputs.
+//!
+//! A *new timer* is one that the replayed version fires although the lane did not. A *pinned* call
+//! is an unsafe HTTP call that may have had an effect.
 
 use bytes::Bytes;
 use logmill_model::{CorrectionCause, FailureReason, Offset, PartitionId, RecordSource, TopicName};
@@ -31,22 +39,24 @@ pub(super) enum Subject<'a> {
     Attempt(&'a Attempt),
     /// A timer that the lane has not fired, and that therefore has no offset.
     NewTimer(ReplayTimer),
-    /// A record that one correction has added and a later one has retracted, with its key.
+    /// A record that one correction has added and a later one has retracted: its position and its
+    /// record key.
     RetractedAddition(RecordPosition, Option<Bytes>),
 }
 
-/// The outcome that a subject has today, and the key under which a repair would amend it.
+/// The effective outcome of a subject, and the key under which a repair would store an amendment to
+/// it.
 #[derive(Clone, Copy)]
 pub(super) struct AmendmentTarget<'a> {
     pub(super) key: AmendmentKey,
     pub(super) effective: &'a EffectiveOutcome,
 }
 
-/// What a replayed outcome is compared with.
+/// The earlier outcome that a replayed outcome is compared with.
 #[derive(Clone, Copy)]
 enum Before<'a> {
     Effective(AmendmentTarget<'a>),
-    /// The outcome in the baseline version; `None` if that has not fired the timer.
+    /// The outcome in the baseline version, or `None` if that version has not fired the timer.
     Baseline(Option<&'a ReplayedOutcome>),
 }
 
@@ -62,7 +72,7 @@ impl Subject<'_> {
         self.attempt()?.recorded.as_ref()
     }
 
-    /// `None` for a new timer.
+    /// Returns the position of the subject's record, or `None` for a new timer.
     fn position(&self) -> Option<RecordPosition> {
         match self {
             Self::Attempt(attempt) => Some(attempt.position),
@@ -75,7 +85,8 @@ impl Subject<'_> {
         Some(self.position()?.offset)
     }
 
-    /// Describes its decision, or that it has none.
+    /// Converts a decision about the subject into the verdict that the user sees. Without a
+    /// decision, a timer is "not fired" and a record is "absent".
     fn verdict(&self, decision: Option<Decision>) -> ReplayVerdict {
         match decision {
             Some(decision) => decision.into(),
@@ -84,10 +95,12 @@ impl Subject<'_> {
         }
     }
 
-    /// Where an outcome takes effect, unless that is the subject's last recorded attempt.
+    /// Returns the place in the lane's history at which a replayed outcome takes effect, or `None`
+    /// if that is the subject's last recorded attempt.
     fn place_of(&self, replayed: &ReplayedOutcome) -> Option<LanePlace> {
         let place = replayed.place.lane;
-        self.recorded().is_none_or(|recorded| recorded.place != place).then_some(place)
+        let is_at_recorded_place = self.recorded().is_some_and(|recorded| recorded.place == place);
+        if is_at_recorded_place { None } else { Some(place) }
     }
 
     fn key(&self) -> Option<&[u8]> {
@@ -98,7 +111,8 @@ impl Subject<'_> {
         }
     }
 
-    /// The failed attempts before a successful retry. A replay keeps these as they were, instead of repeating them.
+    /// Returns the number of recorded attempts that failed before a successful retry. A replay
+    /// counts these as they were, instead of repeating them.
     fn kept_retries(&self) -> u64 {
         match self.attempt().zip(self.recorded()) {
             Some((attempt, recorded)) if takes_effect(recorded.decision) => {
@@ -135,8 +149,8 @@ impl Before<'_> {
 }
 
 impl LaneReplay<'_> {
-    /// Counts a replayed outcome, and compares it with the baseline's if there is a baseline, and else with the
-    /// `target` one.
+    /// Counts a subject's replayed outcome, and compares it with the baseline's outcome if there is
+    /// a baseline, and otherwise with the effective outcome in `target`.
     pub(super) fn compare(
         &mut self,
         subject: &Subject<'_>,
@@ -174,7 +188,9 @@ impl LaneReplay<'_> {
         self.report_if_different(subject, before, replayed)
     }
 
-    /// In a repair, notes an outcome whose HTTP calls differ from those that the lane has sent.
+    /// In a repair, checks a subject's replayed HTTP calls against those that the lane has sent. A
+    /// call that would have to be made or undone in the past is a conflict, which rejects the
+    /// repair. A pinned call that has merely changed is listed in the preview.
     pub(super) fn check_calls(
         &mut self,
         subject: &Subject<'_>,
@@ -187,19 +203,17 @@ impl LaneReplay<'_> {
         let Some(target) = target else { return };
         let had_pinned_call = subject.recorded().is_some_and(|recorded| recorded.has_pinned_call);
         let took_effect = target.effective.outcome.decision.is_some_and(takes_effect);
-        let final_failure = replayed
-            .filter(|replayed| replayed.dead_letter.is_some())
-            .and_then(|replayed| replayed.failures.last());
+        let final_failure = replayed.and_then(ReplayedOutcome::final_failure);
 
         let insertion = replayed.and_then(|replayed| replayed.insertion.as_deref());
         let was_inserted = matches!(insertion, Some(InsertionResult::Kept { .. }));
 
         // A state that forgot a real call could repeat it.
         let conflict = match final_failure {
-            Some((failure, _)) if failure.reason == FailureReason::UnrecordedCall => {
+            Some(failure) if failure.reason == FailureReason::UnrecordedCall => {
                 Some(failure.detail.clone())
             }
-            Some((failure, _)) if had_pinned_call && took_effect => {
+            Some(failure) if had_pinned_call && took_effect => {
                 Some(format!("has sent an unsafe call, but fails now ({failure})"))
             }
             None if had_pinned_call && replayed.is_none() && subject.is_timer() => {
@@ -229,8 +243,9 @@ impl LaneReplay<'_> {
         }
     }
 
-    /// In a repair, notes a skipped timer that the version does not have, but whose unsafe call has been or may yet be sent. The
-    /// version could set the same timer for another time, and that one would repeat the call with a new idempotency key.
+    /// In a repair, reports a conflict for a skipped timer that the version does not have, but
+    /// whose unsafe call has been or may yet be sent. The version could set the same timer for
+    /// another time, which would repeat the call with a new idempotency key.
     pub(super) fn check_absent_timer(&mut self, attempt: &Attempt) {
         let (Action::Skip(reason), Some(recorded)) = (&attempt.action, &attempt.recorded) else {
             return;
@@ -250,7 +265,7 @@ impl LaneReplay<'_> {
         }
     }
 
-    /// Names a subject in corrections and messages.
+    /// Returns the description by which corrections and messages name a subject.
     fn cause(&self, subject: &Subject<'_>) -> CorrectionCause {
         let (topic, partition) = self.source_of(subject);
         CorrectionCause {
@@ -262,6 +277,9 @@ impl LaneReplay<'_> {
         }
     }
 
+    /// Compares a subject's replayed outcome with the earlier one. Counts a difference, stores it
+    /// as an example if there is room, and in a repair amends the outcome. `replayed` is `None` if
+    /// the version has no outcome for the subject.
     fn report_if_different(
         &mut self,
         subject: &Subject<'_>,
@@ -278,7 +296,8 @@ impl LaneReplay<'_> {
                 _ => Ok(()),
             };
         };
-        let verdicts = [old.decision, new.decision].map(|decision| subject.verdict(decision));
+        let old_verdict = subject.verdict(old.decision);
+        let new_verdict = subject.verdict(new.decision);
 
         let (topic, partition) = self.source_of(subject);
         let counts = &mut self.progress.counts;
@@ -289,7 +308,7 @@ impl LaneReplay<'_> {
             partition: partition.index,
             offset,
         });
-        count_difference(counts, verdicts[0], verdicts[1], outputs_change, record);
+        count_difference(counts, old_verdict, new_verdict, outputs_change, record);
 
         let kind = DifferenceKind::new(old.decision, new.decision, outputs_change);
         let is_example = self.job.examples.admit(kind);
@@ -308,7 +327,8 @@ impl LaneReplay<'_> {
             };
             let mut example =
                 self.to_example(subject, shown_before, examples::from_replayed(replayed));
-            [example.before.verdict, example.after.verdict] = verdicts;
+            example.before.verdict = old_verdict;
+            example.after.verdict = new_verdict;
             self.keep_example(partition, example_number, example);
         }
         if let Before::Effective(target) = before
@@ -319,8 +339,9 @@ impl LaneReplay<'_> {
         Ok(())
     }
 
-    /// In a repair, amends an outcome that has the recorded hash if its outputs belong in another place, or have inherited another
-    /// create time from a corrected record.
+    /// In a repair, amends an outcome although its outputs have the recorded hash. That is
+    /// necessary if they belong at another place in their topic, or have inherited another create
+    /// time from a corrected record.
     fn amend_if_misplaced(
         &mut self,
         subject: &Subject<'_>,
@@ -338,7 +359,8 @@ impl LaneReplay<'_> {
         self.amend(subject, target, old_outputs, Some(replayed))
     }
 
-    /// The topic and partition of a record, or the lane's timers partition for a timer.
+    /// Returns the topic and partition of a subject's record. For a timer, that is the lane's
+    /// timers partition.
     fn source_of(&self, subject: &Subject<'_>) -> (TopicName, PartitionId) {
         let partition = subject.position().map_or(self.id.source, |position| position.partition);
         let consumer = &self.runner.consumer;
@@ -346,7 +368,8 @@ impl LaneReplay<'_> {
         (consumer.inputs[input].topic.clone(), partition)
     }
 
-    /// The outputs that a subject has today: those of the last repair that has changed it, or else the lane's.
+    /// Returns the outputs of a subject's effective outcome: those that the latest repair gave it,
+    /// or else those that the lane wrote.
     fn read_effective_outputs(
         &mut self,
         subject: &Subject<'_>,
@@ -381,8 +404,9 @@ impl LaneReplay<'_> {
         }
     }
 
-    /// Adds an [admitted](crate::replay::job::ExampleBudget::admit) example to the next commit. The partition and the
-    /// number identify it within the replay.
+    /// Adds an example of a difference to the next commit. The
+    /// [budget](crate::replay::job::ExampleBudget::admit) must have admitted it. `partition` and
+    /// `number` identify it within the replay.
     pub(super) fn keep_example(
         &mut self,
         partition: PartitionId,
@@ -399,7 +423,9 @@ impl LaneReplay<'_> {
         ));
     }
 
-    /// Adds the amendment that replaces a subject's `target` outcome, which has `old_outputs`, to the findings.
+    /// Builds the amendment that replaces a subject's effective outcome with the `replayed` one,
+    /// and adds it to the repair's findings. `old_outputs` are the outputs of the effective
+    /// outcome. Does nothing if neither the outcome nor any output changes.
     fn amend(
         &mut self,
         subject: &Subject<'_>,
@@ -429,8 +455,10 @@ impl LaneReplay<'_> {
 
         let were_requests_sent = replayed.is_some_and(|replayed| replayed.were_requests_sent);
         let cursor = self.job.db.views.cursor(self.job.lane(partition));
-        let was_processed_again = (cursor.zip(key.commit_time()))
-            .is_some_and(|(cursor, time)| cursor.record.is_reset_since(time, subject.offset()));
+        let was_processed_again = match (cursor, key.commit_time()) {
+            (Some(cursor), Some(time)) => cursor.record.is_reset_since(time, subject.offset()),
+            _ => false,
+        };
         let delayed = others.added.iter().filter(|write| write.deliver_at.is_some());
         let schedule_ids = delayed.map(|_| self.job.db.schedule_ids.next()).collect();
 
@@ -455,12 +483,13 @@ impl LaneReplay<'_> {
             dead_letter: replayed.and_then(|replayed| replayed.dead_letter.clone()),
         };
         let open_dead_letter = subject.recorded().and_then(|recorded| recorded.open_dead_letter);
-        let last_failure = replayed.and_then(|replayed| replayed.failures.last());
+        let last_failure = replayed.and_then(ReplayedOutcome::last_failure);
         let findings = self.findings.as_mut().expect("the replay of a repair has findings");
-        findings.add(amendment, open_dead_letter, last_failure.map(|(failure, _)| failure))
+        findings.add(amendment, open_dead_letter, last_failure)
     }
 
-    /// Derives the corrections that turn the `old` outputs of the subject with this key into the `new` ones.
+    /// Derives the corrections that turn a subject's `old` outputs into the `new` ones. Returns the
+    /// resulting outputs, and the corrections. `key` is the key of the subject's amendment.
     fn correct_outputs(
         &mut self,
         subject: &Subject<'_>,

@@ -1,4 +1,5 @@
-//! Converts outcomes into the form in which a replay stores and shows its examples. Does no IO.
+//! Converts outcomes into the form in which a replay stores and shows its *examples*: the first
+//! differences that it finds, each with the old and the new outcome. Does no IO.
 
 use logmill_model::{Header, HttpOutput, Record, TopicName};
 use logmill_wire::{OutputPair, ReplayOutcome, ReplayOutput, ReplayVerdict};
@@ -7,7 +8,8 @@ use crate::limits::REPLAY_OUTPUTS_BYTES_MAX;
 use crate::replay::compare::{Outcome, ReplayedOutcome};
 use crate::replay::outputs::RecordedOutput;
 
-/// Describes an outcome of the lane or of a repair, with those of its outputs that can still be read.
+/// Describes an outcome that the lane or an earlier repair has recorded, with the outputs that can
+/// still be read.
 pub(super) fn from_recorded(outcome: Outcome, recorded: &[RecordedOutput]) -> ReplayOutcome {
     let outputs: Vec<_> = recorded.iter().filter_map(readable_output).collect();
     let lost = recorded.len() - outputs.len();
@@ -17,19 +19,21 @@ pub(super) fn from_recorded(outcome: Outcome, recorded: &[RecordedOutput]) -> Re
     limit_size(ReplayOutcome { verdict, detail: None, outputs, missing })
 }
 
-/// Describes the outcome of a version; `None` stands for a timer that it has not fired.
+/// Describes the outcome of a replayed version. `None` stands for a timer that the version has not
+/// fired.
 pub(in crate::replay) fn from_replayed(replayed: Option<&ReplayedOutcome>) -> ReplayOutcome {
     let Some(replayed) = replayed else { return from_recorded(Outcome::NOT_FIRED, &[]) };
     let outputs =
         replayed.outputs.iter().map(|write| with_time(write.topic.clone(), &write.record));
     limit_size(ReplayOutcome {
         verdict: replayed.decision.into(),
-        detail: replayed.failures.last().map(|(failure, _)| failure.detail.clone()),
+        detail: replayed.last_failure().map(|failure| failure.detail.clone()),
         outputs: outputs.collect(),
         missing: None,
     })
 }
 
+/// Converts a recorded output, or returns `None` if its record or its topic no longer exists.
 fn readable_output(output: &RecordedOutput) -> Option<ReplayOutput> {
     let topic = if output.destination == HttpOutput::TOPIC {
         TopicName::requests()
@@ -39,14 +43,16 @@ fn readable_output(output: &RecordedOutput) -> Option<ReplayOutput> {
     Some(with_time(topic, output.record.as_ref()?))
 }
 
-/// Converts an output, and appends its create time as a header, so that a difference in it is shown.
+/// Converts an output, and appends its create time as the last header, so that a difference in that
+/// time is shown.
 fn with_time(topic: TopicName, record: &Record) -> ReplayOutput {
     let mut output = ReplayOutput::new(topic, record);
     output.headers.push(Header::new("create-time", record.create_ts.0.to_string()));
     output
 }
 
-/// Removes the header of [`with_time`], except from the pairs of records whose create times differ.
+/// Removes the `create-time` header that [`with_time`] has appended, except from the pairs of old
+/// and new outputs whose create times differ.
 pub(in crate::replay) fn hide_equal_times(before: &mut [ReplayOutput], after: &mut [ReplayOutput]) {
     for pair in OutputPair::find_all(before, after) {
         match pair {
@@ -67,7 +73,8 @@ pub(in crate::replay) fn hide_equal_times(before: &mut [ReplayOutput], after: &m
     }
 }
 
-/// Drops the outputs beyond [`REPLAY_OUTPUTS_BYTES_MAX`], and says so.
+/// Drops the outputs that exceed [`REPLAY_OUTPUTS_BYTES_MAX`], and explains that in the outcome's
+/// `missing` text.
 fn limit_size(mut outcome: ReplayOutcome) -> ReplayOutcome {
     let mut bytes = 0;
     let first_excess = outcome.outputs.iter().position(|output| {

@@ -1,8 +1,13 @@
-//! Tries a candidate version on a copy of the lane's current state.
+//! The *trial* of a *candidate*, a version that is not deployed yet, on a copy of the lane's
+//! current state.
 //!
-//! In a replay, a candidate mostly reads state that it has written itself. Once deployed, it reads what
-//! the active version has written. So it also gets one attempt at each of a sample of recent records and
-//! pending timers. Every attempt starts from the current state, finds no key claimed, and is on time.
+//! **Problem.** In a replay, a candidate mostly reads state that it has written itself. Once
+//! deployed, it reads what the active version has written, and may fail on that.
+//!
+//! **Approach.** The candidate also gets one attempt at each of a sample of recent records and
+//! pending timers. Every attempt starts from the current state, finds no idempotency key claimed,
+//! and is not late. A failure is reported only if the *baseline*, the version that the candidate is
+//! compared with, does better.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -26,34 +31,42 @@ use crate::replay::Result;
 use crate::replay::claims::SharedClaims;
 use crate::replay::compare::ReplayedOutcome;
 use crate::replay::events::input_of;
+use crate::replay::hash::hash_bytes;
 use crate::replay::runner::{Purpose, Runner};
 use crate::spill::entries;
 
-/// The size of a sample of records or timers.
+/// The maximum number of records or timers in one sample.
 const SAMPLE_MAX: usize = 1000;
-/// The records of one key, or the timers of one kind, in a sample.
+/// The maximum number of records with one key, or of timers of one kind, in a sample.
 const GROUP_MAX: usize = 100;
-/// The bytes of a partition that are searched for a sample.
+/// The maximum bytes of a partition that are scanned for one sample.
 const SEARCH_BYTES_MAX: usize = 16 << 20;
-/// The failures after which the trial of a lane ends.
+/// The number of failures after which the trial of a lane ends.
 const FAILURES_MAX: u64 = 20;
 
-/// Selects the first items of each group, so that a large group leaves room for the others.
+/// Selects a sample of records or timers. It takes only the first items of each group, so that a
+/// large group leaves room for the others.
 #[derive(Default)]
 struct Sample {
+    /// The number of items seen so far, by the hash of their group.
     groups: HashMap<u64, usize>,
     size: usize,
 }
 
 impl Sample {
+    /// Returns whether the next item of a group belongs to the sample, and counts it.
     fn select(&mut self, group: u64) -> bool {
         if self.is_full() {
             return false;
         }
+
         let count = self.groups.entry(group).or_default();
         *count += 1;
-        self.size += usize::from(*count <= GROUP_MAX);
-        *count <= GROUP_MAX
+        let is_selected = *count <= GROUP_MAX;
+        if is_selected {
+            self.size += 1;
+        }
+        is_selected
     }
 
     fn is_full(&self) -> bool {
@@ -61,18 +74,21 @@ impl Sample {
     }
 }
 
-/// How badly an attempt has ended. A module may well reject a record that is already in its state, which
-/// must not hide that the candidate cannot read that state.
+/// How badly an attempt has ended, from best to worst. The baseline may well reject a record that
+/// is already in its state, which must not hide that the candidate cannot read that state at all.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
+    /// The attempt succeeded.
     Handled,
+    /// The module deliberately rejected the record, or requested a retry.
     Declined,
+    /// The module failed in another way, such as a trap or an error.
     Failed,
 }
 
 impl From<&ReplayedOutcome> for Severity {
     fn from(handled: &ReplayedOutcome) -> Self {
-        match handled.failures.last().map(|(failure, _)| failure.reason) {
+        match handled.last_failure().map(|failure| failure.reason) {
             None => Self::Handled,
             Some(FailureReason::Rejected | FailureReason::Retry) => Self::Declined,
             Some(_) => Self::Failed,
@@ -81,25 +97,25 @@ impl From<&ReplayedOutcome> for Severity {
 }
 
 impl LaneReplay<'_> {
-    /// Adds the failures that a candidate has on the current state, and its baseline has not, to the next
-    /// commit. Replaces the state of the runners, so it must be the last step.
+    /// Runs the trial if the replayed version is a candidate with a baseline, and adds the failures
+    /// that only the candidate has to the next commit. Replaces the state of the runners, so it
+    /// must be the last step of the lane's replay.
     pub(super) fn try_on_current_state(&mut self) -> Result<()> {
         let Self { job, id, .. } = *self;
         let former_sources = &job.record.order.former_sources;
-        // Any trials were made before a restart.
-        if !job.record.version.is_candidate
-            || self.baseline.is_none()
-            || self.progress.counts.state_trials.is_some()
-        {
+        let was_tried_before_restart = self.progress.counts.state_trials.is_some();
+        if !job.record.version.is_candidate || self.baseline.is_none() || was_tried_before_restart {
             return Ok(());
         }
+
         let now = job.db.clock.now();
         let progress = job.db.views.cursor(id).and_then(|cursor| cursor.record.stream);
         let next_commit = Csn(job.db.log.durable_csn().0 + 1);
-        let (state, _) = job.wait(state_before(&job.db, id, next_commit, now))?;
+        let (state, _) = job.block_on(state_before(&job.db, id, next_commit, now))?;
         if state.bytes() == 0 {
             return Ok(());
         }
+
         // Makes the differences of the replay visible, so that they are not reported twice.
         self.commit()?;
         for runner in self.runners() {
@@ -136,27 +152,27 @@ impl LaneReplay<'_> {
             if sample.is_full() || self.progress.counts.state_failures >= FAILURES_MAX / 2 {
                 break;
             }
+
             let (key, value) = entry?;
-            if let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?)
-                && sample.select(key_hash(
-                    Some(Timer::kind_of(&timer.entry.name).as_bytes()),
-                    Offset::ZERO,
-                ))
-            {
-                let now = self.job.db.clock.now();
-                self.try_call(|runner| {
-                    let has_event_time =
-                        !runner.consumer.stream.as_ref()?.spec.event_time.is_none();
-                    let clocks = due_clocks(&timer, clocks, has_event_time);
-                    let now = now.max(clocks.processing);
-                    Some(runner.consumer.fire(timer.clone(), Offset::ZERO, clocks, now))
-                })?;
+            let Some(timer) = to_timer(&key, StoredEntry::decode(&value)?) else { continue };
+            let kind = Timer::kind_of(&timer.entry.name);
+            if !sample.select(hash_bytes(kind.as_bytes())) {
+                continue;
             }
+
+            let now = self.job.db.clock.now();
+            self.try_call(|runner| {
+                let has_event_time = !runner.consumer.stream.as_ref()?.spec.event_time.is_none();
+                let clocks = due_clocks(&timer, clocks, has_event_time);
+                let now = now.max(clocks.processing);
+                Some(runner.consumer.fire(timer.clone(), Offset::ZERO, clocks, now))
+            })?;
         }
         Ok(())
     }
 
-    /// Tries a sample of the newest records in a range.
+    /// Tries a sample of the newest records among the offsets `unread` of a source partition. Skips
+    /// the records on which the replay has already reported a failure.
     fn try_records(
         &mut self,
         source: PartitionId,
@@ -170,7 +186,7 @@ impl LaneReplay<'_> {
         let mut bytes = 0;
         while !unread.is_empty() && !sample.is_full() && bytes < SEARCH_BYTES_MAX {
             job.check_running()?;
-            let window = job.wait(reader.read(&job.db, source, unread.clone()))?;
+            let window = job.block_on(reader.read(&job.db, source, unread.clone()))?;
             let offsets = window.start..unread.end;
             unread.end = window.start;
             for stored in window.batches.iter().rev() {
@@ -185,6 +201,7 @@ impl LaneReplay<'_> {
                     {
                         continue;
                     }
+
                     let now = job.db.clock.now();
                     self.try_call(|runner| {
                         let at = InputOffset { input: input_of(&runner.consumer, source)?, offset };
@@ -192,6 +209,7 @@ impl LaneReplay<'_> {
                         let call =
                             Call::new(at, &stored.envelope, EncodedRecord::new(&record), now);
                         let mut call = runner.consumer.with_clocks(call, clocks);
+                        // Lowering the watermark keeps the record from being late.
                         if let Some(stream) = &mut call.stream {
                             stream.clocks.watermark = clocks.watermark.min(stream.event_ts);
                         }
@@ -203,7 +221,8 @@ impl LaneReplay<'_> {
         Ok(())
     }
 
-    /// The records of a source for which the replay has reported a failure of the candidate.
+    /// Returns the offsets in a source partition for which the replay has already reported a
+    /// failure of the candidate.
     fn failed_offsets(&self, source: PartitionId) -> HashSet<Offset> {
         let catalog = self.job.db.views.catalog();
         let topic = catalog.topic_name(source.topic);
@@ -212,11 +231,14 @@ impl LaneReplay<'_> {
             replays.get(self.job.id).into_iter().flat_map(|(_, replay)| replay.differences());
         differences
             .filter(|found| Some(&found.topic) == topic && found.partition == source.index)
-            .filter_map(|found| found.after.verdict.reason.and(found.offset))
+            .filter(|found| found.after.verdict.reason.is_some())
+            .filter_map(|found| found.offset)
             .collect()
     }
 
-    /// Makes one attempt with the candidate and, if that fails, with the baseline.
+    /// Makes one attempt with the candidate and, if that fails, with the baseline. Reports the
+    /// failure if the baseline does better. `call` builds the call for either runner, or returns
+    /// `None` if that version does not read the record.
     fn try_call(&mut self, call: impl Fn(&Runner) -> Option<Call>) -> Result<()> {
         let try_with = |runner: &mut Runner| {
             let Some(call) = call(runner) else { return Ok(None) };
@@ -237,6 +259,8 @@ impl LaneReplay<'_> {
         Ok(())
     }
 
+    /// Counts a failure of the candidate on the current state, and stores it as an example if there
+    /// is room. `before` is the baseline's outcome.
     fn report_failure(&mut self, call: &Call, before: &ReplayedOutcome, after: &ReplayedOutcome) {
         let number = Offset(ReplaysRecord::STATE_FAILURES.0 + self.progress.counts.state_failures);
         self.progress.counts.state_failures += 1;
@@ -259,7 +283,7 @@ impl LaneReplay<'_> {
     }
 }
 
-/// The clocks of a lane when they have just passed a timer.
+/// Returns the lane's clocks, advanced just far enough for a timer to be due.
 fn due_clocks(timer: &Timer, clocks: Clocks, has_event_time: bool) -> Clocks {
     let passed = clocks.get(timer.domain).max(timer.at.plus_ms(1));
     match timer.domain {

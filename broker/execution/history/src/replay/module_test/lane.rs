@@ -1,4 +1,7 @@
-//! A consumer or stream module under test, with one partition per source.
+//! The simulated lane on which `logmill module test` runs a consumer or a stream module.
+//!
+//! Each source has one partition, which is one *input* of the lane. A stream module has its timers
+//! topic as an additional first input.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,14 +32,17 @@ use crate::replay::runner::{Purpose, Runner};
 use crate::spill::entries;
 use crate::state_value::{decode_value, lane_label};
 
+/// A lane with in-memory state and simulated clocks, which runs the module under test.
 pub(super) struct TestLane {
     pub(super) runner: Runner,
-    /// Set for a stream module.
+    /// The simulated clocks of a stream module. `None` for any other consumer.
     pub(super) clocks: Option<LaneClocks>,
-    /// By input. Unless it is a stream module, a consumer has a state for each partition.
+    /// The state of each input. A stream module uses only the first, and any other consumer has a
+    /// separate state for each partition.
     states: Vec<Arc<LaneState>>,
-    /// The index of the state that the runner has.
+    /// The index in `states` of the state that the runner currently has.
     state: usize,
+    /// The offset that the next timer to fire gets in the timers topic.
     next_timer: Offset,
 }
 
@@ -58,11 +64,13 @@ impl TestLane {
             inputs.push(input.expect("a consumer has lanes"));
             names.insert(id, topic.to_string());
         }
+
         let context = stream.map(|stream| StreamContext {
             spec: stream.clone(),
             tables: stream.tables.iter().cloned().zip(ids).collect(),
             partitioners: None,
         });
+
         let states: Vec<_> = inputs.iter().map(|_| LaneState::in_memory()).collect();
         let claims = ReplayClaims::new(
             Arc::new(SharedClaims::empty(spec.idempotency_window_ms)),
@@ -71,6 +79,7 @@ impl TestLane {
         let mut runner =
             Runner::new(Consumer::new(inputs, context, version, spec, guest), claims, None);
         runner.replace_state(Arc::clone(&states[0]));
+
         let mut clocks = LaneClocks::new(&runner.consumer, &[]);
         if let Some(clocks) = &mut clocks {
             clocks.advance(version.created_ts);
@@ -78,7 +87,8 @@ impl TestLane {
         Self { runner, clocks, states, state: 0, next_timer: Offset::ZERO }
     }
 
-    /// Sets or deletes a row, if the topic is a table.
+    /// Sets the table row of a record's key, or deletes it for a tombstone. Does nothing unless
+    /// `topic` is one of the module's tables.
     pub(super) fn copy_row(&mut self, topic: &TopicName, record: &Record) -> Result<()> {
         let mut tables = self.runner.consumer.stream.iter().flat_map(|stream| stream.tables.iter());
         let Some((_, table)) = tables.find(|(name, _)| name == topic) else { return Ok(()) };
@@ -91,7 +101,8 @@ impl TestLane {
         self.runner.state().change(&row, record.value.as_deref())
     }
 
-    /// Handles a record of the source with this index, as one of `topic`.
+    /// Handles a record of the source with this index until it has a final outcome. The module sees
+    /// `topic` as the record's topic.
     pub(super) fn handle(
         &mut self,
         source: usize,
@@ -103,6 +114,7 @@ impl TestLane {
             self.runner.state().replace(Arc::clone(&self.states[source]));
             self.state = source;
         }
+
         let input = source + usize::from(self.clocks.is_some());
         let at = InputOffset { input, offset: envelope.base_offset };
         self.runner.rename_input(input, topic);
@@ -111,6 +123,7 @@ impl TestLane {
         let clocks = self.clocks.as_ref().map(LaneClocks::current);
         let call = consumer.with_clocks(call, clocks.unwrap_or_default());
         let result = self.finish(&call)?;
+
         if let Some(clocks) = &mut self.clocks {
             clocks.note_read(&call);
             clocks.advance(clocks.current().processing);
@@ -118,20 +131,25 @@ impl TestLane {
         Ok(result)
     }
 
+    /// Fires the first timer that is due, and handles it until it has a final outcome. Returns
+    /// `None` if no timer is due.
     pub(super) fn fire_timer(&mut self) -> Result<Option<TestedTimer>> {
         let Some(clocks) = self.clocks.as_ref().map(LaneClocks::current) else {
             return Ok(None);
         };
         let Some(timer) = self.runner.state().next_timer(clocks, &HeldKeys::default())? else {
-            return self.runner.state().flush().map(|_| None);
+            // The search may have removed expired entries.
+            self.runner.state().flush()?;
+            return Ok(None);
         };
+
         let offset = self.next_timer;
         self.next_timer = offset.next();
         let call = self.runner.consumer.fire(timer.clone(), offset, clocks, clocks.processing);
         Ok(Some(TestedTimer { timer, result: self.finish(&call)? }))
     }
 
-    /// The plain keys and entries of each input, in order.
+    /// Returns the module's plain keys and entries in the state of each input, in order.
     pub(super) fn values(&self) -> Result<Vec<StateValue>> {
         let mut values = Vec::new();
         for (input, state) in self.runner.consumer.inputs.iter().zip(&self.states) {
@@ -145,6 +163,7 @@ impl TestLane {
         Ok(values)
     }
 
+    /// Makes a call, retries it until it has a final outcome, and applies its state changes.
     fn finish(&mut self, call: &Call) -> Result<TestedRecord> {
         let handled =
             self.runner.call(call.clone(), Purpose::Single).map_err(|error| match error {

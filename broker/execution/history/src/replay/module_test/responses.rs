@@ -6,14 +6,15 @@ use bytes::Bytes;
 use logmill_model::{CallFailure, CallResponse, CallResult};
 use parking_lot::Mutex;
 
-/// A result for the calls that match it.
+/// A result that a test file supplies for the HTTP calls that match its name and key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TestResponse {
-    /// The name of the call. A final `*` matches any rest.
+    /// The name of the call. A trailing `*` matches any suffix.
     pub name: String,
     /// The key of the record or timer that makes the call; `None` matches any.
     pub key: Option<Bytes>,
-    /// A response whose status the broker would retry stands for a call whose tries have run out.
+    /// The result of the call. A response with a status that the broker would retry stands for a
+    /// call that has exhausted its retries.
     pub result: CallResult,
 }
 
@@ -24,18 +25,19 @@ pub struct TestResponses(Arc<Mutex<Vec<Supplied>>>);
 #[derive(Debug)]
 struct Supplied {
     response: TestResponse,
-    /// The line of the test file.
+    /// The number of the line in the test file that supplied the response.
     line: u64,
     is_used: bool,
 }
 
 impl TestResponses {
-    /// Adds the response on a line of the test file.
+    /// Adds a response, which the line with the number `line` of the test file supplies.
     pub fn add(&self, line: u64, response: TestResponse) {
         self.0.lock().push(Supplied { response, line, is_used: false });
     }
 
-    /// The line and the name of the first response that no call has used.
+    /// Returns the line number and the name of the first response that no call has used, or `None`
+    /// if all were used.
     #[must_use]
     pub fn first_unused(&self) -> Option<(u64, String)> {
         let supplied = self.0.lock();
@@ -43,7 +45,8 @@ impl TestResponses {
         Some((unused.line, unused.response.name.clone()))
     }
 
-    /// The result of a call: the oldest unused response that matches, or else the newest one.
+    /// Returns the result for a call with this name and record key: the oldest unused response that
+    /// matches, or else the newest one that matches. Returns `None` if none matches.
     pub(in crate::replay) fn take(&self, name: &str, key: Option<&[u8]>) -> Option<CallResult> {
         let mut supplied = self.0.lock();
         let mut chosen = None;
@@ -54,6 +57,7 @@ impl TestResponses {
                 break;
             }
         }
+
         let chosen = chosen?;
         chosen.is_used = true;
         Some(match &chosen.response.result {

@@ -1,4 +1,12 @@
-//! What a repair concludes about the corrections of its sources: which of them it misses, and what its cursors note afterward.
+//! Checks and reports how a repair handles the corrections and the late records of its sources.
+//!
+//! The cursor of each source partition stores a [`CorrectionsProgress`], which shows how far
+//! repairs have applied that partition's corrections. This module rejects a repair that cannot
+//! apply them, reports the ones that precede the repair's start, and computes the new progress.
+//!
+//! A *later stage* is a deployment that is repaired only to apply such corrections. An *insertion*
+//! is a record that a correction has added or moved. A *reset* moves a cursor, which can make a
+//! lane read the same records twice.
 
 use logmill_model::{Correction, Offset, PartitionId, Timestamp};
 use logmill_state::internal::{CorrectionsProgress, RecordPosition};
@@ -11,14 +19,16 @@ use crate::replay::inputs::{CorrectedInput, corrected_sources, from_option};
 use crate::replay::job::Job;
 use crate::replay::{Result, rejected};
 
-/// The time from which a repair replays the lane that reads a partition; `None` if it replays none.
+/// Returns the time from which the repair replays the lane that reads the partition `source`.
+/// `None` if it does not replay that lane, or if the lane's start is not a time.
 fn replayed_since(job: &Job, source: PartitionId) -> Option<Timestamp> {
     let mut lanes = job.record.order.lanes.iter();
     let lane = lanes.find(|lane| lane.inputs.iter().any(|input| input.source == source));
     lane.and_then(|lane| lane.begins_at)
 }
 
-/// Rejects a repair whose range has corrections that it cannot apply.
+/// Rejects a repair whose range has corrections that it cannot apply: one whose position in its
+/// topic is unknown, or an insertion among records that a reset made the lane read twice.
 pub(super) fn check(job: &Job, analysis: &Analysis) -> Result<()> {
     for (source, input) in analysis.inputs.iter() {
         let topic = job.db.views.catalog().display_topic(source.topic);
@@ -45,12 +55,14 @@ pub(super) fn check(job: &Job, analysis: &Analysis) -> Result<()> {
     Ok(())
 }
 
-/// Rejects the repair of a later stage if an added record belongs to the time of an earlier version. The range has no attempt of
-/// that version, so nothing shows that the active one would decide the same.
+/// Rejects the repair of a later stage if a newly added record belongs to the time of an earlier
+/// version. The range has no attempt of that version, so nothing shows that the active version
+/// would decide the same.
 pub(super) fn check_no_addition_precedes_version(job: &Job, analysis: &Analysis) -> Result<()> {
     let active = &job.record.version;
     let catalog = job.db.views.catalog();
     let Some((_, first)) = catalog.stored_versions(&job.record.name).next() else { return Ok(()) };
+
     for (_, input) in analysis.inputs.iter() {
         for insertion in input.index.insertions() {
             let (_, record) = insertion?;
@@ -66,7 +78,8 @@ pub(super) fn check_no_addition_precedes_version(job: &Job, analysis: &Analysis)
     Ok(())
 }
 
-/// The rejection of a later stage whose repair would apply its active version to the past.
+/// Creates the error for a later stage whose repair would apply its active version to the past. The
+/// message names the command that does so deliberately.
 pub(super) fn needs_repair_by_name(job: &Job, why: &str) -> Error {
     let start = job.record.order.lanes.iter().filter_map(|lane| lane.begins_at).min();
     rejected(format!(
@@ -76,7 +89,8 @@ pub(super) fn needs_repair_by_name(job: &Job, why: &str) -> Error {
     ))
 }
 
-/// Whether a repair from the time `start` would insert a record of a source before the last reset of its cursor.
+/// Whether a repair that starts at the time `start` would insert a record into the part of a source
+/// that the lane read before its last reset.
 fn has_insertion_before_reset(input: &CorrectedInput, start: Timestamp) -> Result<bool> {
     for insertion in input.index.insertions() {
         let (key, record) = insertion?;
@@ -88,18 +102,20 @@ fn has_insertion_before_reset(input: &CorrectedInput, start: Timestamp) -> Resul
     Ok(false)
 }
 
-/// Adds to a summary what the repair leaves of the corrections and late records of its sources.
+/// Adds to a repair's summary the corrections that the repair does not apply, and the late records
+/// that it does not admit.
 pub(super) fn summarize(job: &Job, analysis: &Analysis, summary: &mut RepairSummary) {
     for (source, input) in analysis.inputs.iter() {
         if let Some(since) = input.unapplied.since
             && replayed_since(job, source).is_none_or(|start| since < start)
         {
-            summary.start_for_corrections =
-                Some(summary.start_for_corrections.map_or(since, |it| it.min(since)));
+            let earliest = summary.start_for_corrections.get_or_insert(since);
+            *earliest = since.min(*earliest);
         }
     }
 
-    // Another repair has corrected a source meanwhile, or this one has an end.
+    // Corrections remain if another repair has corrected a source meanwhile, or if this repair has
+    // an end position.
     for (source, _) in corrected_sources(&job.db, job.record.deployment) {
         let read_end = analysis.inputs.partition(source).map_or(Offset::ZERO, |input| input.end);
         if read_end < job.db.corrections.end_offset(source) {
@@ -110,20 +126,24 @@ pub(super) fn summarize(job: &Job, analysis: &Analysis, summary: &mut RepairSumm
     }
 
     let late = analysis.lanes.values().filter_map(|lane| lane.late.before_start);
-    summary.remaining.late_before_start = late.map(|(count, _)| count).sum();
+    summary.remaining.late_before_start = late.map(|late| late.count).sum();
     summary.remaining.behind_wrong_watermark =
         analysis.lanes.values().map(|lane| lane.late.behind_wrong_watermark).sum();
 }
 
-/// The latest start from which a repair would admit all late records of its range. `None` if that is before the history.
+/// Returns the latest start from which a repair would also admit the late records that belong
+/// before this repair's start. `None` if there are no such records, or if that start precedes the
+/// retained history.
 pub(super) fn start_for_late(job: &Job, analysis: &Analysis) -> Result<Option<Timestamp>> {
     let Some(decisions) = PartitionId::decisions_of(job.record.deployment) else { return Ok(None) };
     let mut start = Timestamp(u64::MAX);
     for (source, lane) in &analysis.lanes {
-        let Some((_, event_ts)) = lane.late.before_start else { continue };
+        let Some(before_start) = lane.late.before_start else { continue };
+        let event_ts = before_start.lowest_event_ts;
         let mut history = HistoryReader::new(job, job.db.log.start_offset(decisions), Offset::ZERO);
         let mut last_in_time = None;
-        // Asking for one lane would make the shared scan copy all of this history, of which the replay needs only the end.
+        // Reading the commits of a single lane would make the shared scan copy this whole history,
+        // of which the replay needs only the end.
         while let Some(commit) = history.next_commit(None, |_| true)? {
             job.check_running()?;
             if commit.decisions.source != *source
@@ -142,7 +162,8 @@ pub(super) fn start_for_late(job: &Job, analysis: &Analysis) -> Result<Option<Ti
     Ok((start < Timestamp(u64::MAX)).then_some(start))
 }
 
-/// The parked records of a source whose next attempt would get content that a correction has superseded.
+/// Returns the parked records of a source partition whose next attempt in the lane would use
+/// content that a correction has superseded.
 pub(super) fn parked_uncorrected(
     job: &Job,
     source: PartitionId,
@@ -150,6 +171,7 @@ pub(super) fn parked_uncorrected(
 ) -> Result<Vec<RecordPosition>> {
     let mut found = Vec::new();
     let Some(cursor) = job.db.views.cursor(job.lane(source)) else { return Ok(found) };
+
     for (offset, parked) in cursor.parked_records.range(..) {
         // A redrive reads the dead letter, to which an earlier repair has applied its corrections.
         if let Some(corrected) = input.index.get(offset)?
@@ -161,7 +183,8 @@ pub(super) fn parked_uncorrected(
     Ok(found)
 }
 
-/// The progress of each source whose cursor must change once the repair is applied.
+/// Returns the progress that the cursor of each source partition must store once the repair is
+/// applied. Omits the cursors that do not change.
 pub(super) fn new_progress(
     job: &Job,
     analysis: &Analysis,
@@ -170,13 +193,16 @@ pub(super) fn new_progress(
     if !job.record.order.is_open_ended {
         return Vec::new();
     }
+
     let is_incomplete = !summary.incomplete_reasons(job.record.name.as_str()).is_empty();
     let left = summary.remaining;
     let has_withheld = left.withheld_additions + left.unmoved_records + left.awaiting_retry > 0;
+
     let mut changed = Vec::new();
     for (source, CorrectedInput { progress, end, .. }) in analysis.inputs.iter() {
         let start = replayed_since(job, source);
-        // What an earlier repair has left before this one's start remains, unless the user has accepted to skip it.
+        // An earlier repair that was incomplete before this one's start stays incomplete, unless
+        // the user has accepted to skip that part.
         let left_earlier = progress.incomplete_since.filter(|since| {
             start.is_none_or(|start| *since < start) && summary.start_for_corrections.is_none()
         });

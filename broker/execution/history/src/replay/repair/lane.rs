@@ -1,4 +1,11 @@
-//! One lane's part of a repair: replays its commits round by round, and compares the resulting state with the live one.
+//! One lane's part of a repair: replays the lane's commits, and compares the resulting state with
+//! the live state.
+//!
+//! A repair works in *rounds*, each of which replays the commits since the previous one. The final
+//! round runs with the lanes stopped, and turns the state differences into steps of the *swap*,
+//! which replaces the live state. The first round replays the lane's whole *span*: its attempts
+//! from the first to the last in the range. A *restart point* stores how the repaired lane differs
+//! from the recorded one before a certain commit, so that a later replay can start there.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -14,7 +21,7 @@ use super::state::{LiveStateLoader, StateComparison};
 use crate::Error;
 use crate::replay::analysis::{AttemptSpan, LaneAnalysis};
 use crate::replay::events::{RestartPlace, Selection};
-use crate::replay::findings::{Findings, SharedFindings};
+use crate::replay::findings::{Findings, OmittedRecord, SharedFindings};
 use crate::replay::history::HistoryReader;
 use crate::replay::job::Job;
 use crate::replay::lane::LaneReplay;
@@ -25,10 +32,11 @@ use crate::replay::runner::{NameSampler, UntouchedNames};
 use crate::replay::version::Version;
 use crate::replay::{Result, rejected};
 
-/// The commits whose changes are read at a time to sample the names of state.
+/// The number of commits whose state changes are read at a time when key names are sampled for the
+/// [check of unread state](NameSampler).
 const SAMPLED_COMMITS: usize = 1024;
 
-/// The kind of a round.
+/// Whether a round is the last one of its repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Round {
     /// Another round follows, so the differences of state are only counted and remembered.
@@ -37,13 +45,13 @@ pub(super) enum Round {
     Final,
 }
 
-/// What all lanes share in one round.
+/// The inputs of a round that are the same for all lanes.
 pub(super) struct RoundContext<'a> {
     pub(super) job: &'a Job,
     pub(super) round: Round,
     /// The last commit that the round covers.
     pub(super) end: Csn,
-    /// See [`has_state`](crate::replay::plan::has_state).
+    /// Whether the deployment is a stream module, or has ever set state.
     pub(super) has_state: bool,
     pub(super) live_state: LiveStateLoader,
 }
@@ -51,11 +59,12 @@ pub(super) struct RoundContext<'a> {
 /// One lane's part of a repair.
 pub(super) struct LaneRepair<'a> {
     pub(super) replay: LaneReplay<'a>,
-    /// `None` before the first comparison.
+    /// The comparison of the repaired with the live state, which each round continues. `None`
+    /// before the first comparison.
     comparison: Option<StateComparison>,
     /// The lane's differences as of the latest round, until they are added to the repair's summary.
     pub(super) summary: RepairSummary,
-    /// The restart points that are not logged yet, each with its [`RestartEntry`]s.
+    /// The restart points that are not logged yet, each with the pages of its [`RestartEntry`]s.
     restart_points: Vec<(RestartPoint, Pages)>,
 }
 
@@ -77,6 +86,7 @@ impl<'a> LaneRepair<'a> {
         })
     }
 
+    /// Returns the amendments and counts that the lane's rounds have collected.
     pub(super) fn findings(&mut self) -> &mut Findings {
         self.replay.findings.as_mut().expect("the replay of a repair has findings")
     }
@@ -102,12 +112,14 @@ impl<'a> LaneRepair<'a> {
         let load = || context.live_state.load(job, lane, end);
         let mut comparison =
             StateComparison::advance(job, self.comparison.take(), lane, end, load)?;
+
         for input in &analysis.plan.inputs {
             let Some(corrected) = analysis.inputs.partition(input.source) else { continue };
             for record in parked_uncorrected(job, input.source, corrected)? {
                 self.findings().add_unsettled(record)?;
             }
         }
+
         self.summary = self.findings().summarize(&job.db)?;
         self.summary.remaining.awaiting_retry += self.replay.events.pending_insertions() as u64;
         let LaneReplay { runner, findings, .. } = &mut self.replay;
@@ -123,7 +135,8 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Replays the whole range, and finds the state that it starts with but never touches.
+    /// Replays the lane's whole span. Also reports the kinds of state that the lane updated but the
+    /// replayed version never touches, which suggests that the version has renamed them.
     fn replay_first_round(
         &mut self,
         context: &RoundContext<'_>,
@@ -142,15 +155,16 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Samples the names of the current state that the lane has set in some commits, whose changes begin at an offset of
-    /// `_state`.
+    /// Samples the names that exist in the runner's initial state, and that the lane has updated in
+    /// these commits. `state_offset` is the offset of the first commit's changes in `_state`.
     fn sample_updated_names(
         &mut self,
         job: &Job,
         state_offset: Offset,
         commits: RangeInclusive<Csn>,
     ) -> Result<UntouchedNames> {
-        // A swap also sets the keys of records before this range.
+        // The swap of an earlier repair also sets the keys of records before this range, so its
+        // changes are ignored.
         let replays = job.db.views.replays();
         let repairs = replays.repairs_of(job.record.deployment).map(|(_, repair)| repair);
         let swaps =
@@ -161,7 +175,7 @@ impl<'a> LaneRepair<'a> {
         let start = self.replay.runner.state().flush()?;
         let mut sampler = NameSampler::new(&start)?;
         let mut history = HistoryReader::new(job, Offset::ZERO, state_offset);
-        // Reading in steps allows it to stop early.
+        // Reading a few commits at a time allows the loop to stop once the samples are complete.
         for first in (commits.start().0..=commits.end().0).step_by(SAMPLED_COMMITS) {
             let step = Csn(first)..=Csn(first + SAMPLED_COMMITS as u64 - 1).min(*commits.end());
             if sampler.is_complete() {
@@ -172,14 +186,19 @@ impl<'a> LaneRepair<'a> {
                 if swaps.iter().any(|swap| swap.contains(&time)) {
                     return Ok(());
                 }
-                let mut set = changes.iter().filter(|(_, value)| value.is_some());
-                set.try_for_each(|(key, _)| sampler.add(key))
+                for (key, value) in &changes {
+                    if value.is_some() {
+                        sampler.add(key)?;
+                    }
+                }
+                Ok(())
             })?;
         }
         Ok(sampler.samples)
     }
 
-    /// Replays the commits that are analyzed, and makes the restart points among them.
+    /// Replays all commits that the analysis has reached, and adds a restart point wherever one is
+    /// due.
     fn replay_commits(&mut self, job: &Job, analysis: &LaneAnalysis) -> Result<()> {
         loop {
             self.replay.replay_period(analysis, ReplayPeriod::Recorded)?;
@@ -188,7 +207,9 @@ impl<'a> LaneRepair<'a> {
         }
     }
 
-    /// Stores how the repaired lane differs from the recorded one at a place up to which it has been replayed.
+    /// Adds a restart point at the place that the replay has just reached. The point stores the
+    /// state keys that differ from the recorded ones, the records with further attempts, and the
+    /// progress of the inserted attempts.
     fn add_restart_point(
         &mut self,
         job: &Job,
@@ -226,7 +247,8 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Logs the contents of the restart points so far, and adds the points to `list`.
+    /// Logs the contents of the restart points that were added since the last call, and adds the
+    /// points themselves to `list`.
     pub(super) fn log_restart_points(&mut self, job: &Job, list: &mut Pages) -> Result<()> {
         let next_page = || job.db.repair_pages.end_offset(job.record.deployment);
         for (point, mut entries) in self.restart_points.drain(..) {
@@ -237,7 +259,8 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Applies the changes of state that the lane's cursor shows, but none of its decisions do.
+    /// Applies the state changes that only the lane's cursor shows, and none of its commits: a
+    /// reset that has cleared the state, and timers that were parked without an attempt.
     fn follow_cursor(&mut self, context: &RoundContext<'_>) -> Result<()> {
         let db = &context.job.db;
         let Some(cursor) = db.views.cursor(self.replay.id) else {
@@ -246,7 +269,7 @@ impl<'a> LaneRepair<'a> {
 
         let replayed_history = self.replay.events.epoch.map(|epoch| epoch.history_ts);
         if replayed_history.is_some_and(|history_ts| history_ts != cursor.record.history_ts()) {
-            // A reset has forgotten the state since the lane's last commit.
+            // A reset has cleared the state since the lane's last commit.
             self.replay.runner.replace_state(scratch_state(db));
         }
         if context.round == Round::Final && self.replay.runner.consumer.stream.is_some() {
@@ -255,8 +278,8 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// A crash may have parked a timer without an attempt. The lane will run it from its record, so it must leave the
-    /// repaired state too, or it would fire twice.
+    /// Removes the timers from the repaired state that a crash has left parked without an attempt.
+    /// The lane will run such a timer from its record, so it would otherwise fire twice.
     fn remove_unattempted_timers(&mut self, cursor: &LaneCursor) -> Result<()> {
         for (offset, parked) in cursor.parked_records.range(..) {
             if parked.failed.is_some() || !parked.is_in_source() {
@@ -272,15 +295,17 @@ impl<'a> LaneRepair<'a> {
         Ok(())
     }
 
-    /// Fails unless the repaired state has the effects of all records up to now. Otherwise the swap would lose some.
+    /// Fails unless the repaired state has the effects of all records up to now. Otherwise the swap
+    /// would lose some of those effects.
     fn check_state_is_complete(&mut self, job: &Job) -> Result<()> {
-        if let Some((RecordPosition { partition, offset }, time)) = self.findings().omitted {
+        if let Some(OmittedRecord { position, commit_ts }) = self.findings().omitted {
+            let RecordPosition { partition, offset } = position;
             let topic = job.db.views.catalog().display_topic(partition.topic);
             let why = format!(
                 "the record at {topic}/{} offset {offset} was removed, or may not be read",
                 partition.index
             );
-            return Err(Error::history_gone(why, time.plus_ms(1)));
+            return Err(Error::history_gone(why, commit_ts.plus_ms(1)));
         }
         if !job.record.order.is_open_ended {
             return Err(end_with_state_error());

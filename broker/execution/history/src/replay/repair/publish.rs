@@ -1,12 +1,20 @@
-//! Writes the corrections, new dead letters and withheld requests of a committed repair, while the lanes run.
+//! Publication, the last phase of a repair: writes its corrections, new dead letters and withheld
+//! requests while the lanes run.
 //!
-//! They are derived from the repair's pages of amendments. Each commit also stores how far publication has come, as a
-//! page and an item in it, so everything is written once through any crash.
+//! A committed repair has logged an *amendment* for each outcome that it changes, in *pages* of the
+//! internal topic `_repairs`. Publication divides each page into *items*, and derives its writes
+//! from these. **Each commit also stores the next page and item, so everything is written exactly
+//! once, also across a crash.**
 //!
-//! A delayed output that is still pending needs no correction: it is canceled, or replaced. That is decided here and not
-//! in the swap, because the decision, its effect and the progress must be in one commit. After a crash, a canceled output
-//! could not be told from a delivered one. From the repair's commit on, the broker holds back the delayed records of
-//! [those topics](RepairRecord::topics_with_delays).
+//! A *retracted* output is one that the lane wrote but the repaired version does not. A *withheld
+//! request* is an HTTP request that needs an operator's decision. It is appended with a header that
+//! makes the *sender*, the lane that sends the deployment's requests, turn it into a dead letter.
+//!
+//! A delayed output that is still pending needs no correction: it is canceled, or replaced. That is
+//! decided here and not when the state is swapped, because the decision, its effect and the
+//! progress must be in one commit. Otherwise a canceled output could not be distinguished from a
+//! delivered one after a crash. From the repair's commit on, the broker holds back the delayed
+//! records of [the affected topics](RepairRecord::topics_with_delays).
 
 use std::time::{Duration, Instant};
 
@@ -32,21 +40,24 @@ use crate::replay::pages::read_page;
 use crate::replay::pending_commit::PendingCommit;
 use crate::{Error, StateError};
 
-/// How long a repair waits for a sender that makes no progress with its withheld requests.
+/// How long a repair waits for a sender that makes no progress in turning the withheld requests
+/// into dead letters.
 const SENDER_WAIT: Duration = Duration::from_secs(2);
 
-/// A correction counts as the output of one module.
+/// The hop count of a correction, which counts as the output of one module.
 const CORRECTION_HOPS: u8 = 1;
 
-/// The smallest part of an entry that is published in one commit.
+/// A unit of publication. The writes of one item are always in the same commit.
 enum Item<'a> {
     /// The correction of an output that is not delayed.
     Output(&'a OutputCorrection),
-    /// A request that was missing or wrong, and its content.
+    /// The correction of an HTTP request that was missing or wrong. The record is the request, or
+    /// `None` if it is no longer retained.
     RequestCorrection(&'a Amendment, CorrectionKind, Option<&'a Record>),
     /// All delayed outputs of an amendment, since they may replace each other.
     Delayed(&'a Amendment),
-    /// The new verdict, for traces, and the dead letter of a record that fails now.
+    /// The amendment's new verdict, which is recorded for traces, and the dead letter of a record
+    /// that fails now.
     Verdict(&'a Amendment),
     /// A request that the sender will turn into a dead letter.
     Request(&'a RecordWrite),
@@ -56,9 +67,9 @@ enum Item<'a> {
 struct Page {
     offset: Offset,
     entries: Vec<RepairEntry>,
-    /// The index of its first item that is not published yet.
+    /// The index of the page's first item that is not published yet.
     first_item: usize,
-    /// The phase of the repair once all its items are published.
+    /// The phase of the repair once all items of the page are published.
     phase_after: RepairPhase,
 }
 
@@ -67,7 +78,8 @@ struct Publisher<'a> {
     repair: RepairRecord,
 }
 
-/// Publishes what remains of a committed repair, whose swap is complete.
+/// Publishes the items of a committed repair that are not published yet. The repair must have
+/// swapped its state in.
 pub(super) fn publish(job: &Job, repair: RepairRecord) -> Result<()> {
     let mut publisher = Publisher { job, repair };
 
@@ -83,23 +95,28 @@ pub(super) fn publish(job: &Job, repair: RepairRecord) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the withheld requests are dead letters, so that the user finds them when the repair ends. Gives up on
-/// those that wait behind a failing request, or for a paused deployment.
+/// Waits until the sender has turned the withheld requests into dead letters, so that the user
+/// finds them when the repair ends. Gives up after [`SENDER_WAIT`] without progress, as happens
+/// behind a failing request or in a paused deployment.
 fn wait_for_sender(job: &Job) -> Result<()> {
     let sender = || job.db.views.requests_lane(job.record.deployment);
     let Some((lane, _)) = sender() else { return Ok(()) };
     let end = job.db.log.end_offset(lane.source);
 
-    let mut last_progress = (None, Instant::now());
+    let mut fewest_unfinished = None;
+    let mut last_progress_at = Instant::now();
     while let Some((_, cursor)) = sender()
         && cursor.low_watermark() < end
     {
-        let unfinished = cursor.record.next.distance_to(end)
-            + (cursor.parked_records.in_source(..end).count()
-                + cursor.leases.in_source(..end).count()) as u64;
-        if last_progress.0.is_none_or(|before| unfinished < before) {
-            last_progress = (Some(unfinished), Instant::now());
-        } else if last_progress.1.elapsed() > SENDER_WAIT {
+        let unread = cursor.record.next.distance_to(end);
+        let parked = cursor.parked_records.in_source(..end).count();
+        let leased = cursor.leases.in_source(..end).count();
+        let unfinished = unread + (parked + leased) as u64;
+
+        if fewest_unfinished.is_none_or(|fewest| unfinished < fewest) {
+            fewest_unfinished = Some(unfinished);
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() > SENDER_WAIT {
             break;
         }
         job.sleep_until(Instant::now() + POLL_INTERVAL)?;
@@ -118,10 +135,11 @@ impl Publisher<'_> {
         Ok(Page { offset, entries, first_item, phase_after })
     }
 
-    /// Makes the next commit for a page, and returns the new phase.
+    /// Publishes the next items of a page in one commit, and returns the repair's new phase.
     fn publish_next(&self, page: &Page) -> Result<RepairPhase> {
         match self.commit_items(page, OnFailure::Reject) {
-            // The commit had a single item, so no smaller one helps.
+            // The commit had a single item, so a smaller commit cannot help. The repair must not
+            // fail, so the record is stored without the copies that cannot be made.
             Err(Error::State(StateError::Rejected(rejection))) if is_permanent(&rejection) => {
                 tracing::warn!(replay = %self.job.id, %rejection, "a binding has rejected a record of a repair");
                 self.job.commit_limit.rejected(1);
@@ -161,14 +179,15 @@ impl Publisher<'_> {
         Ok(phase)
     }
 
-    /// Cancels the retracted delayed outputs that are pending, and schedules the added ones that can still take their
-    /// place. The others become corrections.
+    /// Publishes the changes of an amendment's delayed outputs. A retracted output is canceled if
+    /// it is still pending, and an added one is scheduled if [`may_schedule`] allows it. All others
+    /// become corrections.
     fn change_delayed(&self, pending: &mut PendingCommit, amendment: &Amendment, now: Timestamp) {
         let mut predecessors = Vec::new();
-        for change in
-            amendment.corrections.iter().filter(|it| it.correction.kind != CorrectionKind::Add)
-        {
-            predecessors.push((change.topic.as_str(), Predecessor::Delivered));
+        for change in &amendment.corrections {
+            if change.correction.kind != CorrectionKind::Add {
+                predecessors.push((change.topic.as_str(), Predecessor::Delivered));
+            }
         }
         for output in &amendment.others.retracted {
             let is_canceled = self.cancel(pending, output);
@@ -188,10 +207,13 @@ impl Publisher<'_> {
             let predecessor = same_topic.map(|(_, fate)| *fate).max();
             match catalog.topic(&write.topic) {
                 Some(topic) if may_schedule(predecessor, due, now) => {
-                    let keyless = || {
-                        partition_of(&self.job.db, &write.topic, None, partition_seed(amendment))
+                    let partition = match write.record.key {
+                        Some(_) => None,
+                        None => {
+                            let seed = partition_seed(amendment);
+                            Some(partition_of(&self.job.db, &write.topic, None, seed))
+                        }
                     };
-                    let partition = write.record.key.is_none().then(keyless);
                     let schedule =
                         ScheduleRecord { due, topic: topic.id, partition, hops: write.hops };
                     pending.push_schedule(schedule.encode(*id, &write.record), None);
@@ -206,7 +228,8 @@ impl Publisher<'_> {
         }
     }
 
-    /// Cancels a delayed output if it is still pending, and returns whether it was.
+    /// Adds the cancellation of a delayed output to the commit if the output is still pending.
+    /// Returns whether it was pending.
     fn cancel(&self, pending: &mut PendingCommit, output: &RecordedOutput) -> bool {
         let db = &self.job.db;
         let is_pending = |id: ScheduleId| {
@@ -214,7 +237,8 @@ impl Publisher<'_> {
             db.views.schedules().get(id).is_some_and(|found| Some(found.due) == output.deliver_at)
         };
         let Some(id) = output.schedule_id.filter(|id| is_pending(*id)) else { return false };
-        let lock = self.job.wait(db.schedule_ids.locks.lock(id));
+        // The record may be delivered until its lock is held, so the check is repeated.
+        let lock = self.job.block_on(db.schedule_ids.locks.lock(id));
         if !is_pending(id) {
             return false;
         }
@@ -252,12 +276,14 @@ impl Publisher<'_> {
             return;
         };
         let identity = amendment.key.identity(self.job.lane(amendment.partition));
-        let correction = delayed_correction(kind, (self.job.id.0, identity), output, due);
+        let correction = delayed_correction(kind, self.job.id.0, identity, output, due);
         let key = output.record.as_ref().and_then(|record| record.key.as_deref());
         let partition = partition_of(&self.job.db, &topic, key, partition_seed(amendment));
         self.correct_output(pending, &topic, partition, &correction);
     }
 
+    /// Writes the correction of an HTTP request to the deployment's topic
+    /// `NAME.requests.corrections`.
     fn correct_request(
         &self,
         pending: &mut PendingCommit,
@@ -299,19 +325,20 @@ impl Publisher<'_> {
             pending.push(dead_letter, partition_seed(amendment));
         }
 
-        let all = &mut pending.decisions;
-        let existing = all.iter().position(|decisions| decisions.source == amendment.partition);
+        let records = &mut pending.decisions;
+        let existing = records.iter().position(|record| record.source == amendment.partition);
         let index = existing.unwrap_or_else(|| {
             let version = self.job.record.version.number;
             let decisions = DecisionsRecord::new(amendment.partition, version, now);
-            all.push(DecisionsRecord { replay: Some(self.job.id.0), ..decisions });
-            all.len() - 1
+            records.push(DecisionsRecord { replay: Some(self.job.id.0), ..decisions });
+            records.len() - 1
         });
-        all[index].push(offset, 1, decision, &[], None);
+        records[index].push(offset, 1, decision, &[], None);
     }
 }
 
-/// Makes the redrive of a dead letter need consent, because readers have got the outputs of its record once already.
+/// Returns the dead letter with the reason `probable-duplicate`, so that redriving it needs the
+/// operator's consent. Readers have already received the outputs of its record.
 fn as_probable_duplicate(dead_letter: &Record) -> Record {
     let Some(failure) = DeadLetter::from_record(dead_letter) else { return dead_letter.clone() };
     let reason = FailureReason::ProbableDuplicate.as_str().to_owned();
@@ -319,7 +346,7 @@ fn as_probable_duplicate(dead_letter: &Record) -> Record {
     DeadLetter { reason, detail: detail.to_owned(), ..failure }.attach_to(dead_letter)
 }
 
-/// The items of an entry, in the order of their publication.
+/// Divides an entry of a page into its items, in the order of their publication.
 fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
     let amendment = match entry {
         RepairEntry::Outcome(_, amendment) => &**amendment,
@@ -331,7 +358,8 @@ fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
     };
     let mut items = Vec::from_iter(amendment.corrections.iter().map(Item::Output));
 
-    // The swap has written the last values.
+    // Last values of compacted topics need no item, since they were written together with the new
+    // state.
     for request in
         amendment.others.retracted.iter().filter(|output| output.destination == HttpOutput::TOPIC)
     {
@@ -353,14 +381,16 @@ fn items(entry: &RepairEntry) -> Vec<Item<'_>> {
     items
 }
 
-/// What has become of a retracted output that an added delayed one replaces. Of several, the greatest counts.
+/// The fate of a retracted output that an added delayed output replaces. If it replaces several,
+/// `Delivered` takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Predecessor {
     Canceled,
     Delivered,
 }
 
-/// Whether an added delayed output is scheduled, so that readers get it. Otherwise it is only a correction.
+/// Whether an added delayed output with the due time `due` is scheduled, so that readers get it.
+/// Otherwise it only becomes a correction.
 fn may_schedule(predecessor: Option<Predecessor>, due: Timestamp, now: Timestamp) -> bool {
     match predecessor {
         Some(Predecessor::Canceled) => true,
@@ -370,7 +400,8 @@ fn may_schedule(predecessor: Option<Predecessor>, due: Timestamp, now: Timestamp
     }
 }
 
-/// Chooses the partition of an amendment's writes that have no key. As in a lane, it is the offset of their cause.
+/// Returns the number that chooses the partition of an amendment's keyless writes. As in a lane, it
+/// is the offset of the record that caused them.
 fn partition_seed(amendment: &Amendment) -> u64 {
     amendment.cause.offset.unwrap_or_default().0
 }

@@ -1,4 +1,10 @@
-//! Decides what becomes of the HTTP requests that a repair retracts or adds. **A repair never sends one.**
+//! Decides what happens to the HTTP requests that a repair retracts or adds. **A repair never sends
+//! one.**
+//!
+//! A request is *retracted* if the lane made it but the repaired version does not, and *added* in
+//! the opposite case. A retracted request may already have *arrived* at its receiver, and sending
+//! an added one could repeat that effect. So the repair *withholds* such requests: it turns them
+//! into dead letters, about which an operator decides.
 //!
 //! | Request | Result |
 //! |---|---|
@@ -7,9 +13,12 @@
 //! | Added | A dead letter with the reason `unsent` |
 //! | Added, and a retracted request of its record key may have arrived, or a reset may have sent it | A dead letter with the reason `conflicting` |
 //!
-//! The sender keeps working during a repair, so each round decides anew, and only the final one counts. To find a retracted
-//! request, the repair indexes the unfinished requests and the dead letters of requests by their source record and hash.
-//! A request that is in neither counts as delivered.
+//! Requests wait in the internal topic `_requests` for the *sender*, the lane that sends them. The
+//! sender keeps working during a repair, so each *round* of the repair decides anew, and only the
+//! final round counts. To find a retracted request, the repair indexes the unfinished requests and
+//! the dead letters of requests by their source record and hash. A request that is in neither
+//! counts as delivered. A *conflict key* identifies the record that made a request, by hashes of
+//! its key and its position.
 
 use std::collections::BTreeMap;
 
@@ -34,14 +43,16 @@ use crate::replay::outputs::possible_hashes;
 use crate::replay::pages::Pages;
 use crate::spill::{SpillMap, key_of};
 
-/// The characters of an earlier request's body that the dead letter of a conflicting one shows.
+/// The maximum length of an earlier request's URL, in characters, and of its body, in bytes, when a
+/// dead letter quotes them.
 const QUOTED_BODY_MAX: usize = 300;
 
-/// The deployment's unfinished and failed requests.
+/// An index of the deployment's unfinished and failed HTTP requests, which each round extends.
 pub(super) struct RequestIndex {
-    /// By their offset in `_requests`.
+    /// The indexed requests, by their offset in `_requests`.
     requests: SpillMap<IndexedRequest>,
-    /// By source record: the offsets of its requests, each with the hashes that its decision may have for it.
+    /// The requests that each source record has made: the offset of each in `_requests`, and the
+    /// hashes that the lane may have recorded for it.
     by_source: SpillMap<Vec<(Offset, Vec<u32>)>>,
     /// The offsets of the requests that a repair has withheld.
     withheld: SpillMap<Offset>,
@@ -49,39 +60,46 @@ pub(super) struct RequestIndex {
     next: BTreeMap<PartitionId, Offset>,
 }
 
+/// The facts about an indexed request that decide whether it may have arrived.
 #[derive(Default, Serialize, Deserialize)]
 struct IndexedRequest {
-    /// The reason for which a repair has withheld it.
+    /// The reason why an earlier repair has withheld the request, or `None` if none has.
     withheld: Option<FailureReason>,
-    /// Its latest dead letter.
+    /// The request's latest dead letter, or `None` if it has never become one.
     dead_letter: Option<IndexedDeadLetter>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct IndexedDeadLetter {
     position: RecordPosition,
+    /// The commit that appended the dead letter.
     csn: Csn,
+    /// Whether any try before the dead letter may have reached the receiver.
     may_have_arrived: bool,
 }
 
 /// How far the sender has come with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    /// It has no final outcome, and none of its tries since it was appended or redriven can have arrived.
+    /// The request has no final outcome, and none of its tries since it was appended or redriven
+    /// can have arrived.
     Waiting,
-    /// It has no final outcome, and such a try may have arrived.
+    /// The request has no final outcome, and a try since it was appended or redriven may have
+    /// arrived.
     Uncertain,
-    /// It was delivered, or has become a dead letter.
+    /// The request was delivered, or has become a dead letter.
     Finished,
 }
 
-/// Where the final round puts its decisions.
+/// The pages to which the final round adds its decisions about requests.
 pub(super) struct RequestSteps<'a> {
+    /// Receives the withheld requests, which are published after the lanes have resumed.
     pub(super) entries: &'a mut Pages,
+    /// Receives the withdrawals, which are applied before the lanes resume.
     pub(super) swap: &'a mut Pages,
 }
 
-/// One round's decisions about the requests of all lanes.
+/// Makes one round's decisions about the requests of all lanes.
 struct Decider<'a> {
     job: &'a Job,
     index: &'a RequestIndex,
@@ -91,14 +109,17 @@ struct Decider<'a> {
     dead_letter_reader: HistoryReader,
     /// The offsets of the requests that this repair retracts.
     retracted: SpillMap<()>,
-    /// By conflict key, the retracted requests of this repair that may have arrived, as text.
+    /// Descriptions of the requests that this repair retracts and that may have arrived, by
+    /// conflict key.
     arrived: SpillMap<String>,
     summary: &'a mut RepairSummary,
+    /// `None` unless this is the final round. Earlier rounds only count.
     steps: Option<RequestSteps<'a>>,
 }
 
 impl IndexedRequest {
-    /// Whether any try may have arrived. `dead_letter_status` is the current status of its dead letter.
+    /// Whether any try of the request may have reached the receiver. `dead_letter_status` is the
+    /// current status of its dead letter, if it has one.
     fn may_have_arrived(
         &self,
         progress: Progress,
@@ -129,8 +150,9 @@ impl RequestIndex {
         }
     }
 
-    /// Decides about the requests of all lanes, and counts them in `summary`. `arrived_earlier` has the retracted requests
-    /// of earlier repairs that may have arrived, by conflict key.
+    /// Decides about the retracted and added requests of all lanes, and counts them in `summary`.
+    /// `arrived_earlier` describes the requests that earlier repairs have retracted and that may
+    /// have arrived, by conflict key. Only the final round passes `steps`.
     pub(super) fn decide<'a>(
         &'a mut self,
         job: &'a Job,
@@ -139,7 +161,8 @@ impl RequestIndex {
         summary: &'a mut RepairSummary,
         steps: Option<RequestSteps<'a>>,
     ) -> Result<()> {
-        // The cursor is read first. A request that it shows as finished then has any dead letter in the log.
+        // The cursor is read first. If it shows a request as finished, any dead letter of that
+        // request is then already in the log.
         let sender = job.db.views.requests_lane(job.record.deployment);
         if let Some((lane, cursor)) = &sender {
             self.read_requests(job, lane.source, cursor)?;
@@ -166,6 +189,7 @@ impl RequestIndex {
         decider.count_earlier_withheld()
     }
 
+    /// Indexes the unfinished requests that were appended to `_requests` since the previous round.
     fn read_requests(
         &mut self,
         job: &Job,
@@ -181,6 +205,8 @@ impl RequestIndex {
         })
     }
 
+    /// Indexes the dead letters of this deployment's requests that were appended since the previous
+    /// round.
     fn read_dead_letters(&mut self, job: &Job) -> Result<()> {
         let catalog = job.db.views.catalog();
         let settings = job.settings();
@@ -190,7 +216,7 @@ impl RequestIndex {
         for partition in topic.local_partitions() {
             let start = match self.next.get(&partition) {
                 Some(next) => *next,
-                None => job.wait(job.db.log.offset_at(partition, job.record.order.since))?,
+                None => job.block_on(job.db.log.offset_at(partition, job.record.order.since))?,
             };
             self.read(job, partition, start, |index, offset, csn, record| {
                 let Some(DeadLetter { source, deployment, .. }) = DeadLetter::from_record(record)
@@ -212,7 +238,8 @@ impl RequestIndex {
         Ok(())
     }
 
-    /// Passes the records of a partition from `start` up to its current end to `visit`.
+    /// Passes the records of a partition from `start` up to its current end to `visit`, and
+    /// remembers that end for the next round.
     fn read(
         &mut self,
         job: &Job,
@@ -235,7 +262,8 @@ impl RequestIndex {
         Ok(())
     }
 
-    /// Adds the request at an offset of `_requests`. With a `dead_letter`, the record is that dead letter.
+    /// Indexes the request at an offset of `_requests`. `record` is the request itself, or its dead
+    /// letter if `dead_letter` is set.
     fn add(
         &self,
         offset: Offset,
@@ -252,7 +280,8 @@ impl RequestIndex {
             self.withheld.insert(&[offset.0], &offset)?;
         }
 
-        // The copy of a retracted request only stands for the original, which is already withdrawn.
+        // A request that is withheld as `retracted` is only a copy for the operator. Its original
+        // is already withdrawn.
         if request.withheld != Some(FailureReason::Retracted)
             && let Some(RequestSource { partition, offset: source, .. }) =
                 RequestSource::from_request(record)
@@ -260,13 +289,15 @@ impl RequestIndex {
             let hashes =
                 possible_hashes(RecordWrite::new(TopicName::requests(), record.clone(), 0));
             let key = key_of(RecordPosition { partition, offset: source });
-            self.by_source.update(&key, |all| all.push((offset, hashes)))?;
+            self.by_source.update(&key, |requests| requests.push((offset, hashes)))?;
         }
         Ok(())
     }
 }
 
 impl Decider<'_> {
+    /// Withdraws a retracted request. If it may have arrived, also withholds a copy, so that the
+    /// operator learns of it.
     fn retract(&mut self, mut request: RetractedRequest) -> Result<()> {
         self.job.check_running()?;
         let mut may_have_arrived = true;
@@ -307,8 +338,8 @@ impl Decider<'_> {
         self.withhold(copy, &Withheld { reason: FailureReason::Retracted, detail })
     }
 
-    /// The offset of a retracted request, unless it was delivered. Of equal requests, each retraction takes the newest
-    /// that is left.
+    /// Returns the offset of a retracted request in `_requests`, or `None` if it was delivered.
+    /// Among identical requests, it chooses the newest one that is not retracted yet.
     fn find(&self, request: &RetractedRequest) -> Result<Option<Offset>> {
         let Some(source) = request.source else { return Ok(None) };
         let mut newest = None;
@@ -320,6 +351,8 @@ impl Decider<'_> {
         Ok(newest)
     }
 
+    /// Withholds an added request: as `conflicting` if it may repeat an effect, and otherwise as
+    /// `unsent`.
     fn add(&mut self, request: AddedRequest, arrived_earlier: &SpillMap<String>) -> Result<()> {
         self.job.check_running()?;
         let conflict = find_conflict(&request, [&self.arrived, arrived_earlier])?;
@@ -340,6 +373,8 @@ impl Decider<'_> {
         self.withhold(request.write, &withheld)
     }
 
+    /// In the final round, logs a request with the header that makes the sender turn it into a dead
+    /// letter.
     fn withhold(&mut self, mut write: RecordWrite, withheld: &Withheld) -> Result<()> {
         if let Some(steps) = &mut self.steps
             && self.cursor.is_some()
@@ -392,7 +427,9 @@ impl Decider<'_> {
     }
 }
 
-/// Explains why an added request may repeat an effect, if it may. `arrived` has the retracted requests that may have arrived.
+/// Explains why an added request may repeat an effect, or returns `None` if it cannot. `arrived`
+/// describes the retracted requests of this and of earlier repairs that may have arrived, by
+/// conflict key.
 fn find_conflict(
     request: &AddedRequest,
     arrived: [&SpillMap<String>; 2],
@@ -403,6 +440,7 @@ fn find_conflict(
         }
     }
     for requests in arrived {
+        // The first part of a conflict key is the hash of the record key.
         if let Some(other) = requests.values(&request.conflict_key[..1]).next().transpose()? {
             return Ok(Some(format!(
                 "it is not a replacement, but a wrong request of another record with the same key may have succeeded: {other}"
@@ -417,7 +455,7 @@ fn find_conflict(
     Ok(None)
 }
 
-/// The method, the URL and the start of the body of a request.
+/// Describes a request for an operator, by its method, its URL and the start of its body.
 fn describe(record: Option<&Record>) -> String {
     let Some(Ok(HttpOutput { method, url, body, .. })) = record.map(HttpOutput::from_record) else {
         return "a request that is no longer retained".to_owned();

@@ -1,7 +1,12 @@
-//! Compares the repaired state of a lane with its live state. Rows of tables do not depend on the module, and are left out.
+//! Compares the *repaired* state of a lane, which the replay has computed, with the *live* state
+//! that the lane itself has.
 //!
-//! Only the first comparison reads all keys. A later one reads the keys that differed before, and the keys that either
-//! side has changed since. So the time for which a repair stops the lanes does not depend on the size of the state.
+//! A repair compares them in each *round* in which it catches up with the lane, and the lane is
+//! stopped during the last round. Only the first comparison reads all keys. A later one reads only
+//! the *candidates*: the keys that differed before, and the keys that either side has changed
+//! since. So the time for which a repair stops the lanes does not depend on the size of the state.
+//!
+//! Rows of tables do not depend on the module, and are left out.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -24,7 +29,7 @@ use crate::replay::runner::{Runner, add_keys};
 use crate::spill::entries;
 use crate::state_value::{decode_value, lane_label};
 
-/// What the comparison of one lane keeps from round to round.
+/// The data that the comparison of one lane keeps from round to round.
 pub(super) struct StateComparison {
     /// A private copy of the lane's live state.
     live: Arc<LaneState>,
@@ -34,14 +39,17 @@ pub(super) struct StateComparison {
     candidates: Option<Arc<LaneState>>,
 }
 
-/// Copies the live state of all lanes at most once per round, since they are stored together.
+/// Copies the live state of all lanes of a deployment at most once per round, since they are stored
+/// together.
 #[derive(Default)]
 pub(super) struct LiveStateLoader {
-    /// The copy, and the offset of the first change in `_state` that it lacks.
+    /// The copied state, and the offset of the first change in `_state` that the copy lacks. `None`
+    /// until a lane needs it.
     loaded: Mutex<Option<(Arc<DeploymentState>, Offset)>>,
 }
 
-/// A key with its value in both states.
+/// A key with its value in the live and in the repaired state. A value is `None` if that state
+/// lacks the key.
 struct KeyValues {
     key: Bytes,
     live: Option<Bytes>,
@@ -49,7 +57,8 @@ struct KeyValues {
 }
 
 impl LiveStateLoader {
-    /// A lane's state after the commit `end`, and the offset of the first change in `_state` that it lacks.
+    /// Returns a copy of a lane's state after the commit `end`, and the offset of the first change
+    /// in `_state` that the copy lacks.
     pub(super) fn load(
         &self,
         job: &Job,
@@ -63,7 +72,7 @@ impl LiveStateLoader {
                 // This needs no history: compaction removes a value only for a later one, which the next round reads.
                 let any_time = Timestamp(u64::MAX);
                 let copying = copy_before(&job.db, lane.deployment, None, end.next(), any_time);
-                empty.insert(job.wait(copying)?)
+                empty.insert(job.block_on(copying)?)
             }
         };
         Ok((state.lane(lane.source), *next_change))
@@ -125,7 +134,8 @@ impl StateComparison {
             while page_bytes < REPAIR_PAGE_BYTES as u64
                 && let Some(values) = differing.next().transpose()?
             {
-                // Later keys are the broker's own, which the summary does not show.
+                // The keys from `MODULE_END` on are the broker's own, which the summary does not
+                // show.
                 if &values.key[..] < StateKey::MODULE_END {
                     add_to_summary(summary, &label, clocks, &values)?;
                 }
@@ -143,7 +153,8 @@ impl StateComparison {
     }
 }
 
-/// Counts a key that differs, and keeps it as an example if there is room. An entry that has expired counts as absent.
+/// Counts a key whose values differ, and keeps it as an example if the summary has room. An entry
+/// that has expired by `clocks` counts as absent.
 fn add_to_summary(
     summary: &mut RepairSummary,
     label: &StateLane,

@@ -1,19 +1,33 @@
-//! Turns steps into calls of a module, and the results of those calls into outcomes.
+//! Turns the steps of a replay into calls of a module, and the results of those calls into
+//! outcomes.
 //!
-//! **Retries.** A record takes effect in the first repeated attempt in which the replayed version succeeds, and its later
-//! recorded attempts are not repeated. If the version fails where the lane did not retry, it is retried at once. If a
-//! recorded failure [stands](crate::replay::downstream), the version's success is discarded.
+//! A *step* is an event of a lane's history, such as an attempt or an advance of the clocks. The
+//! module pulls one call after the other from the [`CallDriver`] within a *batch call*. The
+//! replayed version need not behave as the recorded one did, so the driver maps the recorded
+//! attempts onto it by the rules below. **A record takes effect at most once, however many attempts
+//! it had.**
 //!
-//! **Timers.** The version sets its own timers, which need not be the recorded ones. One that has the key, name and time
-//! of a recorded timer fires in its place. Any other is *new*, and fires once the recorded clocks have passed it: before
-//! the next attempt of its key, or at the end of a commit. An attempt of another key proves nothing, since a parked record
-//! holds the timers of its key.
+//! **Retries.** A record takes effect in the first repeated attempt in which the replayed version
+//! succeeds, and its later recorded attempts are not repeated. If the version fails where the lane
+//! did not retry, it is retried at once. If the success of a failed record would need an action in
+//! the past, the record is [*withheld*](crate::replay::downstream): the success is discarded.
 //!
-//! **Inserted attempts.** One that fails, or that would have to act in the past, is discarded. A late or moved record then keeps
-//! its recorded attempts, and otherwise those are not repeated.
+//! **Timers.** The version sets its own timers, which need not be the recorded ones. One that has
+//! the key, name and time of a recorded timer fires in its place. A recorded timer without such a
+//! counterpart is *absent*. Any other timer of the version is *new*, and fires once the recorded
+//! clocks have passed it: before the next attempt of its key, or at the end of a commit. An attempt
+//! of another key proves nothing, since a parked record holds back the timers of its key.
 //!
-//! **HTTP calls.** A call gets its [recorded result](crate::replay::calls), or a [fetched](crate::replay::refetch) one. One that
-//! has neither fails its attempt for good.
+//! **Inserted attempts.** These are attempts that the lane never made, at added, moved or late
+//! records. One that fails, or that would have to act in the past, is discarded. A late or moved
+//! record then keeps its recorded attempts, which are otherwise not repeated.
+//!
+//! **HTTP calls.** A call gets its [recorded result](crate::replay::calls), or a
+//! [fetched](crate::replay::refetch) one, and the handler then runs again from its start. A call
+//! that has neither fails its attempt without a retry.
+//!
+//! **Claims.** A call gets its idempotency keys [optimistically](crate::replay::claims), and is
+//! made again after a *conflict*: if another record turns out to have one of them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,7 +58,8 @@ use crate::limits::{REPLAY_CALL_MS, REPLAY_CHANGES_BYTES, REPLAY_STEPS_MAX};
 use crate::replay::Result;
 use crate::replay::claims::{ClaimLookup, ReplayClaims};
 use crate::replay::compare::{
-    InsertionResult, Outcome, RecordedDetails, ReplayedOutcome, timer_hash, timer_identity,
+    AttemptFailure, InsertionResult, Outcome, RecordedDetails, ReplayedOutcome, SentCall,
+    timer_hash, timer_identity,
 };
 use crate::replay::downstream::{WithholdReason, withhold_reason_for};
 use crate::replay::events::{Action, Attempt, Event, Insertion, Step};
@@ -55,20 +70,23 @@ use crate::replay::place::{EffectPlace, LanePlace};
 use crate::replay::refetch::{Responses, UnansweredCall, call_key};
 use crate::spill::{SpillMap, key_of};
 
-/// The part of a runner that a batch call borrows.
+/// The part of a [`Runner`](super::Runner) that a batch call borrows. It supplies the module's next
+/// call, and collects the outcomes.
 pub(super) struct CallDriver {
     pub(super) consumer: Arc<Consumer>,
     pub(super) state: PrivateState,
-    /// `None` in a module test.
+    /// The replay that the driver belongs to, or `None` in a module test.
     replay: Option<ReplayContext>,
-    /// Answer the HTTP calls in a module test.
+    /// The responses to HTTP calls in a module test.
     pub(super) test_responses: TestResponses,
-    /// The call that the current run waits for. It is sent between two batch calls, so that the wait counts for no deadline.
+    /// The HTTP call that must be sent before the current attempt can continue. It is sent between
+    /// two batch calls, so that the wait does not count against the module's time limit.
     unanswered: Option<Box<UnansweredCall>>,
     steps: Arc<Vec<Step>>,
-    /// The indexes of the steps that are attempts at a timer which the version does not have, in ascending order.
+    /// The indexes of the steps that are attempts at an absent timer, in ascending order.
     pub(super) absent_timers: Vec<usize>,
-    /// Likewise, the steps that are first attempts at a timer to which the version has given another value.
+    /// The indexes of the steps that are first attempts at a timer whose value differs in this
+    /// version, in ascending order. Only timers with further attempts are listed.
     pub(super) changed_timers: Vec<usize>,
     /// The place of the last new timer or inserted attempt that has had outputs.
     last_unrecorded: Option<LanePlace>,
@@ -76,9 +94,10 @@ pub(super) struct CallDriver {
     next_step: usize,
     /// The call that is next, or in progress.
     current: Option<CurrentCall>,
-    /// By position, the records and timers that have further recorded attempts.
+    /// The results so far of the records and timers that have further recorded attempts, by their
+    /// position.
     pub(super) unfinished: SpillMap<EarlierAttempts>,
-    /// The number of attempts that have ended.
+    /// The number of attempts that have ended, which provides the sequence number of each outcome.
     attempts: u64,
     /// The final outcomes that the runner has not taken yet.
     pub(super) outcomes: VecDeque<StepOutcome>,
@@ -90,7 +109,8 @@ pub(super) struct CallDriver {
     error: Option<Error>,
 }
 
-/// The parts of a [`Job`] that a driver needs. A batch call takes its driver by value, so that cannot borrow the job.
+/// The parts of a [`Job`] that a driver needs. A batch call takes ownership of its driver, so the
+/// driver cannot borrow the job.
 struct ReplayContext {
     db: Arc<Database>,
     record: Arc<ReplayRecord>,
@@ -101,35 +121,38 @@ struct ReplayContext {
 pub(super) struct StepOutcome {
     /// The index of the step.
     pub(super) step: usize,
-    /// Set if it is the outcome of a new timer, and not of the step's own attempt.
+    /// The new timer that the outcome belongs to, or `None` if it belongs to the step's own
+    /// attempt.
     pub(super) new_timer: Option<Box<Timer>>,
     pub(super) outcome: ReplayedOutcome,
 }
 
-/// What the replayed version has made of the attempts at a record or timer so far.
+/// The replayed version's results for the attempts that a record or timer has had so far.
 #[derive(Default, Serialize, Deserialize)]
 pub(in crate::replay) struct EarlierAttempts {
     /// The position of the record or timer, once it has had an attempt.
     position: Option<RecordPosition>,
-    /// `None` if the module has not been called.
+    /// The outcome of the latest attempt, or `None` if the module has not been called.
     outcome: Option<ReplayedOutcome>,
     /// The time of the first attempt, or of the first attempt of the latest redrive.
     first_attempt_ts: Option<Timestamp>,
-    /// The record of the version's own timer, whose value may differ from the recorded one.
+    /// The version's own timer as a record, kept for retries. Its value may differ from the
+    /// recorded timer's.
     own_timer: Option<Record>,
     /// Whether the attempts are at a recorded timer that the version does not have.
     is_timer_absent: bool,
-    /// Set if the record has had an inserted attempt.
+    /// The result of the record's inserted attempt, if it has had one.
     insertion: Option<Box<InsertionResult>>,
-    /// Whether that is its only attempt so far.
+    /// Whether the inserted attempt is the record's only attempt so far.
     awaits_first_recorded: bool,
-    /// See [`ReplayedOutcome::sent_calls`].
+    /// The HTTP calls that the attempts have made. Filled only in a module test.
     #[serde(skip)]
-    sent_calls: Vec<(u32, HttpCall)>,
+    sent_calls: Vec<SentCall>,
 }
 
 impl EarlierAttempts {
-    /// Keeps the outcome of an inserted attempt, unless that has had no effect and the record has recorded attempts too.
+    /// Records the outcome of an inserted attempt. If the attempt has had no effect and the record
+    /// also has recorded attempts, the outcome is dropped so that those are repeated.
     fn end_insertion(&mut self, insertion: &Insertion, outcome: ReplayedOutcome) {
         let result = match outcome.cause_of_failure() {
             Some(cause) => InsertionResult::Discarded {
@@ -146,6 +169,8 @@ impl EarlierAttempts {
     }
 }
 
+/// The call that is next or in progress, with the results of the earlier attempts at its record or
+/// timer.
 struct CurrentCall {
     call: Call,
     purpose: Purpose,
@@ -155,21 +180,23 @@ struct CurrentCall {
 /// Why a module is called.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::replay) enum Purpose {
-    /// For the attempt of the next step.
+    /// The call is the attempt of the next step.
     Step,
-    /// For a new timer that fires before that step is complete.
+    /// The call fires a new timer, before the next step is complete.
     NewTimer,
-    /// For a record or timer of a module test. It is retried until it has a final outcome.
+    /// The call handles a record or timer of a module test, and is retried until it has a final
+    /// outcome.
     Single,
-    /// For one attempt whose changes and claims are discarded.
+    /// The call is a single attempt whose changes and claims are discarded, to try a version on the
+    /// current state.
     Trial,
 }
 
 /// The version's timer that is due when an attempt begins.
 enum DueTimer {
-    /// It has the key, name and time of the recorded timer that the attempt fires.
+    /// The timer has the key, name and time of the recorded timer that the attempt fires.
     Matching(Timer),
-    /// The lane has not fired it. It fires before the attempt, with these clocks.
+    /// The timer is new, and fires before the attempt with these clocks.
     New(Timer, Clocks),
     None,
 }
@@ -184,6 +211,7 @@ impl BatchDriver for CallDriver {
     }
 
     fn state(&mut self) -> Option<&mut dyn StateBackend> {
+        // Only the outer state tracks which names the module touches, which is rarely needed.
         if self.state.untouched.is_empty() {
             Some(&mut self.state.store)
         } else {
@@ -250,7 +278,7 @@ impl CallDriver {
         }
     }
 
-    /// Replaces the steps, which must all be complete.
+    /// Replaces the steps with the next ones. All previous steps must be complete.
     pub(super) fn feed(&mut self, steps: Arc<Vec<Step>>) {
         self.steps = steps;
         self.next_step = 0;
@@ -258,7 +286,8 @@ impl CallDriver {
         self.changed_timers.clear();
     }
 
-    /// Adds a record or timer whose earlier attempts precede the replay's start.
+    /// Adds a record or timer whose earlier attempts precede the replay's start, as a restart point
+    /// has stored it.
     pub(super) fn restore_unfinished(&mut self, mut attempts: EarlierAttempts) -> Result<()> {
         if let Some(outcome) = &mut attempts.outcome {
             outcome.sequence = None;
@@ -269,12 +298,12 @@ impl CallDriver {
         }
     }
 
-    /// Whether the step with this index will have no further outcome.
+    /// Whether the step with this index is complete, and will yield no further outcome.
     pub(super) fn has_passed(&self, step: usize) -> bool {
         self.next_step > step
     }
 
-    /// The call that is next, or in progress.
+    /// Returns the call that is next, or in progress. Panics if there is none.
     pub(super) fn call(&self) -> &Call {
         &self.current().call
     }
@@ -283,7 +312,8 @@ impl CallDriver {
         self.current.as_ref().expect("an attempt has begun")
     }
 
-    /// Makes this call the next one. The lane has no recorded attempt for it.
+    /// Makes `call` the next call. It repeats no recorded attempt, so it gets no recorded claims or
+    /// HTTP responses.
     pub(super) fn start_without_step(&mut self, call: Call, purpose: Purpose) {
         self.state.store.claims.begin_attempt(None);
         self.state.store.calls.accepts_changed = false;
@@ -303,11 +333,14 @@ impl CallDriver {
         }
     }
 
-    /// Prepares a batch call. Returns false if none is needed now.
+    /// Prepares a batch call, after sending any HTTP call that the current attempt waits for.
+    /// Returns `false` if the module need not be called now.
     pub(super) fn begin_batch(&mut self) -> Result<bool> {
         self.batch_bytes = 0;
         self.batch_ms = 0;
-        if let Some((unanswered, replay)) = self.unanswered.take().zip(self.replay.as_ref()) {
+        if let Some(unanswered) = self.unanswered.take()
+            && let Some(replay) = &self.replay
+        {
             let response = replay.responses.fetch(&unanswered)?;
             self.run_again_with(&response)?;
         }
@@ -322,8 +355,8 @@ impl CallDriver {
             || self.unanswered.is_some()
     }
 
-    /// Begins the next attempt that needs the module, and settles the attempts before it that do not, such as
-    /// duplicates. Returns false after the last step, or if the batch is full.
+    /// Begins the next attempt that needs the module, and settles the attempts before it that do
+    /// not, such as duplicates. Returns `false` after the last step, or if the batch is full.
     fn begin_next_call(&mut self) -> Result<bool> {
         let steps = Arc::clone(&self.steps);
         while !self.is_batch_full() {
@@ -332,6 +365,7 @@ impl CallDriver {
                 self.begin_event(&step.event)?;
                 continue;
             };
+
             let forced_failure = match self.attempt_of_call(&steps).map(|attempt| &attempt.action) {
                 Some(Action::Fail(failure)) => Some(Failure::clone(failure)),
                 _ => None,
@@ -346,7 +380,8 @@ impl CallDriver {
         Ok(false)
     }
 
-    /// The attempt of the next step, if the current call is for that.
+    /// Returns the attempt of the next step if the current call is for that attempt, and `None` if
+    /// it is for a new timer or a test.
     fn attempt_of_call<'s>(&self, steps: &'s [Step]) -> Option<&'s Attempt> {
         match steps.get(self.next_step) {
             Some(Step { event: Event::Attempt(attempt), .. })
@@ -387,14 +422,17 @@ impl CallDriver {
         Ok(())
     }
 
+    /// Makes the call for a new timer the next call.
     fn fire_new_timer(&mut self, timer: Timer, clocks: Clocks, now: Timestamp) {
-        // A new timer has no record. This offset tells its claims and requests from those of all other calls.
+        // A new timer has no record. This offset distinguishes its claims and requests from those
+        // of all other calls.
         let offset = Offset(ReplaysRecord::NEW_TIMERS.0 | timer_hash(&timer));
         let call = self.consumer.fire(timer, offset, clocks, now);
         self.start_without_step(call, Purpose::NewTimer);
     }
 
-    /// Finds the version's first timer of an attempt's key that the attempt's clocks have passed.
+    /// Finds the version's first timer that has an attempt's key and that is due by the attempt's
+    /// clocks.
     fn due_timer(&mut self, attempt: &Attempt) -> Result<DueTimer> {
         let Some((key, clocks)) = attempt.key().zip(attempt.clocks) else {
             return Ok(DueTimer::None);
@@ -419,18 +457,17 @@ impl CallDriver {
         }
     }
 
-    /// Starts the call for an attempt, or passes the attempt if it needs none. `matching` is the version's counterpart of
-    /// the timer that the attempt fires.
+    /// Starts the call for an attempt, or completes the attempt if it needs none. `matching` is the
+    /// version's counterpart of the recorded timer that the attempt fires.
     fn begin_attempt(&mut self, attempt: &Attempt, matching: Option<Timer>) -> Result<()> {
         let earlier = self.earlier_attempts(attempt, matching.as_ref())?;
         if earlier.is_timer_absent {
             self.absent_timers.push(self.next_step);
-        }
-        if earlier.is_timer_absent
-            && let Some(timer) = &attempt.timer
-            && attempt.recorded.as_ref().is_some_and(|recorded| recorded.effective.had_requests)
-        {
-            self.state.note_requests_sent(&timer.key, &timer.entry.name, timer.at)?;
+            let had_requests =
+                attempt.recorded.as_ref().is_some_and(|recorded| recorded.effective.had_requests);
+            if had_requests && let Some(timer) = &attempt.timer {
+                self.state.note_requests_sent(&timer.key, &timer.entry.name, timer.at)?;
+            }
         }
 
         if let Some((own, recorded)) = matching.as_ref().zip(attempt.fired_timer())
@@ -443,6 +480,7 @@ impl CallDriver {
         if attempt.applies_correction() {
             self.state.store.claims.shared.note_reevaluated(attempt.position)?;
         }
+
         let Some(call) = self.call_for(attempt, &earlier, matching) else {
             if let Some(timer) = attempt.fired_timer() {
                 self.state.remove_timer(timer)?;
@@ -455,7 +493,9 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Takes what is known about the attempts before this one at the same record or timer.
+    /// Takes the results of the earlier attempts at the same record or timer out of `unfinished`,
+    /// and updates them for this attempt. `matching` is the version's counterpart of the attempt's
+    /// timer.
     fn earlier_attempts(
         &mut self,
         attempt: &Attempt,
@@ -486,8 +526,9 @@ impl CallDriver {
         Ok(earlier)
     }
 
-    /// The call for an attempt. `None` if the version has nothing to do: it lacks the timer, does not read the record, or
-    /// has a final outcome for it already, or the attempt is deferred or skipped.
+    /// Builds the call for an attempt. Returns `None` if the version has nothing to do: it lacks
+    /// the timer, does not read the record, or already has a final outcome for it, or the attempt
+    /// is deferred, skipped or retracted.
     fn call_for(
         &self,
         attempt: &Attempt,
@@ -510,6 +551,7 @@ impl CallDriver {
             }
             _ => attempt.call(&self.consumer)?,
         };
+
         if attempt.number > 1 {
             let failed = FailedAttempts {
                 attempts: attempt.number - 1,
@@ -526,7 +568,8 @@ impl CallDriver {
         Some(call)
     }
 
-    /// Yields the outcome after the last recorded attempt at a record or timer, and keeps it until then.
+    /// Completes the attempt of a step. After the last attempt at a record or timer, yields its
+    /// outcome. Otherwise stores the results so far in `unfinished`.
     fn end_step_attempt(&mut self, attempt: &Attempt, mut attempts: EarlierAttempts) -> Result<()> {
         if attempt.continues {
             attempts.position = Some(attempt.position);
@@ -539,6 +582,8 @@ impl CallDriver {
         Ok(())
     }
 
+    /// Buffers a final outcome of the next step for the runner, and counts its size toward the
+    /// batch.
     fn push_outcome(&mut self, new_timer: Option<Box<Timer>>, outcome: ReplayedOutcome) {
         for write in outcome.outputs.iter().chain(outcome.dead_letter.as_deref()) {
             self.batch_bytes += BatchBuilder::encoded_bytes(&write.record);
@@ -546,7 +591,8 @@ impl CallDriver {
         self.outcomes.push_back(StepOutcome { step: self.next_step, new_timer, outcome });
     }
 
-    /// Ends the current attempt with the module's result.
+    /// Handles the module's result for the current call. The attempt ends, unless it continues with
+    /// the response to an HTTP call.
     pub(super) fn conclude(&mut self, result: Result<VerdictRef<'_>, Failure>) -> Result<()> {
         let consumer = Arc::clone(&self.consumer);
         let CurrentCall { call, purpose, .. } =
@@ -572,14 +618,17 @@ impl CallDriver {
         self.finish_attempt(outcome)
     }
 
-    /// Prepares the next run if the pending HTTP call has a fetched response, or may be sent. Returns whether there is such a run.
+    /// Prepares to run the handler again if its pending HTTP call is safe, and has a fetched
+    /// response or may be sent. Returns whether the handler runs again.
     fn try_to_respond(&mut self) -> Result<bool> {
         let (Some(replay), Some(awaited)) = (&self.replay, self.state.store.calls.awaited()) else {
             return Ok(false);
         };
-        let (true, Some(request)) = (awaited.stored.is_safe, &awaited.request) else {
+        let Some(request) = &awaited.request else { return Ok(false) };
+        if !awaited.stored.is_safe {
             return Ok(false);
-        };
+        }
+
         let call = self.call();
         let record = self.consumer.position(call.at);
         let key = call_key(call.timer(), record, &awaited.stored);
@@ -596,14 +645,15 @@ impl CallDriver {
         history.origin =
             self.consumer.run_end(call, Decision::Done, self.reset_ts(), Vec::new()).origin;
         let unanswered = UnansweredCall { key, record, history, request: request.clone() };
-        // The next run of a duplicate makes no call.
+        // After a conflict, the handler runs again as a duplicate, and may not need the call.
         if !self.state.store.claims.detect_conflict(ClaimLookup::AllKeys)? {
             self.unanswered = Some(Box::new(unanswered));
         }
         Ok(true)
     }
 
-    /// Discards the run that has ended with a pending call, and gives the next one this response to it.
+    /// Discards the run of the handler that ended with a pending HTTP call, and prepares the next
+    /// run, in which that call gets `response`.
     fn run_again_with(&mut self, response: &CallResponse) -> Result<()> {
         let calls = &self.state.store.calls;
         let (open, awaited) = calls.open().zip(calls.awaited()).expect("a call is pending");
@@ -619,7 +669,7 @@ impl CallDriver {
         Ok(())
     }
 
-    /// The failure of a replayed attempt whose HTTP call is pending.
+    /// Returns the failure of an attempt that waits for an HTTP call without a recorded result.
     fn unrecorded_call(&self) -> Failure {
         let awaited = self.state.store.calls.awaited().expect("a call is pending");
         let StoredCall { name, line, .. } = &awaited.stored;
@@ -627,7 +677,8 @@ impl CallDriver {
         Failure { reason: FailureReason::UnrecordedCall, detail, instance_lost: false }
     }
 
-    /// Stores the pending HTTP call as a lane would, and prepares the next run with the result that the test supplies.
+    /// In a module test, stores the pending HTTP call as a lane would, and prepares the next run
+    /// with the result that the test supplies. Fails if the test has none.
     fn respond_from_test(&mut self) -> Result<()> {
         let history = self.store_test_history(Decision::Waiting)?;
         let StoredCall { name, line, is_safe, state, .. } =
@@ -647,10 +698,8 @@ impl CallDriver {
             failure.may_have_arrived |= state == CallState::Awaited { is_resent: true };
         }
 
-        current
-            .earlier
-            .sent_calls
-            .push((current.call.attempt(), HttpCall { name, request, is_safe }));
+        let call = HttpCall { name, request, is_safe };
+        current.earlier.sent_calls.push(SentCall { attempt: current.call.attempt(), call });
         current.call.history = Some(Arc::new(OpenHistory::resume(history, result)));
         if let Some(stream) = &mut current.call.stream {
             stream.is_firing = false;
@@ -658,7 +707,8 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Ends a run of a module test that has HTTP calls, and returns its stored history.
+    /// In a module test, ends a run of a handler that has made HTTP calls. Stores their history in
+    /// the state as a lane would, and returns it.
     fn store_test_history(&mut self, decision: Decision) -> Result<CallHistory> {
         self.state.settle(decision)?;
         let end = self.consumer.run_end(self.call(), decision, None, Vec::new());
@@ -666,7 +716,8 @@ impl CallDriver {
         Ok(history)
     }
 
-    /// Keeps the call history of a module test's attempt for the retry, or deletes it after the last attempt.
+    /// In a module test, ends an attempt that has made HTTP calls. Keeps their history for the
+    /// retry, or deletes it after the last attempt.
     fn end_test_attempt_with_calls(&mut self, decision: Decision) -> Result<()> {
         let history = self.store_test_history(decision)?;
         let call = &mut self.current.as_mut().expect("an attempt has begun").call;
@@ -683,8 +734,10 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Keeps the changes and claims that the outcome of the current attempt allows. The call stays current if it must be
-    /// made again: for a contested claim, or for a retry that the lane did not make.
+    /// Ends the current attempt, and keeps the state changes and claims that its outcome allows.
+    ///
+    /// The call stays current if it must be made again: after a claim conflict, or for a retry that
+    /// the lane did not make.
     fn finish_attempt(&mut self, result: CallOutcome<Writes<'_>>) -> Result<()> {
         let steps = Arc::clone(&self.steps);
         let purpose = self.current().purpose;
@@ -696,36 +749,21 @@ impl CallDriver {
             _ => None,
         };
 
-        let lookup = self.claim_lookup(&result, compared);
-        let may_be_withheld = attempt.is_some_and(|attempt| attempt.may_be_withheld);
-        let may_withhold = may_be_withheld && lookup == ClaimLookup::Acquire;
-        // The keys are acquired only once it is certain that the attempt takes effect.
-        if self.state.store.claims.detect_conflict(if may_withhold {
-            ClaimLookup::AllKeys
-        } else {
-            lookup
-        })? {
+        let Some(mut outcome) = self.decide_outcome(result, attempt, compared)? else {
             return Ok(());
-        }
-        let mut outcome = self.describe(result, compared);
-        if may_withhold {
-            match self.withhold_reason(&outcome)? {
-                Some(withhold_reason) => outcome = self.withheld_outcome(withhold_reason),
-                None if self.state.store.claims.detect_conflict(ClaimLookup::Acquire)? => {
-                    return Ok(());
-                }
-                None => {}
-            }
-        }
-        if may_be_withheld && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
-            outcome = self.withheld_outcome(WithholdReason::MakesRequest);
-        }
-        if let Some(awaited) = self.state.store.calls.awaited().filter(|it| it.stored.is_safe) {
+        };
+        if let Some(awaited) = self.state.store.calls.awaited()
+            && awaited.stored.is_safe
+        {
             outcome.unanswered_host = Some(awaited.stored.host.clone());
         }
         if let Some(step) = steps.get(self.next_step) {
-            outcome.place = self.place_in(step, recorded.is_some(), &outcome);
+            outcome.place = match recorded {
+                Some(_) => step.place,
+                None => self.unrecorded_place(step, &outcome),
+            };
         }
+
         if purpose == Purpose::Single && self.state.store.calls.open().is_some() {
             self.end_test_attempt_with_calls(outcome.decision)?;
         } else if purpose != Purpose::Trial {
@@ -752,17 +790,43 @@ impl CallDriver {
         Ok(())
     }
 
-    /// Where an outcome of a step takes effect. Only a recorded attempt has a place of its own. The new timers and inserted
-    /// attempts before it are numbered as they write outputs.
-    fn place_in(
+    /// Turns the result of the current call into an outcome, after looking up its idempotency keys
+    /// and deciding whether its record is withheld. Returns `None` after a claim conflict.
+    ///
+    /// `compared` is the recorded attempt that the outcome will be compared with, if any.
+    fn decide_outcome(
         &mut self,
-        step: &Step,
-        is_recorded: bool,
-        outcome: &ReplayedOutcome,
-    ) -> EffectPlace {
-        if is_recorded {
-            return step.place;
+        result: CallOutcome<Writes<'_>>,
+        attempt: Option<&Attempt>,
+        compared: Option<&RecordedDetails>,
+    ) -> Result<Option<ReplayedOutcome>> {
+        let lookup = self.claim_lookup(&result, compared);
+        let may_be_withheld = attempt.is_some_and(|attempt| attempt.may_be_withheld);
+        let may_discard_success = may_be_withheld && lookup == ClaimLookup::Acquire;
+
+        // The keys are acquired only once it is certain that the attempt takes effect.
+        let first_lookup = if may_discard_success { ClaimLookup::AllKeys } else { lookup };
+        if self.state.store.claims.detect_conflict(first_lookup)? {
+            return Ok(None);
         }
+
+        let mut outcome = self.describe(result, compared);
+        if may_discard_success {
+            if let Some(reason) = self.withhold_reason(&outcome)? {
+                outcome = self.withheld_outcome(reason);
+            } else if self.state.store.claims.detect_conflict(ClaimLookup::Acquire)? {
+                return Ok(None);
+            }
+        }
+        if may_be_withheld && outcome.decision.reason() == Some(FailureReason::UnrecordedCall) {
+            outcome = self.withheld_outcome(WithholdReason::MakesRequest);
+        }
+        Ok(Some(outcome))
+    }
+
+    /// Assigns the place in the lane's history at which a new timer or an inserted attempt takes
+    /// effect. Those that precede the same recorded attempt are numbered as they write outputs.
+    fn unrecorded_place(&mut self, step: &Step, outcome: &ReplayedOutcome) -> EffectPlace {
         let first = LanePlace { extra: 0, ..step.place.lane };
         let lane = match self.last_unrecorded {
             Some(last) if last >= first => LanePlace { extra: last.extra + 1, ..last },
@@ -774,18 +838,18 @@ impl CallDriver {
         EffectPlace { lane, log: step.place.log }
     }
 
-    /// Why the recorded failure of the current call's record stands, although the version has had this outcome.
+    /// Returns why the current call's record must be withheld although the version has succeeded
+    /// with this outcome, or `None` if it may take effect.
     fn withhold_reason(&self, outcome: &ReplayedOutcome) -> Result<Option<WithholdReason>> {
         if self.state.store.claims.is_probable_duplicate()? {
             return Ok(Some(WithholdReason::ProbableDuplicate));
         }
-        Ok(self
-            .replay
-            .as_ref()
-            .and_then(|replay| withhold_reason_for(&replay.record.outputs, &outcome.outputs)))
+        let Some(replay) = &self.replay else { return Ok(None) };
+        Ok(withhold_reason_for(&replay.record.outputs, &outcome.outputs))
     }
 
-    /// The outcome of the current call if its record's failure stands. Like any dead letter, it has no effect.
+    /// Returns the outcome of the current call if its record is withheld. Like any dead letter, it
+    /// has no effect.
     fn withheld_outcome(&self, withhold_reason: WithholdReason) -> ReplayedOutcome {
         ReplayedOutcome {
             withhold_reason: Some(withhold_reason),
@@ -794,11 +858,11 @@ impl CallDriver {
         }
     }
 
-    /// The value of the current call's timer, as its dead letter would have it.
+    /// Returns the value that the dead letter of the current call's timer would have, or `None` if
+    /// the call is for a record.
     fn timer_value(&self) -> Option<Bytes> {
         let call = self.call();
-        call.timer()?;
-        call.record.value().map(Bytes::copy_from_slice)
+        if call.timer().is_some() { call.record.value().map(Bytes::copy_from_slice) } else { None }
     }
 
     /// Whether the current call is for a record that was behind the watermark when it arrived.
@@ -811,7 +875,8 @@ impl CallDriver {
             && call.stream.as_ref().is_some_and(|stream| stream.event_ts < stream.clocks.watermark)
     }
 
-    /// Which of the current call's idempotency keys are looked up.
+    /// Chooses which of the current call's idempotency keys are looked up, and whether the call
+    /// acquires them. `compared` is the recorded attempt that its outcome will be compared with.
     fn claim_lookup(
         &self,
         result: &CallOutcome<Writes<'_>>,
@@ -821,6 +886,7 @@ impl CallDriver {
         if takes_effect && self.current().purpose != Purpose::Trial {
             return ClaimLookup::Acquire;
         }
+
         // As in a lane, a record whose call may have had an effect keeps its keys.
         let calls = self.state.store.calls.open();
         if self.current().purpose == Purpose::Single
@@ -828,6 +894,7 @@ impl CallDriver {
         {
             return ClaimLookup::Acquire;
         }
+
         // A repair closes the dead letter of a duplicate even if the module still fails on it. A later replay must
         // come to the same result.
         let is_repair =
@@ -840,7 +907,8 @@ impl CallDriver {
         }
     }
 
-    /// Describes the attempts so far. After a failure that is not the last, also turns the current call into its retry.
+    /// Builds the outcome from the current call's result and the failures of its earlier attempts.
+    /// After a failure that is not the last, also turns the current call into its retry.
     fn describe(
         &mut self,
         result: CallOutcome<Writes<'_>>,
@@ -873,8 +941,9 @@ impl CallDriver {
         outcome
     }
 
-    /// Adds the hash of a call's outputs. Also copies them out of the module's memory, unless they equal the `compared`
-    /// ones and the replay has no other use for them.
+    /// Adds the count and hash of a call's outputs to its outcome. Also copies the outputs out of
+    /// the module's memory, unless they equal those of the `compared` attempt and the replay has no
+    /// other use for them.
     fn add_outputs(
         &self,
         outcome: &mut ReplayedOutcome,
@@ -892,6 +961,7 @@ impl CallDriver {
             outcome.outputs = writes.into_owned();
             return;
         }
+
         let Some(ReplayContext { record, .. }) = &self.replay else { return };
         let needs_last_values =
             record.mode == ReplayMode::Repair && !record.outputs.compacted.is_empty();
@@ -906,8 +976,9 @@ impl CallDriver {
         }
 
         outcome.outputs = writes.into_owned();
-        // A redrive may send the requests, which follow the other outputs. They need new idempotency keys, since a receiver
-        // would answer the old ones from its cache. So they count as edited by this repair.
+        // A redrive may send the requests, which follow the other outputs. They need new
+        // idempotency keys, since a receiver would respond to the old ones from its cache. So they
+        // count as edited by this repair.
         if outcome.outputs.last().is_some_and(RecordWrite::is_request) {
             let mut origin = self.consumer.origin(self.call(), self.reset_ts());
             origin.edited_ts = Some(record.created_ts);
@@ -915,7 +986,9 @@ impl CallDriver {
         }
     }
 
-    /// Applies the version's retry policy to a failed attempt. `after_ms` is the delay that the module has requested.
+    /// Adds a failed attempt to an outcome, and applies the version's retry policy: the record
+    /// becomes a dead letter, or the current call becomes its retry. `after_ms` is the retry delay
+    /// that the module has requested.
     fn add_failure(
         &mut self,
         outcome: &mut ReplayedOutcome,
@@ -935,16 +1008,17 @@ impl CallDriver {
             outcome.decision = Decision::DeadLettered(reason);
             outcome.timer_value = self.timer_value();
             outcome.dead_letter = Some(Box::new(dead_letter));
-            outcome.failures.push((failure, None));
+            outcome.failures.push(AttemptFailure { failure, retry_after_ms: None });
         } else {
             outcome.decision = Decision::Retried(reason);
-            outcome.failures.push((failure, after_ms));
+            outcome.failures.push(AttemptFailure { failure, retry_after_ms: after_ms });
             let current = self.current.as_mut().expect("an attempt has begun");
             current.call.retry(failed.retry_at, failed);
         }
     }
 
-    /// When the cursor of the current call's partition was last reset.
+    /// Returns when the cursor of the current call's partition was last reset, or `None` if it
+    /// never was.
     fn reset_ts(&self) -> Option<Timestamp> {
         let ReplayContext { db, record, .. } = self.replay.as_ref()?;
         let source = self.consumer.inputs[self.call().at.input].source;
@@ -952,7 +1026,8 @@ impl CallDriver {
     }
 }
 
-/// A new state, which in a replay moves to disk when it is large.
+/// Creates an empty state, which can spill to disk in a replay, and stays in memory in a module
+/// test.
 fn empty_state(replay: Option<&ReplayContext>) -> Arc<LaneState> {
     match replay {
         Some(replay) => scratch_state(&replay.db),

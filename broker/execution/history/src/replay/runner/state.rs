@@ -1,4 +1,8 @@
 //! The private copy of a lane's state on which a replayed version runs.
+//!
+//! The copy may be on disk, so changes are collected in a buffer, and *flushed* to it from time to
+//! time. A record key is *held* while a record with that key awaits a retry; its timers do not fire
+//! meanwhile.
 
 use std::sync::Arc;
 
@@ -16,21 +20,24 @@ use crate::replay::Result;
 use crate::replay::claims::ReplayClaims;
 use crate::replay::parked::{HeldKeys, key_hash};
 
-/// A state that may be on disk, and a buffer of its recent changes.
+/// A private copy of a lane's state, with a buffer of its recent changes.
 pub(in crate::replay) struct PrivateState {
-    /// What the module reads and writes: the buffer in front of the state, and the claims.
+    /// The store that the module reads and writes: the buffer in front of the state, and the
+    /// claims.
     pub(in crate::replay) store: Buffered<ReplayClaims>,
     /// The state without the buffered changes.
     flushed: Arc<LaneState>,
-    /// The size of the buffered changes.
+    /// The size of the buffered changes, in bytes.
     buffered_bytes: usize,
     /// Whether any change was kept, in this state or in one that it has replaced.
     pub(in crate::replay) has_changed: bool,
-    /// If set, a set that gets the key of each change when it is flushed.
+    /// A set that receives the key of each flushed change. A repair uses it to compare only the
+    /// changed keys. `None` if keys are not tracked.
     pub(in crate::replay) changed_keys: Option<Arc<LaneState>>,
-    /// The names whose use is [watched](super::unread). Empty except in the first round of a repair.
+    /// The sampled key names that the module has not used yet, for the [check of unread
+    /// state](super::unread). Empty except in the first pass of a repair.
     pub(in crate::replay) untouched: UntouchedNames,
-    /// The keys that were held in the last search for a timer.
+    /// The record keys that were held during the last search for a due timer.
     held: HeldKeys,
 }
 
@@ -47,14 +54,14 @@ impl PrivateState {
         }
     }
 
-    /// Continues with another state, and discards the buffered changes. The claims stay.
+    /// Replaces the state, and discards the buffered changes. The claims stay.
     pub(in crate::replay) fn replace(&mut self, state: Arc<LaneState>) {
         self.store.state = StateBuffer::new(Arc::clone(&state));
         self.flushed = state;
         self.buffered_bytes = 0;
     }
 
-    /// Applies the buffered changes to the state, and returns that. May write to the disk.
+    /// Applies the buffered changes to the state, and returns the state. May write to the disk.
     pub(in crate::replay) fn flush(&mut self) -> Result<Arc<LaneState>> {
         let changes = self.store.state.apply().map_err(Error::blocked)?;
         if let Some(keys) = &self.changed_keys {
@@ -64,7 +71,7 @@ impl PrivateState {
         Ok(Arc::clone(&self.flushed))
     }
 
-    /// Sets or deletes a key between calls.
+    /// Sets a key, or deletes it if `value` is `None`. Must be called between module calls.
     pub(in crate::replay) fn change(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let bytes = self.store.state.change_now(key, value).map_err(Error::blocked)?;
         self.count_changes(bytes)
@@ -76,6 +83,8 @@ impl PrivateState {
         self.count_changes(bytes)
     }
 
+    /// Adds to the size of the buffered changes, and flushes them once they reach
+    /// [`REPLAY_CHANGES_BYTES`].
     fn count_changes(&mut self, bytes: usize) -> Result<()> {
         self.has_changed |= bytes > 0;
         self.buffered_bytes += bytes;
@@ -85,7 +94,8 @@ impl PrivateState {
         Ok(())
     }
 
-    /// The first timer that is due by these clocks and whose key is not `held`. It stays in the state until it fires.
+    /// Returns the first timer that is due by these clocks and whose key is not `held`. The timer
+    /// stays in the state until it fires. Expired entries that precede it are removed.
     pub(in crate::replay) fn next_timer(
         &mut self,
         clocks: Clocks,
@@ -100,7 +110,8 @@ impl PrivateState {
         })
     }
 
-    /// The first timer of one key that is due by these clocks, and does not come after the `recorded` one.
+    /// Returns the first timer of one record key that is due by these clocks, and that does not
+    /// sort after the `recorded` timer. Expired entries that precede it are removed.
     pub(super) fn next_timer_of_key(
         &mut self,
         key: &[u8],
@@ -124,7 +135,8 @@ impl PrivateState {
         }
     }
 
-    /// Removes the version's counterpart of a recorded timer, without a call.
+    /// Removes the version's timer that has the key, name and time of a `recorded` one, without
+    /// firing it. Does nothing if there is none.
     pub(in crate::replay) fn remove_timer(&mut self, recorded: &Timer) -> Result<()> {
         let Timer { key, entry, at, .. } = recorded;
         match self.store.state.timer(key, &entry.name).map_err(Error::blocked)? {
@@ -133,8 +145,11 @@ impl PrivateState {
         }
     }
 
-    /// Accounts for a timer that fired `at` a time and sent HTTP requests, but that this version does not fire then. The
-    /// version may only have postponed it, so the key's next timer of the same kind is marked, and its requests are withheld.
+    /// Records that a timer fired at the time `at` in the lane and sent HTTP requests, but does not
+    /// fire then in this version.
+    ///
+    /// The version may only have postponed the timer. So the key's next timer of the same kind is
+    /// flagged, and the broker will not send its requests without an operator's decision.
     pub(in crate::replay) fn note_requests_sent(
         &mut self,
         key: &[u8],
@@ -145,7 +160,7 @@ impl PrivateState {
     }
 }
 
-/// Adds keys to a private state that serves as a set. Unlike a `HashSet`, it may exceed the memory.
+/// Adds keys to a scratch state that serves as a set. Unlike a `HashSet`, it can spill to disk.
 pub(in crate::replay) fn add_keys<'a>(
     set: &LaneState,
     keys: impl Iterator<Item = &'a [u8]>,

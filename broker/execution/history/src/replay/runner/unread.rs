@@ -1,11 +1,16 @@
 //! Detects state that a replayed version ignores, as it would after renaming it.
 //!
-//! A replay starts from the state that the faulty version has left. If the fix keeps its balances under other names, it
-//! starts them at zero, and the repair would replace right results with wrong ones. The broker cannot see a rename, but it
-//! sees its symptom: the lane has updated names that the range starts with, and the replayed version touches none of them.
+//! **Problem.** A replay starts from the state that the faulty version has left. If the fix keeps
+//! its balances under other names, it starts them at zero, and the repair would replace right
+//! results with wrong ones.
 //!
-//! A fix may rename only a part of the state, so names are grouped into *kinds* by their first word. Before the replay, a
-//! sample of each kind is drawn from the lane's recorded changes. The kind is read once the module touches any name in it.
+//! **Approach.** The broker cannot see a rename, but it sees the symptom: the lane has updated
+//! names that exist at the start of the range, and the replayed version *touches* (reads, writes or
+//! deletes) none of them.
+//!
+//! A fix may rename only a part of the state, so names are grouped into *kinds* by their first
+//! word. Before the replay, a sample of each kind's names is drawn from the lane's recorded
+//! changes. A kind counts as read once the module touches any name of its sample.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -20,24 +25,27 @@ use super::PrivateState;
 use crate::replay::Result;
 use crate::spill::entries;
 
-/// The most kinds that are watched in one lane. If each key is a kind of its own, these are a sample.
+/// The maximum number of kinds that are sampled in one lane. The limit matters if each key is a
+/// kind of its own.
 const KINDS_MAX: usize = 1000;
-/// The number of changes whose names are the sample of a kind.
+/// The number of recorded changes from which the sample of one kind is drawn.
 const SAMPLED_CHANGES: usize = 64;
 
-/// By kind, the sampled names of the kinds that the module has not touched yet.
+/// The sampled names of each kind that the module has not touched yet, by kind.
 pub(in crate::replay) type UntouchedNames = BTreeMap<String, HashSet<String>>;
 
-/// Draws the samples from the keys that a lane has set.
+/// Draws a sample of names for each kind of state, from the keys that a lane has set.
 pub(in crate::replay) struct NameSampler<'a> {
     /// The state with which the range starts.
     start: &'a LaneState,
-    /// The kinds of that state whose samples are incomplete, each with the number of changes that it lacks.
+    /// The kinds in `start` whose samples are incomplete, each with the number of changes that it
+    /// still needs.
     wanted: BTreeMap<String, usize>,
     pub(in crate::replay) samples: UntouchedNames,
 }
 
-/// The name of a module's key or entry; `None` for the broker's own keys.
+/// Returns the name that the module uses for a stored key or entry, or `None` for the broker's own
+/// keys.
 fn name_of(key: &[u8]) -> Option<&str> {
     match StateKey::decode(key)? {
         StateKey::Plain(name) | StateKey::Entry { name, .. } => Some(name),
@@ -46,15 +54,16 @@ fn name_of(key: &[u8]) -> Option<&str> {
 }
 
 impl<'a> NameSampler<'a> {
+    /// Creates a sampler for the kinds of names in the state `start`, up to [`KINDS_MAX`].
     pub(in crate::replay) fn new(start: &'a LaneState) -> Result<Self> {
         let plain_end = Bytes::from_static(StateKey::PLAIN_END);
-        let of_entries =
+        let stream_entries =
             entries(start, plain_end.clone(), Bytes::from_static(StateKey::MODULE_END));
-        let of_plain_keys = entries(start, Bytes::new(), plain_end);
+        let plain_keys = entries(start, Bytes::new(), plain_end);
 
         let mut wanted = BTreeMap::new();
         // Entries are first, since they have few kinds.
-        for entry in of_entries.chain(of_plain_keys) {
+        for entry in stream_entries.chain(plain_keys) {
             if let Some(kind) = name_of(&entry?.0).map(Timer::kind_of)
                 && !wanted.contains_key(kind)
             {
@@ -72,7 +81,8 @@ impl<'a> NameSampler<'a> {
         self.wanted.is_empty()
     }
 
-    /// Adds a key that the lane has set, if the range starts with it.
+    /// Adds the name of a key that the lane has set to the sample of its kind, if the key existed
+    /// at the start of the range.
     pub(in crate::replay) fn add(&mut self, key: &Bytes) -> Result<()> {
         let Some(name) = name_of(key) else { return Ok(()) };
         let kind = Timer::kind_of(name);
@@ -92,6 +102,7 @@ impl<'a> NameSampler<'a> {
 }
 
 impl PrivateState {
+    /// Counts a kind as read if `name` is in its sample.
     fn touch(&mut self, name: &str) {
         let kind = Timer::kind_of(name);
         if self.untouched.get(kind).is_some_and(|names| names.contains(name)) {

@@ -1,4 +1,8 @@
-//! Rejects the replays that are impossible for a deployment other than a consumer. Pure.
+//! Rejects the replays that are impossible for a deployment other than a consumer. Does no IO.
+//!
+//! Routers and filters record no outcomes, so they can only be compared with another version, or
+//! write their results to *shadow topics*. Other deployments run no module, and cannot be replayed
+//! at all.
 
 use logmill_catalog::Catalog;
 use logmill_model::{DeploymentSpec, ShardId, World};
@@ -7,7 +11,7 @@ use logmill_wire::{ReplayBaseline, ReplayMode, ReplayRequest};
 use super::is_stateless;
 use crate::replay::{Result, rejected};
 
-/// Checks that a deployment of this world can be replayed in the requested mode.
+/// Checks that a deployment of this kind (`world`) can be replayed in the requested mode.
 pub(in crate::replay) fn check_mode(request: &ReplayRequest, world: World) -> Result<()> {
     let name = &request.name;
     if world == World::Consumer {
@@ -66,7 +70,8 @@ pub(in crate::replay) fn check_sources(
     Ok(())
 }
 
-/// Whether a topic that is spread from the first of these ascending shards covers them all with one partition each.
+/// Whether these ascending shard numbers have no gap, so that a topic which is spread from the
+/// first covers them all with one partition each.
 fn are_consecutive(shards: &[ShardId]) -> bool {
     shards.windows(2).all(|pair| pair[0].0 + 1 == pair[1].0)
 }

@@ -1,7 +1,7 @@
-//! Calls one version of a router or filter on the stored records of one partition.
+//! Calls one version of a router or filter on the stored records of one partition, for a replay.
 //!
-//! The clock of a call is the record's append time, and its random numbers derive from the record's offset. So two
-//! versions get the same inputs, in every replay.
+//! The clock of a call is the record's append time, and its random numbers derive from the record's
+//! offset. So two versions get the same inputs, in every replay.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use logmill_wasm::Failure;
 use logmill_wire::Decision;
 
 use crate::RuntimeError;
-use crate::replay::compare::ReplayedOutcome;
+use crate::replay::compare::{AttemptFailure, ReplayedOutcome};
 use crate::replay::history::StoredRecord;
 use crate::replay::job::Job;
 use crate::replay::{Result, module_of};
 
-/// A version of a router or filter, with its own instance.
+/// A version of a router or filter, with its own instance, that runs on one partition.
 pub(super) struct StatelessModule {
     topic: TopicName,
     partition: u32,
@@ -41,8 +41,10 @@ enum Kind {
 /// A version of a router on one partition.
 struct Router {
     version: Arc<ActiveVersion>,
-    /// Distinguishes the random numbers of this partition from those of others.
+    /// The seed that distinguishes the random numbers of this partition from those of others.
     partition_seed: u64,
+    /// Whether the source topic has a dedupe window, which restricts the outputs that a router may
+    /// write.
     has_dedupe_window: bool,
 }
 
@@ -56,7 +58,7 @@ impl StatelessModule {
     ) -> Result<Self> {
         let name = &job.record.name;
         let settings = &replayed.version.settings;
-        let module = job.wait(job.supervisor.modules.get(module_of(&replayed.version)?))?;
+        let module = job.block_on(job.supervisor.modules.get(module_of(&replayed.version)?))?;
         let catalog = job.db.views.catalog();
         let guest = Guest {
             module,
@@ -90,8 +92,8 @@ impl StatelessModule {
         }
     }
 
-    /// The number that chooses the shadow partition of a record's outputs if they have no key. A filter's matches stay in
-    /// their partition, and a router's outputs are spread.
+    /// Returns the number that chooses the partition of a record's keyless outputs in a shadow
+    /// topic. A filter's matches stay in their partition, and a router's outputs are spread.
     pub(super) fn partition_seed(&self, offset: Offset) -> u64 {
         match self.kind {
             Kind::Router(_) => offset.0,
@@ -99,7 +101,8 @@ impl StatelessModule {
         }
     }
 
-    /// The outcome of a record. The only output of a filter is the record itself, if it matches.
+    /// Calls the module on a record, and returns the outcome. The only output of a filter is the
+    /// record itself, if it matches.
     pub(super) fn call(
         &mut self,
         offset: Offset,
@@ -143,7 +146,7 @@ impl StatelessModule {
 }
 
 impl Router {
-    /// The outputs for a record, or the failure that its producer would get.
+    /// Routes a record, and returns its outputs, or the failure that its producer would get.
     fn route(
         &self,
         message: &Message,
@@ -173,7 +176,7 @@ impl Router {
     }
 }
 
-/// The outcome of a record that is accepted with these outputs.
+/// Returns the outcome of a record that is accepted with these outputs.
 fn done(outputs: Vec<RecordWrite>) -> ReplayedOutcome {
     let mut hash = OutputsHash::default();
     for write in &outputs {
@@ -187,8 +190,10 @@ fn done(outputs: Vec<RecordWrite>) -> ReplayedOutcome {
     }
 }
 
-/// The outcome of a record that fails. As in a module test, its verdict is `dead-dead_letter`, although none is written.
+/// Returns the outcome of a record on which the module fails. As in a module test, its verdict is
+/// `dead-letter`, although no dead letter is written.
 fn failed(failure: Failure) -> ReplayedOutcome {
     let decision = Decision::DeadLettered(failure.reason);
-    ReplayedOutcome { failures: vec![(failure, None)], ..ReplayedOutcome::new(decision) }
+    let failures = vec![AttemptFailure { failure, retry_after_ms: None }];
+    ReplayedOutcome { failures, ..ReplayedOutcome::new(decision) }
 }
