@@ -1,11 +1,14 @@
-//! Traces one record: every attempt of every consumer, and the offsets of its outputs.
+//! Traces one record: every attempt of every deployment at it, the offsets of its outputs and
+//! copies, and the records that it was derived from, its *sources*.
 //!
-//! A trace needs only the log of decisions. A consumer's decisions are stored in the order in which they were
-//! made, and none is older than its record, so the search starts at the record's time. The same commit has
-//! appended the outputs of a decision, so its number identifies their batches.
+//! A trace needs no index. Each commit of a lane stores its *decisions*, the outcomes of its
+//! attempts, in the deployment's partition of the internal topic `_decisions`. Decisions are stored
+//! in the order in which they were made, and none is older than its record, so the search starts at
+//! the record's time. The same commit has appended the outputs of a decision, so the commit's
+//! number identifies their batches.
 //!
-//! Every record that a trace examines counts against the caller's [`ScanQuota`]. Locating a batch by its
-//! envelope does not.
+//! Every record that a trace examines counts against the caller's [`ScanQuota`]. Locating a batch
+//! by its envelope does not.
 
 mod copies;
 mod forwarded;
@@ -21,8 +24,8 @@ use logmill_log::StoredBatch;
 use logmill_matching::{Expression, MatchInput};
 use logmill_model::limits::HOPS_MAX;
 use logmill_model::{
-    Csn, DeadLetter, DeploymentId, DeploymentName, Envelope, HttpOutput, LaneId, Offset,
-    PartitionId, Record, RecordBatch, Timestamp, TopicId, TopicName, TransactionRole,
+    Csn, DeadLetter, DeploymentName, Envelope, HttpOutput, LaneId, Offset, PartitionId, Record,
+    RecordBatch, Timestamp, TopicId, TopicName, TransactionRole,
 };
 use logmill_runtime::rules::Rules;
 use logmill_runtime::supervisor::Supervisor;
@@ -33,7 +36,7 @@ use logmill_state::internal::{
 };
 use logmill_wire::{
     DecisionQuery, DecisionsPage, Trace, TracedAttempt, TracedCall, TracedCallResult,
-    TracedDecision, TracedForwarding, TracedOutput, TracedSource,
+    TracedDecision, TracedForwarding, TracedOutput, TracedSource, Waiting,
 };
 
 use crate::backward::{ScanQuota, batch_bytes};
@@ -41,11 +44,25 @@ use crate::limits::{TRACE_BYTES_MAX, TRACE_READ_BYTES};
 use crate::{CatalogError, Error, StateError};
 use forwarded::Lineage;
 
-/// Finds the lineage of records and the decisions of deployments.
+/// Traces records and keys in one shard, and lists the decisions of its deployments.
 pub struct Traces {
     pub db: Arc<Database>,
     pub rules: Arc<Rules>,
     pub supervisor: Arc<Supervisor>,
+}
+
+/// Identifies a commit of this shard.
+#[derive(Clone, Copy)]
+struct CommitId {
+    csn: Csn,
+    /// The commit's append time. The log is indexed by time, so a search for the commit starts here.
+    ts: Timestamp,
+}
+
+impl From<&Envelope> for CommitId {
+    fn from(envelope: &Envelope) -> Self {
+        Self { csn: envelope.csn, ts: envelope.append_ts }
+    }
 }
 
 impl Traces {
@@ -57,14 +74,19 @@ impl Traces {
         }
     }
 
-    /// All attempts to handle a record, its copies, and the consumers that it still waits for.
+    /// Traces a record: finds all attempts at it, its copies, its sources, and the deployments that
+    /// have not handled it yet.
     ///
-    /// Its sources end before the first whose topic `shows` rejects; skipping that one would join records
-    /// that are not adjacent. `shows` gets None for a deleted topic.
+    /// `shows` decides whether the caller may see a topic, and gets `None` for a deleted one. The
+    /// list of sources ends before the first topic that it rejects, since skipping that source
+    /// would join records that are not adjacent.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownTopic`]; [`StateError::UnknownPartition`]; [`StateError::OffsetOutOfRange`] if the record is
-    /// missing; [`Error::InvalidParameter`] if it is not committed, or is a marker; [`StateError::Corrupt`].
+    ///
+    /// - [`CatalogError::UnknownTopic`] or [`StateError::UnknownPartition`].
+    /// - [`StateError::OffsetOutOfRange`] if the record is missing.
+    /// - [`Error::InvalidParameter`] if the record is not committed, or is a transaction marker.
+    /// - [`StateError::Corrupt`] if data that the trace needs is corrupt.
     pub async fn trace(
         &self,
         topic: &TopicName,
@@ -81,37 +103,19 @@ impl Traces {
             return Err(StateError::OffsetOutOfRange { asked: offset, start, end }.into());
         }
         require_committed(&db.reader, source, offset).await?;
+
         let catalog = db.views.catalog();
-        let mut waiting = Vec::new();
-        // The expressions that have yet to see the record, each with its index in `waiting`.
-        let mut expressions = Vec::new();
-        let mut consumers = Vec::new();
-        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
-            consumers.push((name.clone(), record.id));
-            let lane = LaneId { deployment: record.id, source };
-            let Some(cursor) = db.views.cursor(lane) else { continue };
-            let Some(found) = cursor.waiting(name, offset) else { continue };
-            if !cursor.has_reached(offset)
-                && let Some(version) = catalog.active_version(name)
-                && let Some(expression) = version.settings.selection().expression
-            {
-                expressions.push((waiting.len(), expression));
-            }
-            waiting.push(found);
-        }
-        if !expressions.is_empty()
-            && let Some((_, record)) = read_record(&db.reader, source, offset, quota).await?
-        {
-            for (index, expression) in expressions {
-                waiting[index].unselected = is_unselected(&expression, topic, &record)?;
-            }
-        }
+        let position = RecordPosition { partition: source, offset };
+        let waiting = self.waiting_deployments(&catalog, topic, position, quota).await?;
+
         let lineage = Lineage::new(self, quota);
         let search = Search { db, quota, catalog: &catalog, source, offset, lineage: &lineage };
-        let (mut attempts, mut is_whole) = search.run(&consumers).await?;
+        let (mut attempts, mut is_whole) = search.run().await?;
         is_whole &= self.add_dropped_copies(topic, source, offset, quota, &mut attempts).await?;
+
         let copied = Box::pin(lineage.copies(source, offset)).await?;
         is_whole &= !copied.is_cut;
+
         let mut links = Box::pin(lineage.source(source, offset)).await?;
         let is_copy = links.source.as_ref().is_some_and(|found| found.traced.copied);
         let mut sources = Vec::new();
@@ -124,20 +128,58 @@ impl Traces {
             links = Box::pin(lineage.source_before(found)).await?;
         }
         is_whole &= !links.is_cut;
+
+        // A binding's copy of a dead letter has the same headers, but no status.
         let is_dlq = catalog.active_settings().any(|(_, settings)| settings.dlq() == Some(topic));
-        let stored = if is_dlq && !is_copy {
-            read_record(&db.reader, source, offset, quota).await?
-        } else {
-            None
-        };
-        let is_dead_letter =
-            stored.is_some_and(|(_, record)| record.control(DeadLetter::MARKER).is_some());
-        let position = RecordPosition { partition: source, offset };
-        let dead_letter = is_dead_letter.then(|| db.views.dead_letters().status(position));
+        let mut dead_letter = None;
+        if is_dlq
+            && !is_copy
+            && let Some((_, record)) = read_record(&db.reader, source, offset, quota).await?
+            && record.control(DeadLetter::MARKER).is_some()
+        {
+            dead_letter = Some(db.views.dead_letters().status(position));
+        }
         Ok(Trace { sources, attempts, copies: copied.copies, waiting, dead_letter, is_whole })
     }
 
-    /// The record that a consumer in this shard made this one from.
+    /// Lists the deployments that have not handled a record of `topic` yet, and whether the
+    /// expression of a queue or webhook will drop it.
+    async fn waiting_deployments(
+        &self,
+        catalog: &Catalog,
+        topic: &TopicName,
+        RecordPosition { partition: source, offset }: RecordPosition,
+        quota: &ScanQuota,
+    ) -> Result<Vec<Waiting>, Error> {
+        let db = &self.db;
+        let mut waiting = Vec::new();
+        // The expressions that have yet to see the record, each with its index in `waiting`.
+        let mut expressions = Vec::new();
+        for (name, record) in catalog.deployments().filter(|(_, record)| record.world.has_lanes()) {
+            let lane = LaneId { deployment: record.id, source };
+            let Some(cursor) = db.views.cursor(lane) else { continue };
+            let Some(found) = cursor.waiting(name, offset) else { continue };
+            if !cursor.has_reached(offset)
+                && let Some(version) = catalog.active_version(name)
+                && let Some(expression) = version.settings.selection().expression
+            {
+                expressions.push((waiting.len(), expression));
+            }
+            waiting.push(found);
+        }
+
+        if !expressions.is_empty()
+            && let Some((_, record)) = read_record(&db.reader, source, offset, quota).await?
+        {
+            for (index, expression) in expressions {
+                waiting[index].unselected = is_unselected(&expression, topic, &record)?;
+            }
+        }
+        Ok(waiting)
+    }
+
+    /// Finds the record from which a deployment in this shard derived the record at this position.
+    /// Returns `None` if that record is not the output of a decision, or was removed.
     async fn source(
         &self,
         partition: PartitionId,
@@ -147,31 +189,34 @@ impl Traces {
         let db = &self.db;
         let envelope = envelope_at(&db.reader, partition, offset).await?;
         let Some(envelope) = envelope else { return Ok(None) };
-        let csn = envelope.csn;
-        let ts = envelope.append_ts;
-        let Some(first) = find_in_commit(&db.reader, partition, csn, ts, 0).await? else {
+        let commit = CommitId::from(&envelope);
+        let Some(first) = find_in_commit(&db.reader, partition, commit.csn, commit.ts, 0).await?
+        else {
             return Ok(None);
         };
-        let found = self.decisions_in_commit(partition, (csn, ts), quota).await?;
+
+        let found = self.decisions_in_commit(partition, commit, quota).await?;
         let Some((name, decisions)) = found else { return Ok(None) };
         let input = decisions.source_of(partition, first.distance_to(offset));
-        Ok(input.map(|input| source_at(db, &db.views.catalog(), input, (name, decisions.version))))
+        Ok(input.map(|input| source_at(db, &db.views.catalog(), input, name, decisions.version)))
     }
 
-    /// The decisions of a commit with their consumer, if they have outputs for a partition or queue.
+    /// Finds the decisions in a commit that have written to `partition`, which may be a forwarding
+    /// queue. Returns them with the name of their deployment.
     async fn decisions_in_commit(
         &self,
         partition: PartitionId,
-        commit: (Csn, Timestamp),
+        commit: CommitId,
         quota: &ScanQuota,
     ) -> Result<Option<(DeploymentName, DecisionsRecord)>, Error> {
         self.find_decisions(commit, quota, |decisions| decisions.outputs_to(partition) > 0).await
     }
 
-    /// The first decisions of a commit that are wanted, with their consumer.
+    /// Finds the first decisions in a commit that `is_wanted` accepts, and returns them with the
+    /// name of their deployment.
     async fn find_decisions(
         &self,
-        (csn, ts): (Csn, Timestamp),
+        CommitId { csn, ts }: CommitId,
         quota: &ScanQuota,
         is_wanted: impl Fn(&DecisionsRecord) -> bool,
     ) -> Result<Option<(DeploymentName, DecisionsRecord)>, Error> {
@@ -184,6 +229,7 @@ impl Traces {
             };
             let batches = db.reader.read(decisions, at, 1).await?;
             quota.charge(batches.iter().map(batch_bytes).sum());
+
             let stored = batches.iter().find_map(|stored| stored.batch.plain());
             for record in stored.iter().flatten() {
                 let decisions = DecisionsRecord::decode(record.value)?;
@@ -195,10 +241,12 @@ impl Traces {
         Ok(None)
     }
 
-    /// The decisions of a deployment, a page at a time. `quota` lowers the size of a page.
+    /// Lists one page of a deployment's decisions, oldest first. A low `quota` makes the page
+    /// smaller.
     ///
     /// # Errors
-    /// [`CatalogError::UnknownDeployment`]; [`StateError::Corrupt`].
+    ///
+    /// [`CatalogError::UnknownDeployment`], or [`StateError::Corrupt`].
     pub async fn decisions(
         &self,
         query: &DecisionQuery,
@@ -207,12 +255,14 @@ impl Traces {
         let name = &query.name;
         let catalog = self.db.views.catalog();
         let deployment = catalog.existing(name)?;
-        let partition = PartitionId::decisions_of(deployment.id);
-        let is_selected = query.shard.is_none_or(|shard| shard == self.db.directory.shard);
-        let Some(partition) = partition.filter(|_| is_selected && deployment.world.has_lanes())
-        else {
+        let is_own_shard = query.shard.is_none_or(|shard| shard == self.db.directory.shard);
+        if !is_own_shard || !deployment.world.has_lanes() {
+            return Ok(DecisionsPage::default());
+        }
+        let Some(partition) = PartitionId::decisions_of(deployment.id) else {
             return Ok(DecisionsPage::default());
         };
+
         let next = match query.next {
             Some(next) => next.max(self.db.log.start_offset(partition)),
             None => self.db.reader.position(partition, query.from).await?,
@@ -220,6 +270,7 @@ impl Traces {
         let batches =
             self.db.reader.read(partition, next, TRACE_READ_BYTES.min(quota.bytes_max)).await?;
         quota.charge(batches.iter().map(batch_bytes).sum());
+
         let mut page = DecisionsPage::default();
         for stored in &batches {
             let ts = stored.envelope.append_ts;
@@ -251,6 +302,7 @@ impl Traces {
     }
 }
 
+/// The search for all attempts at the record at `offset` of the partition `source`.
 struct Search<'a> {
     db: &'a Database,
     quota: &'a ScanQuota,
@@ -261,29 +313,32 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// All attempts, ordered by deployment and time, and whether they are complete.
-    async fn run(
-        &self,
-        consumers: &[(DeploymentName, DeploymentId)],
-    ) -> Result<(Vec<TracedAttempt>, bool), Error> {
-        let Some(appended) =
-            self.db.reader.read(self.source, self.offset, 1).await?.first().map(appended)
-        else {
+    /// Finds the attempts of all deployments, ordered by deployment and time. Also returns whether
+    /// the result is complete.
+    async fn run(&self) -> Result<(Vec<TracedAttempt>, bool), Error> {
+        let batches = self.db.reader.read(self.source, self.offset, 1).await?;
+        let Some(append_ts) = batches.first().map(|stored| stored.envelope.append_ts) else {
             return Ok((Vec::new(), true));
         };
+        drop(batches);
+
         let mut attempts = Vec::<TracedAttempt>::new();
         let mut is_whole = true;
-        for (name, id) in consumers {
-            let Some(decisions) = PartitionId::decisions_of(*id) else { continue };
-            is_whole &= self.scan(decisions, appended, name, &mut attempts).await?;
+        for (name, deployment) in self.catalog.deployments() {
+            if deployment.world.has_lanes()
+                && let Some(decisions) = PartitionId::decisions_of(deployment.id)
+            {
+                is_whole &= self.scan(decisions, append_ts, name, &mut attempts).await?;
+            }
         }
+
         let mut outputs = attempts.iter().flat_map(|attempt| &attempt.outputs);
         is_whole &= outputs.all(|output| output.forwarding != Some(TracedForwarding::Unknown));
         Ok((attempts, is_whole))
     }
 
-    /// Adds the attempts among the decisions that a deployment has made since this time; returns whether it
-    /// has read all of them.
+    /// Scans the decisions that a deployment has made since the time `since`, and adds its attempts
+    /// at the record. Returns `false` if the scan has stopped at its limit.
     async fn scan(
         &self,
         decisions: PartitionId,
@@ -321,6 +376,7 @@ impl Search<'_> {
         Ok(true)
     }
 
+    /// Describes one attempt, and locates its outputs. `stored` is the batch of its `decisions`.
     async fn attempt(
         &self,
         deployment: DeploymentName,
@@ -328,89 +384,101 @@ impl Search<'_> {
         stored: &StoredBatch,
         found: AttemptOutcome,
     ) -> Result<TracedAttempt, Error> {
-        let csn = stored.envelope.csn;
-        let ts = stored.envelope.append_ts;
-        let version = decisions.version;
+        let commit = CommitId::from(&stored.envelope);
         let mut outputs = Vec::new();
         for (partition, position) in found.outputs {
-            let topic = self.catalog.topic_name(partition.topic).cloned();
-            let http = partition.topic == TopicId::REQUESTS;
-            let place = decisions.stored(partition, position);
-            let duplicate = matches!(place, StoredOutput::DuplicateOf(..));
-            let mut forwarding = None;
-            let (partition, offset) = match place {
-                StoredOutput::DuplicateOf(queue, _)
-                    if self
-                        .catalog
-                        .forwarded_to(queue)
-                        .is_some_and(|to| !self.db.directory.siblings_at(csn).contains(&to)) =>
-                {
-                    forwarding = Some(TracedForwarding::Unknown);
-                    (queue, None)
-                }
-                StoredOutput::At(position) if self.catalog.forwarded_to(partition).is_some() => {
-                    let locating = self.lineage.locate(
-                        self.catalog,
-                        partition,
-                        (csn, ts),
-                        decisions,
-                        position,
-                    );
-                    let found = Box::pin(locating).await?;
-                    forwarding = found.err();
-                    (partition, found.ok())
-                }
-                StoredOutput::DuplicateOf(partition, offset) => (partition, Some(offset)),
-                StoredOutput::At(position) if http || topic.is_some() => (
-                    partition,
-                    find_in_commit(&self.db.reader, partition, csn, ts, position).await?,
-                ),
-                StoredOutput::At(_) => (partition, None),
-            };
-            let record = match offset.filter(|_| http) {
-                Some(offset) => read_record(&self.db.reader, partition, offset, self.quota).await?,
-                None => None,
-            };
-            let request = record.map(|(_, record)| {
-                HttpOutput::from_record(&record)
-                    .map_or_else(|error| error.to_string(), |request| request.line())
-            });
-            let delayed = partition == PartitionId::SCHEDULES;
-            outputs.push(TracedOutput {
-                delayed,
-                http,
-                duplicate,
-                request,
-                topic,
-                partition: partition.index,
-                offset,
-                forwarding,
-            });
+            outputs.push(self.output(commit, decisions, partition, position).await?);
         }
+
         let calls = found.calls.unwrap_or_default();
         let call_result = TracedCallResult { status: calls.status, failed: calls.has_failed };
         Ok(TracedAttempt {
             deployment,
-            version,
+            version: decisions.version,
             attempt: found.attempt,
             redriven: found.is_redriven,
             verdict: found.decision.into(),
             reason: found.decision.reason(),
-            ts,
+            ts: commit.ts,
             outputs,
             call_result: calls.is_resumed.then_some(call_result),
             call: calls.awaited.map(|(name, host)| TracedCall { name, host: Some(host) }),
         })
     }
+
+    /// Locates the output with the index `position` among those that a commit has written to
+    /// `partition`.
+    async fn output(
+        &self,
+        commit: CommitId,
+        decisions: &DecisionsRecord,
+        partition: PartitionId,
+        position: u64,
+    ) -> Result<TracedOutput, Error> {
+        let CommitId { csn, ts } = commit;
+        let topic = self.catalog.topic_name(partition.topic).cloned();
+        let http = partition.topic == TopicId::REQUESTS;
+        let place = decisions.stored(partition, position);
+        let duplicate = matches!(place, StoredOutput::DuplicateOf(..));
+
+        // Before a split, a partition that is now in another shard was in this one.
+        let was_remote = |partition| {
+            let shard = self.catalog.forwarded_to(partition);
+            shard.is_some_and(|shard| !self.db.directory.siblings_at(csn).contains(&shard))
+        };
+        let mut forwarding = None;
+        let (partition, offset) = match place {
+            StoredOutput::DuplicateOf(queue, _) if was_remote(queue) => {
+                forwarding = Some(TracedForwarding::Unknown);
+                (queue, None)
+            }
+            StoredOutput::DuplicateOf(partition, offset) => (partition, Some(offset)),
+            StoredOutput::At(position) if self.catalog.forwarded_to(partition).is_some() => {
+                let locating =
+                    self.lineage.locate(self.catalog, partition, commit, decisions, position);
+                let found = Box::pin(locating).await?;
+                forwarding = found.err();
+                (partition, found.ok())
+            }
+            StoredOutput::At(position) if http || topic.is_some() => {
+                (partition, find_in_commit(&self.db.reader, partition, csn, ts, position).await?)
+            }
+            StoredOutput::At(_) => (partition, None),
+        };
+
+        let mut request = None;
+        if http
+            && let Some(offset) = offset
+            && let Some((_, record)) =
+                read_record(&self.db.reader, partition, offset, self.quota).await?
+        {
+            request = Some(match HttpOutput::from_record(&record) {
+                Ok(request) => request.line(),
+                Err(error) => error.to_string(),
+            });
+        }
+        Ok(TracedOutput {
+            delayed: partition == PartitionId::SCHEDULES,
+            http,
+            duplicate,
+            request,
+            topic,
+            partition: partition.index,
+            offset,
+            forwarding,
+        })
+    }
 }
 
-/// Describes the record that a version of a deployment has read. The partition of a record in another shard
-/// is its forwarding queue or its table copy.
+/// Describes a source: the record at a position that a version of a deployment has read. If the
+/// record is in another shard, the position's partition is its local forwarding queue or table
+/// copy.
 fn source_at(
     db: &Database,
     catalog: &Catalog,
     RecordPosition { partition, offset }: RecordPosition,
-    (deployment, version): (DeploymentName, u32),
+    deployment: DeploymentName,
+    version: u32,
 ) -> Source {
     let remote = catalog.forwarded_to(PartitionId::new(partition.topic, partition.number()));
     Source {
@@ -424,12 +492,12 @@ fn source_at(
         },
         topic: catalog.topic_name(partition.topic).cloned(),
         shard: remote.unwrap_or_else(|| db.directory.shard),
-        partition: remote.is_none().then_some(partition),
+        partition: if remote.is_none() { Some(partition) } else { None },
     }
 }
 
-/// Whether a queue or webhook with this expression drops a record. An evaluation that is too costly is a
-/// failed attempt instead.
+/// Whether a queue or webhook with this expression drops a record. An evaluation that exceeds its
+/// cost limit fails the attempt instead, so it does not count.
 fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result<bool, Error> {
     let records = RecordBatch::from_records([record])?.decompressed()?;
     let Some(encoded) = records.iter().next() else { return Ok(false) };
@@ -439,13 +507,14 @@ fn is_unselected(expression: &str, topic: &TopicName, record: &Record) -> Result
     Ok(matches == Ok(false))
 }
 
-/// The bytes after which one search of a trace stops. A trace has no next page, so a low quota still
-/// allows a full read.
+/// Returns the number of bytes after which one search of a trace stops. A trace has no next page,
+/// so even a low quota allows one full read.
 fn search_bytes_max(quota: &ScanQuota) -> usize {
     quota.bytes_max.clamp(TRACE_READ_BYTES, TRACE_BYTES_MAX)
 }
 
-/// Rejects an offset at which a transaction leaves readers no record.
+/// Rejects an offset at which readers get no record because of a transaction: it is in or behind an
+/// open one, is part of an aborted one, or is a transaction marker.
 async fn require_committed(
     reader: &Reader,
     partition: PartitionId,
@@ -466,7 +535,8 @@ async fn require_committed(
     Err(Error::InvalidParameter(format!("offset {offset} {what}")))
 }
 
-/// The envelope of the batch at an offset, or else of the next one; None if there is none.
+/// Returns the envelope of the batch at an offset, or else of the next batch. Returns `None` if
+/// there is none, or if the offset was removed.
 async fn envelope_at(
     reader: &Reader,
     partition: PartitionId,
@@ -478,7 +548,8 @@ async fn envelope_at(
     }
 }
 
-/// Reads a record and charges it to the quota; None if it was removed.
+/// Reads a record with the envelope of its batch, and charges it to the quota. Returns `None` if it
+/// was removed.
 async fn read_record(
     reader: &Reader,
     partition: PartitionId,
@@ -494,7 +565,9 @@ async fn read_record(
     Ok(found)
 }
 
-/// The offset of a commit's `position`th record in a partition; None if it was removed.
+/// Returns the offset of the record with the index `position` among those that the commit `csn`,
+/// made at the time `ts`, has appended to a partition. Returns `None` if there is no such record,
+/// or it was removed.
 pub(crate) async fn find_in_commit(
     reader: &Reader,
     partition: PartitionId,
@@ -523,8 +596,4 @@ pub(crate) async fn find_in_commit(
         }
     }
     Ok(None)
-}
-
-fn appended(stored: &StoredBatch) -> Timestamp {
-    stored.envelope.append_ts
 }

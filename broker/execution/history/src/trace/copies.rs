@@ -1,7 +1,9 @@
-//! Finds the copies of a record that the dedupe windows of their topics dropped.
+//! Finds the copies of a record that bindings made, and that the dedupe windows of their topics
+//! then dropped.
 //!
-//! A binding stores no decisions. A copy was a duplicate if its topic has no such record in the commit of
-//! the original, but has an earlier one with the same idempotency key within its window.
+//! A binding does not record what it did, so this is inferred. A copy was a duplicate if its topic
+//! has no such record in the commit of the original, but has an earlier one with the same
+//! idempotency key within its window.
 
 use logmill_matching::MatchInput;
 use logmill_model::limits::HOPS_MAX;
@@ -18,28 +20,32 @@ use crate::Error;
 use crate::backward::{ScanQuota, batch_bytes};
 use crate::limits::TRACE_READ_BYTES;
 
-/// A search for the records that have the idempotency key of one record.
+/// A search for the records that have the same idempotency key as one copy.
 struct KeySearch<'a> {
     db: &'a Database,
     quota: &'a ScanQuota,
+    /// The envelope of the original's batch.
     envelope: Envelope,
+    /// The copy that the binding would have written.
     record: Record,
-    /// Bytes read so far.
+    /// The number of bytes that the search has read so far.
     bytes: usize,
 }
 
-/// The result of a search in one topic.
+/// The result of searching one topic for a copy.
 enum Found {
     /// The copy was stored.
     Stored,
-    /// Another record has the key, at this partition and offset.
-    Other(u32, Offset),
+    /// The copy was not stored, and the record at this position has its idempotency key.
+    Other { partition: u32, offset: Offset },
+    /// No record has the key, or the search has reached its limit.
     Nothing,
 }
 
 impl Traces {
-    /// Adds an attempt for each dropped copy of a record, for the bindings that have not changed since it
-    /// was written. Returns whether the search was complete.
+    /// Adds an attempt with the verdict `duplicate` for each dropped copy of a record. Covers only
+    /// the bindings that have not changed since the record was written. Returns `false` if the
+    /// search has stopped at its limit.
     pub(super) async fn add_dropped_copies(
         &self,
         topic: &TopicName,
@@ -54,6 +60,7 @@ impl Traces {
         if !table.reachable(topic).iter().any(|name| window_of(name).is_some()) {
             return Ok(true);
         }
+
         let Some((envelope, record)) = read_record(&self.db.reader, source, offset, quota).await?
         else {
             return Ok(true);
@@ -62,6 +69,7 @@ impl Traces {
         if !has_key || record.control(DeadLetter::MARKER).is_some() || envelope.hops > HOPS_MAX {
             return Ok(true);
         }
+
         let records = RecordBatch::from_records([&record])?.decompressed()?;
         let Some(encoded) = records.iter().next() else { return Ok(true) };
         let destinations = table.destinations(topic, &MatchInput::new(encoded)).found;
@@ -69,6 +77,7 @@ impl Traces {
         let is_forwarded = envelope.origin().is_some();
         let mut search =
             KeySearch { db: &self.db, quota, envelope, record: record.clone(), bytes: 0 };
+
         for destination in destinations {
             let Some(name) = destination.binding else { continue };
             let Some(binding) = catalog.deployment(name) else { continue };
@@ -82,13 +91,14 @@ impl Traces {
             if to.is_routed_on_arrival(partition) || (is_forwarded && window_of(topic).is_none()) {
                 continue;
             }
+
             search.record = destination.headers.set_on(record.clone());
             // The commit itself is cheap to search, and usually has the copy.
             let found = match search.find(to, ts).await? {
                 Found::Nothing => search.find(to, ts.minus_ms(window_ms)).await?,
                 found => found,
             };
-            let Found::Other(partition, offset) = found else { continue };
+            let Found::Other { partition, offset } = found else { continue };
             attempts.push(TracedAttempt {
                 deployment: name.clone(),
                 version: binding.active_version,
@@ -116,7 +126,8 @@ impl Traces {
 }
 
 impl KeySearch<'_> {
-    /// Searches a topic from a time up to the commit of the record.
+    /// Searches this shard's partitions of a topic for the copy and its idempotency key, from the
+    /// time `since` up to the commit of the original.
     async fn find(&mut self, topic: &TopicRecord, since: Timestamp) -> Result<Found, Error> {
         let key = self.record.control(Idempotency::HEADER).map(|key| &key[..]);
         let csn = self.envelope.csn;
@@ -149,10 +160,8 @@ impl KeySearch<'_> {
                             return Ok(Found::Stored);
                         }
                         let base = stored.envelope.base_offset;
-                        found = Found::Other(
-                            partition.index,
-                            RecordBatch::offset_at(base, record.offset_delta),
-                        );
+                        let offset = RecordBatch::offset_at(base, record.offset_delta);
+                        found = Found::Other { partition: partition.index, offset };
                     }
                 }
             }

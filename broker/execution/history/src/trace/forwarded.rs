@@ -1,10 +1,18 @@
-//! Follows the links of records across shards.
+//! Follows the *links* of records across shards: from a record to its *source*, which it was
+//! derived or copied from, and to its copies.
 //!
-//! A record and its copies share a commit, as do a decision and its outputs. Forwarding scatters the records of
-//! that commit, but each batch keeps its [origin](Envelope::origin). So **the shard of the commit establishes
-//! every link**, by the same rules as without forwarding, and asks the others what they have
-//! [received](Traces::received) of the commit. Requests thus nest at most three deep: for a record's source, for
-//! the links in its first commit, and for the parts of that commit.
+//! **Problem.** A record and its copies share a commit, as do a lane's *decisions* and their
+//! outputs. But records for another shard go through a *forwarding queue*, which scatters the
+//! records of that commit.
+//!
+//! **Approach.** Each forwarded batch keeps its [origin](Envelope::origin): the shard and the
+//! number of its commit. So **the shard of the commit establishes every link**, by the same rules
+//! as without forwarding, and requests from the others what they have [received](Traces::received)
+//! of the commit. Requests thus nest at most three deep: for a record's source, for the links in
+//! its first commit, and for the parts of that commit.
+//!
+//! A search is *cut* if it may have missed links. *Siblings* are shards that were split from the
+//! same shard, and so share its earlier commits.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,12 +25,14 @@ use logmill_state::database::Reader;
 use logmill_state::database::peers::{
     CommitQuery, Direction, ForwardedRecord, Links, PeerRequest, Received, Source, TraceRequest,
 };
-use logmill_state::internal::DecisionsRecord;
+use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::TracedForwarding;
 use parking_lot::Mutex;
 
 use super::links::{LinkSearch, is_copied_to};
-use super::{Traces, envelope_at, find_in_commit, read_record, search_bytes_max, source_at};
+use super::{
+    CommitId, Traces, envelope_at, find_in_commit, read_record, search_bytes_max, source_at,
+};
 use crate::backward::{ScanQuota, batch_bytes};
 use crate::limits::{TRACE_CLOCK_SKEW_MS, TRACE_READ_BYTES, TRACE_REQUESTS_MAX};
 use crate::{Error, StateError};
@@ -30,12 +40,15 @@ use crate::{Error, StateError};
 /// The offsets of a commit's outputs in one partition of another shard, or why they are not known.
 type Arrivals = Result<Vec<Range<Offset>>, TracedForwarding>;
 
-/// The search for the links of one request.
+/// Finds the links of records for one trace, and limits the requests that this sends to other
+/// shards.
 pub(super) struct Lineage<'a> {
     pub(super) traces: &'a Traces,
     pub(super) quota: &'a ScanQuota,
+    /// The number of requests to other shards so far.
     requests: AtomicUsize,
-    /// The shards that are not asked again, because a failure may take long.
+    /// The shards to which a request has failed. They get no further one, because a failure may
+    /// take long.
     failed: Mutex<BTreeSet<ShardId>>,
 }
 
@@ -44,7 +57,7 @@ impl<'a> Lineage<'a> {
         Self { traces, quota, requests: AtomicUsize::new(0), failed: Mutex::default() }
     }
 
-    /// The record that one in this shard was derived or copied from.
+    /// Finds the record that a record in this shard was derived or copied from.
     pub(super) async fn source(
         &self,
         partition: PartitionId,
@@ -54,28 +67,36 @@ impl<'a> Lineage<'a> {
         let envelope = envelope_at(&traces.db.reader, partition, offset).await?;
         let Some(envelope) = envelope else { return Ok(Links::default()) };
         let routed = self.routed_record(partition, offset).await?;
-        // Routing may restart the count of hops.
+        // A record without hops came from a producer, unless a queue has routed it after a failure,
+        // which may restart the count.
         if envelope.hops == 0 && routed.is_none() {
             return Ok(Links::default());
         }
+
+        let position = RecordPosition { partition, offset };
         if envelope.origin().is_some() {
-            return self.ask_origin((partition, offset), &envelope, Direction::Source).await;
+            return self.request_from_origin(position, &envelope, Direction::Source).await;
         }
         if let Some(source) = traces.source(partition, offset, self.quota).await? {
             return Ok(Links { source: Some(source), ..Links::default() });
         }
+
         let catalog = traces.db.views.catalog();
-        let mut links = match LinkSearch::new(self, &catalog, (partition, offset)).await? {
+        let mut links = match LinkSearch::new(self, &catalog, position).await? {
             Some(search) => Box::pin(search.run(Direction::Source)).await?,
             None => Links::default(),
         };
-        if let Some(copy) = routed.filter(|_| links.source.is_none()) {
+        if links.source.is_none()
+            && let Some(copy) = routed
+        {
             links.source = Box::pin(self.failed_source(&envelope, &copy)).await?;
         }
+
+        // If the commit precedes a split, its source may now be in a sibling.
         for sibling in traces.db.directory.siblings_at(envelope.csn) {
             if links.source.is_none() {
                 let found = self
-                    .ask((sibling, envelope.csn), (partition, offset), &envelope, Direction::Source)
+                    .request_links(sibling, envelope.csn, position, &envelope, Direction::Source)
                     .await?;
                 links.is_cut = found.source.is_none() && (links.is_cut || found.is_cut);
                 links.source = found.source;
@@ -84,13 +105,15 @@ impl<'a> Lineage<'a> {
         Ok(links)
     }
 
-    /// The source of a source, in any shard.
+    /// Continues a chain of sources: finds the record that `source` was itself derived or copied
+    /// from, in whichever shard it is.
     pub(super) async fn source_before(&self, source: Source) -> Result<Links, Error> {
         let db = &self.traces.db;
         let shard = source.shard;
         if shard != db.directory.shard {
             return Ok(self.links(shard, TraceRequest::Source(source)).await);
         }
+
         let partition = match (source.partition, &source.topic) {
             (Some(partition), _) => partition,
             (None, Some(topic)) => db.topics.partition(topic, source.traced.partition)?,
@@ -99,7 +122,7 @@ impl<'a> Lineage<'a> {
         Box::pin(self.source(partition, source.traced.offset)).await
     }
 
-    /// The copies of a record in this shard.
+    /// Finds the copies that bindings made of a record in this shard.
     pub(super) async fn copies(
         &self,
         partition: PartitionId,
@@ -107,27 +130,30 @@ impl<'a> Lineage<'a> {
     ) -> Result<Links, Error> {
         let db = &self.traces.db;
         let catalog = db.views.catalog();
-        let search = LinkSearch::new(self, &catalog, (partition, offset)).await?;
+        let position = RecordPosition { partition, offset };
+        let search = LinkSearch::new(self, &catalog, position).await?;
         let Some((search, topic)) = search.zip(catalog.topic_name(partition.topic)) else {
             return Ok(Links::default());
         };
+
         // The writer's shard has made the copies, unless the topic has a dedupe window.
         if let Some(envelope) = envelope_at(&db.reader, partition, offset).await?
             && envelope.origin().is_some()
             && catalog.dedupe_window_ms(partition).is_none()
             && search.is_copied_from(topic)?
         {
-            return self.ask_origin((partition, offset), &envelope, Direction::Copies).await;
+            return self.request_from_origin(position, &envelope, Direction::Copies).await;
         }
         Box::pin(search.run(Direction::Copies)).await
     }
 
-    /// Locates the `position`th output that a commit has appended to a forwarding queue.
+    /// Finds the offset in another shard of the output with the index `position` among those that a
+    /// commit has appended to a forwarding queue. The inner error says why it has no known offset.
     pub(super) async fn locate(
         &self,
         catalog: &Catalog,
         queue: PartitionId,
-        commit: (Csn, Timestamp),
+        commit: CommitId,
         decisions: &DecisionsRecord,
         position: u64,
     ) -> Result<Result<Offset, TracedForwarding>, Error> {
@@ -136,20 +162,23 @@ impl<'a> Lineage<'a> {
             .and_then(|batches| offset_of(&batches, position).ok_or(TracedForwarding::Unknown)))
     }
 
-    /// Where the outputs are that a commit has appended to a forwarding queue.
+    /// Finds the offsets in another shard of all outputs that a commit has appended to a forwarding
+    /// queue.
     async fn arrivals(
         &self,
         catalog: &Catalog,
         queue: PartitionId,
-        (csn, ts): (Csn, Timestamp),
+        commit: CommitId,
         decisions: &DecisionsRecord,
     ) -> Result<Arrivals, Error> {
+        let CommitId { csn, ts } = commit;
         let db = &self.traces.db;
         let unknown = Ok(Err(TracedForwarding::Unknown));
         let target = catalog.forwarded_to(queue).zip(catalog.topic_name(queue.topic));
         let Some((to, topic)) = target else { return unknown };
-        // Before the request: a record that has left the queue by then has arrived.
-        let is_waiting = is_queued(&db.reader, queue, (csn, ts)).await?;
+
+        // This is checked before the request: a record that has left the queue by now has arrived.
+        let is_waiting = is_queued(&db.reader, queue, commit).await?;
         let max = decisions.stored_in(queue);
         let query = CommitQuery {
             topic: topic.clone(),
@@ -161,6 +190,7 @@ impl<'a> Lineage<'a> {
             max,
         };
         let Some(received) = self.received(to, query).await else { return unknown };
+
         // An output is known only by its position, which shifts if one before it was dropped or removed.
         if received.count() < max {
             let is_pending = is_waiting && !received.is_partial;
@@ -173,27 +203,28 @@ impl<'a> Lineage<'a> {
         Ok(Ok(received.offsets.into_iter().map(|(_, offsets)| offsets).collect()))
     }
 
-    /// Asks the shard that has forwarded a record for its links.
-    async fn ask_origin(
+    /// Requests the links of a forwarded record from the shard that has forwarded it.
+    async fn request_from_origin(
         &self,
-        position: (PartitionId, Offset),
+        position: RecordPosition,
         envelope: &Envelope,
         direction: Direction,
     ) -> Result<Links, Error> {
         // A restored batch no longer has the number of its commit.
         match envelope.origin().filter(|origin| origin.csn != Csn::ZERO) {
             Some(origin) => {
-                self.ask((origin.shard, origin.csn), position, envelope, direction).await
+                self.request_links(origin.shard, origin.csn, position, envelope, direction).await
             }
             None => Ok(Links::cut()),
         }
     }
 
-    /// Asks a shard for the links of a record in one of its commits.
-    async fn ask(
+    /// Requests the links of a local record from `shard`, whose commit `csn` has written it.
+    async fn request_links(
         &self,
-        (shard, csn): (ShardId, Csn),
-        (partition, offset): (PartitionId, Offset),
+        shard: ShardId,
+        csn: Csn,
+        RecordPosition { partition, offset }: RecordPosition,
         envelope: &Envelope,
         direction: Direction,
     ) -> Result<Links, Error> {
@@ -213,8 +244,9 @@ impl<'a> Lineage<'a> {
         Ok(self.links(shard, TraceRequest::Links(record, direction)).await)
     }
 
-    /// The links of a record that this shard has forwarded.
-    async fn links_of_sent(
+    /// Finds the links of a record that this shard has forwarded, on behalf of the shard that has
+    /// received it.
+    async fn links_of_forwarded(
         &self,
         sent: ForwardedRecord,
         direction: Direction,
@@ -226,33 +258,37 @@ impl<'a> Lineage<'a> {
         let Some(queue) = queue.filter(|queue| catalog.forwarded_to(*queue).is_some()) else {
             return Ok(Links::cut());
         };
+
         let logs: Vec<_> = catalog
             .deployments()
             .filter(|(_, record)| record.world.has_lanes())
             .filter_map(|(_, record)| PartitionId::decisions_of(record.id))
             .collect();
         let commit_ts = commit_time(&traces.db.reader, &logs, sent.csn).await?;
+        let commit = commit_ts.map(|ts| CommitId { csn: sent.csn, ts });
         if direction == Direction::Source
-            && let Some(ts) = commit_ts
+            && let Some(commit) = commit
             && let Some((name, decisions)) =
-                traces.decisions_in_commit(queue, (sent.csn, ts), self.quota).await?
+                traces.decisions_in_commit(queue, commit, self.quota).await?
         {
-            let arrivals = self.arrivals(&catalog, queue, (sent.csn, ts), &decisions);
+            let arrivals = self.arrivals(&catalog, queue, commit, &decisions);
             let Ok(batches) = Box::pin(arrivals).await? else { return Ok(Links::cut()) };
-            let input =
-                position_of(&batches, sent.offset).and_then(|at| decisions.source_of(queue, at));
-            if let Some(input) = input {
-                let source = source_at(&traces.db, &catalog, input, (name, decisions.version));
+            if let Some(index) = position_of(&batches, sent.offset)
+                && let Some(input) = decisions.source_of(queue, index)
+            {
+                let source = source_at(&traces.db, &catalog, input, name, decisions.version);
                 return Ok(Links { source: Some(source), ..Links::default() });
             }
         }
-        match LinkSearch::of_sent(self, &catalog, queue, sent, commit_ts) {
+
+        match LinkSearch::for_forwarded(self, &catalog, queue, sent, commit_ts) {
             Some(search) => Box::pin(search.run(direction)).await,
             None => Ok(Links::default()),
         }
     }
 
-    /// What a shard has received of a commit; None if it cannot be asked.
+    /// Requests the offsets of the records that a shard has received of a commit. Returns `None` if
+    /// the request fails, or is not sent.
     pub(super) async fn received(&self, shard: ShardId, query: CommitQuery) -> Option<Received> {
         self.call(
             shard,
@@ -264,6 +300,7 @@ impl<'a> Lineage<'a> {
         .await
     }
 
+    /// Lets another shard search for links. If the request fails, the result is cut.
     async fn links(&self, shard: ShardId, request: TraceRequest) -> Links {
         let found = self
             .call(
@@ -277,7 +314,9 @@ impl<'a> Lineage<'a> {
         found.map_or_else(Links::cut, |links| *links)
     }
 
-    /// Runs a request on another shard, and charges its bytes. None if it fails, or if there were too many.
+    /// Runs a request to another shard, and charges the bytes that it has scanned there. Returns
+    /// `None` if it fails, if an earlier request to that shard has failed, or after
+    /// [`TRACE_REQUESTS_MAX`] requests.
     async fn call<T>(
         &self,
         shard: ShardId,
@@ -297,7 +336,12 @@ impl<'a> Lineage<'a> {
 }
 
 impl Traces {
-    /// Runs a part of another shard's trace, with the limit of its client's quota.
+    /// Runs a part of another shard's trace. `bytes_max` is the quota of that shard's client.
+    /// Returns the links, and the number of bytes to charge to the client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a read fails, or the request names an unknown partition.
     pub async fn serve(
         &self,
         request: TraceRequest,
@@ -308,13 +352,19 @@ impl Traces {
         let links = match request {
             TraceRequest::Source(source) => Box::pin(lineage.source_before(source)).await?,
             TraceRequest::Links(sent, direction) => {
-                Box::pin(lineage.links_of_sent(sent, direction)).await?
+                Box::pin(lineage.links_of_forwarded(sent, direction)).await?
             }
         };
         Ok((Box::new(links), charged.load(Ordering::Relaxed)))
     }
 
-    /// Finds the records of another shard's commit in this one.
+    /// Finds the records that this shard has received from a commit of another shard. `bytes_max`
+    /// is the quota of that shard's client. Returns their offsets, and the number of bytes to
+    /// charge to the client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a read fails, or the query names an unknown topic or partition.
     pub async fn received(
         &self,
         query: &CommitQuery,
@@ -338,7 +388,8 @@ impl Traces {
         Ok((received, charged.load(Ordering::Relaxed)))
     }
 
-    /// Adds the selected records in one partition. Returns false if it has stopped at `bytes_max`.
+    /// Adds the records that `query` selects in one partition to `received`. Returns `false` if the
+    /// scan has stopped at `bytes_max`.
     async fn scan_arrivals(
         &self,
         partition: PartitionId,
@@ -351,6 +402,7 @@ impl Traces {
         // Before a split, the records were appended by that commit itself.
         let is_shared = db.directory.siblings_at(query.csn).contains(&query.shard);
         let skew_ms = if is_shared { 0 } else { TRACE_CLOCK_SKEW_MS };
+
         let mut next = db.log.offset_at(partition, query.ts.minus_ms(skew_ms)).await?;
         let end = db.log.end_offset(partition);
         let mut bytes = 0;
@@ -373,6 +425,7 @@ impl Traces {
                 if csn > query.csn {
                     return Ok(true);
                 }
+
                 let base = envelope.base_offset;
                 match &query.equal_to {
                     None => received.offsets.push((partition.index, base..envelope.end_offset())),
@@ -381,7 +434,7 @@ impl Traces {
                         let records = stored.batch.decompressed()?;
                         let room = query.max.saturating_sub(received.count());
                         let equal = records.to_records().filter(|(_, record)| record == wanted);
-                        for (_, (delta, _)) in (0..room).zip(equal) {
+                        for (delta, _) in equal.take(usize::try_from(room).unwrap_or(usize::MAX)) {
                             let offset = RecordBatch::offset_at(base, delta);
                             received.offsets.push((partition.index, offset..offset.next()));
                         }
@@ -394,23 +447,22 @@ impl Traces {
     }
 }
 
-/// A quota for the request of another shard, and the bytes that were charged to it.
+/// Creates a quota for the request of another shard, and a counter of the bytes that are charged to
+/// it.
 fn counting_quota(bytes_max: usize) -> (ScanQuota, Arc<AtomicUsize>) {
     let charged = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&charged);
-    (
-        ScanQuota::new(bytes_max, move |bytes| {
-            counter.fetch_add(bytes, Ordering::Relaxed);
-        }),
-        charged,
-    )
+    let quota = ScanQuota::new(bytes_max, move |bytes| {
+        counter.fetch_add(bytes, Ordering::Relaxed);
+    });
+    (quota, charged)
 }
 
 /// Whether a forwarding queue still has records of a commit. They may have arrived nevertheless.
 pub(super) async fn is_queued(
     reader: &Reader,
     queue: PartitionId,
-    (csn, ts): (Csn, Timestamp),
+    CommitId { csn, ts }: CommitId,
 ) -> Result<bool, Error> {
     match find_in_commit(reader, queue, csn, ts, 0).await {
         Err(Error::State(StateError::OffsetOutOfRange { .. })) => Ok(true),
@@ -418,15 +470,16 @@ pub(super) async fn is_queued(
     }
 }
 
-/// The time of a commit, if one of these partitions still has a batch of it.
+/// Finds the time of the commit `csn` by a binary search of these partitions. Returns `None` if
+/// none of them still has a batch of that commit.
 pub(super) async fn commit_time(
     reader: &Reader,
     partitions: &[PartitionId],
     csn: Csn,
 ) -> Result<Option<Timestamp>, Error> {
     for partition in partitions {
-        let (mut start, mut end) =
-            (reader.log.start_offset(*partition), reader.views.stable_end(*partition));
+        let mut start = reader.log.start_offset(*partition);
+        let mut end = reader.views.stable_end(*partition);
         while start < end {
             let middle = Offset(start.0 + start.distance_to(end) / 2);
             match envelope_at(reader, *partition, middle).await? {
@@ -440,7 +493,7 @@ pub(super) async fn commit_time(
     Ok(None)
 }
 
-/// The offset of the `position`th record of these batches.
+/// Returns the offset of the record with the index `position` among the records of these batches.
 fn offset_of(batches: &[Range<Offset>], mut position: u64) -> Option<Offset> {
     for Range { start, end } in batches {
         let count = start.distance_to(*end);
@@ -452,7 +505,7 @@ fn offset_of(batches: &[Range<Offset>], mut position: u64) -> Option<Offset> {
     None
 }
 
-/// The inverse of [`offset_of`].
+/// Returns the index of the record at `offset` among the records of these batches.
 fn position_of(batches: &[Range<Offset>], offset: Offset) -> Option<u64> {
     let mut before = 0;
     for batch in batches {

@@ -1,11 +1,14 @@
 //! Links records to the copies that bindings made of them.
 //!
-//! A binding stores no decisions, so a link is inferred: a copy equals its source apart from the headers
-//! that the binding sets, is in the same commit, and has one more hop. A link skips the route-only topics
-//! between them.
-//! A binding of that time must also route the record there. If equal records leave
-//! more than one explanation, there is no link. The search runs in the shard of the commit, and includes the
-//! records that it has forwarded.
+//! **Problem.** Unlike a module, a binding does not record what it did with a record.
+//!
+//! **Approach.** A link is inferred. A copy equals its *source* apart from the headers that the
+//! binding sets, is in the same commit, and has one more hop. A binding of that time must also
+//! route the record there. A *step* is such a route from one topic to another. It skips any
+//! *route-only* topics between them, which store nothing. The search runs in the shard of the
+//! commit, and includes the records that this shard has forwarded to others.
+//!
+//! **Invariant.** If equal records leave more than one explanation, there is no link.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use logmill_matching::bindings::{Binding, Bindings, destinations};
 use logmill_matching::constant_headers::ConstantHeaders;
 use logmill_model::internal::TopicRecord;
 use logmill_model::{
-    Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, Offset, OutputGrant,
+    Csn, DeploymentKind, DeploymentName, DeploymentSpec, Header, Idempotency, OutputGrant,
     PartitionId, Record, RecordBatch, RecordConditions, Timestamp, TopicName, Unrouted, World,
 };
 use logmill_state::database::peers::{CommitQuery, Direction, ForwardedRecord, Links, Source};
@@ -25,24 +28,48 @@ use logmill_state::internal::{RecordPosition, VersionRecord};
 use logmill_wire::TracedCopy;
 
 use super::forwarded::{Lineage, commit_time, is_queued};
-use super::{read_record, search_bytes_max, source_at};
+use super::{CommitId, read_record, search_bytes_max, source_at};
 use crate::Error;
 use crate::backward::batch_bytes;
 use crate::limits::{
     TRACE_EQUAL_MAX, TRACE_FORWARD_DELAY_MS, TRACE_PARTITIONS_MAX, TRACE_READ_BYTES,
 };
 
-/// For a record in another shard: its forwarding queue here, and its offset there.
-type Position = (PartitionId, Offset);
+/// A binding in the version that it had at the time of a commit.
+struct BindingVersion {
+    name: DeploymentName,
+    number: u32,
+    version: Arc<VersionRecord>,
+}
 
-/// The path of the record from one topic to another, past any route-only ones, with its last binding.
+/// A record and the copy that a binding made of it.
+///
+/// As everywhere in this file, the position of a record in another shard consists of its
+/// forwarding queue here and its offset there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Pair {
+    source: RecordPosition,
+    copy: RecordPosition,
+}
+
+/// Whether equal records of one commit can be in several partitions of a topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Spread {
+    OnePartition,
+    AnyPartitions,
+}
+
+/// A route that bindings give the record from one storing topic to another, past any route-only
+/// ones.
 struct Step {
+    /// The last binding on the route.
     binding: DeploymentName,
     version: u32,
     from: TopicName,
     to: TopicName,
-    /// The hops that it adds.
+    /// The number of hops that the route adds.
     hops: u8,
+    /// The headers that the bindings on the route set.
     headers: ConstantHeaders,
 }
 
@@ -50,30 +77,34 @@ struct Step {
 pub(super) struct LinkSearch<'a> {
     lineage: &'a Lineage<'a>,
     catalog: &'a Catalog,
-    position: Position,
+    /// The position of the record. For a forwarded one, the partition is its forwarding queue.
+    position: RecordPosition,
+    /// The commit that wrote the record.
     csn: Csn,
-    /// The time of the commit, or a guess at an earlier one.
+    /// The time of the record's commit, or an earlier time if `is_ts_guessed` is set.
     ts: Timestamp,
     is_ts_guessed: bool,
     hops: u8,
     record: Record,
-    /// The bindings at the time of the commit, with the numbers of their versions.
-    bindings: Vec<(DeploymentName, u32, Arc<VersionRecord>)>,
-    /// Bytes read so far.
+    /// The bindings that existed at the time of the commit.
+    bindings: Vec<BindingVersion>,
+    /// The number of bytes that the search has read so far.
     bytes: usize,
-    /// Whether it may have missed forwarded records.
+    /// Whether the search may have missed records that were forwarded to other shards.
     may_lack_records: bool,
 }
 
 impl<'a> LinkSearch<'a> {
-    /// Starts a search; `None` if the record was removed, or if there were no bindings.
+    /// Prepares the search for a record in this shard. Returns `None` if the record was removed, or
+    /// if there were no bindings at its time.
     pub(super) async fn new(
         lineage: &'a Lineage<'a>,
         catalog: &'a Catalog,
-        position: Position,
+        position: RecordPosition,
     ) -> Result<Option<Self>, Error> {
+        let RecordPosition { partition, offset } = position;
         let found =
-            read_record(&lineage.traces.db.reader, position.0, position.1, lineage.quota).await?;
+            read_record(&lineage.traces.db.reader, partition, offset, lineage.quota).await?;
         let Some((envelope, record)) = found else { return Ok(None) };
         let search = Self {
             lineage,
@@ -88,12 +119,13 @@ impl<'a> LinkSearch<'a> {
             bytes: 0,
             may_lack_records: false,
         };
-        Ok((!search.bindings.is_empty()).then_some(search))
+        Ok(if search.bindings.is_empty() { None } else { Some(search) })
     }
 
-    /// Like [`new`](Self::new), for a record that has left through `queue`. `ts` is the time of its commit,
-    /// if that is known.
-    pub(super) fn of_sent(
+    /// Prepares the search for a record that this shard has forwarded through `queue`. `ts` is the
+    /// time of its commit, if that is known. Returns `None` if the record was removed, or if there
+    /// were no bindings at its time.
+    pub(super) fn for_forwarded(
         lineage: &'a Lineage<'a>,
         catalog: &'a Catalog,
         queue: PartitionId,
@@ -104,7 +136,7 @@ impl<'a> LinkSearch<'a> {
         let search = Self {
             lineage,
             catalog,
-            position: (queue, offset),
+            position: RecordPosition { partition: queue, offset },
             csn,
             ts: ts.unwrap_or_else(|| arrived_ts.minus_ms(TRACE_FORWARD_DELAY_MS)),
             is_ts_guessed: ts.is_none(),
@@ -114,7 +146,7 @@ impl<'a> LinkSearch<'a> {
             bytes: 0,
             may_lack_records: false,
         };
-        (!search.bindings.is_empty()).then_some(search)
+        if search.bindings.is_empty() { None } else { Some(search) }
     }
 
     /// Whether a binding of a topic copies the record.
@@ -122,10 +154,14 @@ impl<'a> LinkSearch<'a> {
         Ok(!self.steps_from(topic)?.is_empty())
     }
 
+    /// Finds the record's source or its copies. The result's `is_cut` is set if the search may have
+    /// missed some.
     pub(super) async fn run(mut self, direction: Direction) -> Result<Links, Error> {
         let catalog = self.catalog;
         let mut links = Links::default();
-        let Some(topic) = catalog.topic_name(self.position.0.topic) else { return Ok(links) };
+        let Some(topic) = catalog.topic_name(self.position.partition.topic) else {
+            return Ok(links);
+        };
         let steps = match direction {
             Direction::Source => self.steps_to(topic)?,
             Direction::Copies => self.steps_from(topic)?,
@@ -133,6 +169,7 @@ impl<'a> LinkSearch<'a> {
         if self.is_ts_guessed && !steps.is_empty() {
             self.find_time(&steps).await?;
         }
+
         match direction {
             Direction::Source => {
                 links.source = self.source(steps).await?;
@@ -147,12 +184,14 @@ impl<'a> LinkSearch<'a> {
         Ok(links)
     }
 
-    /// Whether the search has stayed within its limit.
+    /// Whether the search has stayed within its limit of bytes to read.
     fn is_whole(&self) -> bool {
         self.bytes < search_bytes_max(self.lineage.quota)
     }
 
-    /// Looks up the time of the commit in the topics of these steps. It may have forwarded all of their records.
+    /// Replaces the guessed time of the commit with the actual one, which it looks up in the local
+    /// partitions of these steps' topics. That fails if the commit has forwarded all its records
+    /// for them.
     async fn find_time(&mut self, steps: &[Step]) -> Result<(), Error> {
         let mut partitions = Vec::new();
         let mut seen = BTreeSet::new();
@@ -165,9 +204,13 @@ impl<'a> LinkSearch<'a> {
                 }
             }
         }
+
         partitions.truncate(TRACE_PARTITIONS_MAX);
         match commit_time(&self.lineage.traces.db.reader, &partitions, self.csn).await? {
-            Some(ts) => (self.ts, self.is_ts_guessed) = (ts, false),
+            Some(ts) => {
+                self.ts = ts;
+                self.is_ts_guessed = false;
+            }
             None => self.may_lack_records = true,
         }
         Ok(())
@@ -179,18 +222,24 @@ impl<'a> LinkSearch<'a> {
         for step in steps {
             let original = self.record.clone();
             let pairs = self.pairs(&step, &original, self.hops).await?;
-            if let Some((_, (to, offset))) = pairs.into_iter().find(|pair| pair.0 == position) {
-                let Step { binding: deployment, to: topic, .. } = step;
-                links.copies.push(TracedCopy { deployment, topic, partition: to.index, offset });
+            if let Some(Pair { copy, .. }) = pairs.into_iter().find(|pair| pair.source == position)
+            {
+                links.copies.push(TracedCopy {
+                    deployment: step.binding,
+                    topic: step.to,
+                    partition: copy.partition.index,
+                    offset: copy.offset,
+                });
             } else {
-                // It may be on its way, or have been dropped on arrival.
+                // A copy for another shard may be on its way, or have been dropped on arrival.
                 links.is_cut |= self.spans_shards(&step);
             }
         }
         Ok(())
     }
 
-    /// The record that this one is a copy of.
+    /// Finds the record that this one is a copy of, by trying each of the `steps` that lead to its
+    /// topic.
     async fn source(&mut self, steps: Vec<Step>) -> Result<Option<Source>, Error> {
         let position = self.position;
         for step in steps {
@@ -198,11 +247,10 @@ impl<'a> LinkSearch<'a> {
             // The headers that the binding replaced are unknown, so a source that had any is not found.
             let original = step.headers.removed_from(self.record.clone());
             let pairs = self.pairs(&step, &original, hops).await?;
-            if let Some(((partition, offset), _)) =
-                pairs.into_iter().find(|pair| pair.1 == position)
-            {
-                let (db, from) = (&self.lineage.traces.db, RecordPosition { partition, offset });
-                let mut source = source_at(db, self.catalog, from, (step.binding, step.version));
+            if let Some(pair) = pairs.into_iter().find(|pair| pair.copy == position) {
+                let db = &self.lineage.traces.db;
+                let mut source =
+                    source_at(db, self.catalog, pair.source, step.binding, step.version);
                 source.traced.copied = true;
                 return Ok(Some(source));
             }
@@ -217,12 +265,13 @@ impl<'a> LinkSearch<'a> {
         topics.any(|topic| !topic.is_local())
     }
 
-    /// A topic, and the route-only topics that bindings connect it to through no storing one.
+    /// Returns `topic` and the route-only topics that bindings connect it to, in this direction,
+    /// without passing a topic that stores its records.
     fn with_route_only(&self, topic: &TopicName, direction: Direction) -> BTreeSet<TopicName> {
         let mut found = BTreeSet::from([topic.clone()]);
         let mut pending = vec![topic.clone()];
         while let Some(topic) = pending.pop() {
-            for (_, _, version) in &self.bindings {
+            for BindingVersion { version, .. } in &self.bindings {
                 let settings = &version.settings;
                 let next: Vec<&TopicName> = match direction {
                     Direction::Copies if settings.on.contains(&topic) => {
@@ -245,15 +294,16 @@ impl<'a> LinkSearch<'a> {
         found
     }
 
-    /// Where the bindings of a topic send the record.
+    /// Returns the steps that the bindings of `topic` give the record.
     fn steps_from(&self, topic: &TopicName) -> Result<Vec<Step>, Error> {
-        // The routing table lacks paused bindings and earlier versions.
+        // The live routing table lacks paused bindings and earlier versions, so the bindings are
+        // compiled again.
         let mut compiled = Bindings::default();
         let passed = self.with_route_only(topic, Direction::Copies);
         for route_only in passed.iter().filter(|passed| *passed != topic) {
             compiled.mark_route_only(route_only);
         }
-        for (name, _, version) in &self.bindings {
+        for BindingVersion { name, version, .. } in &self.bindings {
             let settings = &version.settings;
             if let DeploymentKind::Binding { conditions, .. } = &settings.kind
                 && settings.on.iter().any(|source| passed.contains(source))
@@ -265,14 +315,16 @@ impl<'a> LinkSearch<'a> {
                 }
             }
         }
+
         let records = RecordBatch::from_records([&self.record])?.decompressed()?;
         let Some(encoded) = records.iter().next() else { return Ok(Vec::new()) };
         let found = destinations(&compiled, topic, &MatchInput::new(encoded)).found;
+
         let mut steps = Vec::new();
-        for (name, version, _) in &self.bindings {
+        for BindingVersion { name, number, .. } in &self.bindings {
             steps.extend(found.iter().filter(|to| to.binding == Some(name)).map(|to| Step {
                 binding: name.clone(),
-                version: *version,
+                version: *number,
                 from: topic.clone(),
                 to: to.topic.clone(),
                 hops: to.hops,
@@ -283,15 +335,17 @@ impl<'a> LinkSearch<'a> {
         Ok(steps)
     }
 
-    /// The bindings that would send the record to a topic, one for each topic that it may come from.
+    /// Returns the steps that would bring the record to `topic`, one for each topic that it may
+    /// come from.
     fn steps_to(&self, topic: &TopicName) -> Result<Vec<Step>, Error> {
         let passed = self.with_route_only(topic, Direction::Source);
         let mut sources = BTreeSet::new();
-        for (_, _, version) in &self.bindings {
+        for BindingVersion { version, .. } in &self.bindings {
             if version.settings.outputs().any(|to| passed.contains(to)) {
                 sources.extend(version.settings.on.iter());
             }
         }
+
         let mut steps = Vec::new();
         for source in sources {
             steps.extend(self.steps_from(source)?.into_iter().filter(|step| step.to == *topic));
@@ -299,102 +353,116 @@ impl<'a> LinkSearch<'a> {
         Ok(steps)
     }
 
-    /// The records that equal `original`, have this number of hops and took a step, each with its copy.
-    /// Empty if in doubt.
+    /// Finds the records of the commit that equal `original`, have this number of hops and took a
+    /// step, and pairs each with its copy. Returns no pairs if they are ambiguous.
     async fn pairs(
         &mut self,
         step: &Step,
         original: &Record,
         hops: u8,
-    ) -> Result<Vec<(Position, Position)>, Error> {
-        let sources = self.equal_records(&step.from, original, hops, false).await?;
+    ) -> Result<Vec<Pair>, Error> {
+        let sources = self.equal_records(&step.from, original, hops, Spread::OnePartition).await?;
         if sources.is_empty() {
             return Ok(Vec::new());
         }
+
         // Equal records with a key are copied to one partition.
-        let is_scattered = self.record.key.is_none();
+        let spread =
+            if self.record.key.is_some() { Spread::OnePartition } else { Spread::AnyPartitions };
         let copied = step.headers.set_on(original.clone());
-        let copies = self
-            .equal_records(&step.to, &copied, hops.saturating_add(step.hops), is_scattered)
-            .await?;
+        let copies =
+            self.equal_records(&step.to, &copied, hops.saturating_add(step.hops), spread).await?;
         let pairs = pair_in_order(&sources, &copies);
-        let Some((_, copy)) = pairs.first().copied() else { return Ok(pairs) };
+        let Some(Pair { copy, .. }) = pairs.first().copied() else { return Ok(pairs) };
+
+        // Equal counts prove nothing if a dedupe window dropped the copy in favor of an equal record.
         let may_be_dropped = self.record.control(Idempotency::HEADER).is_some()
             && self.catalog.topic(&step.to).is_none_or(|to| to.policy.dedupe_window_ms.is_some());
-        // The count proves nothing if a dedupe window dropped the copy in favor of an equal record.
-        let is_doubtful =
+        let is_ambiguous =
             may_be_dropped && self.has_other_origin(step, original, hops, copy).await?;
-        Ok(if is_doubtful || !self.is_whole() { Vec::new() } else { pairs })
+        Ok(if is_ambiguous || !self.is_whole() { Vec::new() } else { pairs })
     }
 
-    /// Whether a router, a module or the binding of another topic may have written a supposed copy.
+    /// Whether the supposed `copy` may instead have been written by a router, a module, or the
+    /// binding of another topic.
     async fn has_other_origin(
         &mut self,
         step: &Step,
         original: &Record,
         hops: u8,
-        copy: Position,
+        copy: RecordPosition,
     ) -> Result<bool, Error> {
-        let (traces, quota) = (self.lineage.traces, self.lineage.quota);
+        let Lineage { traces, quota, .. } = *self.lineage;
         let is_routed = traces.db.views.catalog().has_user(&step.from, Role::Router);
-        let is_output = match self.catalog.forwarded_to(copy.0) {
+        let is_output = match self.catalog.forwarded_to(copy.partition) {
             Some(_) => {
-                traces.decisions_in_commit(copy.0, (self.csn, self.ts), quota).await?.is_some()
+                traces.decisions_in_commit(copy.partition, self.commit(), quota).await?.is_some()
             }
-            None => traces.source(copy.0, copy.1, quota).await?.is_some(),
+            None => traces.source(copy.partition, copy.offset, quota).await?.is_some(),
         };
         if is_routed || is_output {
             return Ok(true);
         }
+
         let others = self.steps_to(&step.to)?;
         for other in others {
             let Some(hops) = hops.saturating_add(step.hops).checked_sub(other.hops) else {
                 continue;
             };
-            if other.from != step.from
-                && !self.equal_records(&other.from, original, hops, false).await?.is_empty()
-            {
+            if other.from == step.from {
+                continue;
+            }
+            let equal = self.equal_records(&other.from, original, hops, Spread::OnePartition);
+            if !equal.await?.is_empty() {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// The records of the commit in a topic that equal `wanted` and have this number of hops. Other shards
-    /// are asked if this one has none, or if they may be `scattered` over partitions.
+    fn commit(&self) -> CommitId {
+        CommitId { csn: self.csn, ts: self.ts }
+    }
+
+    /// Finds the records that the commit has written to a topic, and that equal `wanted` and have
+    /// this number of hops. Other shards are searched only if this one has none, or if the records
+    /// may be in any partitions.
     async fn equal_records(
         &mut self,
         topic: &TopicName,
         wanted: &Record,
         hops: u8,
-        scattered: bool,
-    ) -> Result<Vec<Position>, Error> {
+        spread: Spread,
+    ) -> Result<Vec<RecordPosition>, Error> {
         let catalog = self.catalog;
         let Some(record) = catalog.topic(topic) else { return Ok(Vec::new()) };
         let mut found = self.equal_here(record, wanted, hops).await?;
-        if found.is_empty() || scattered {
+        if found.is_empty() || spread == Spread::AnyPartitions {
             found.extend(Box::pin(self.equal_elsewhere(topic, record, wanted, hops)).await?);
         }
         Ok(found)
     }
 
+    /// Requests the commit's records that equal `wanted` from the other shards that have partitions
+    /// of a topic.
     async fn equal_elsewhere(
         &mut self,
         name: &TopicName,
         topic: &TopicRecord,
         wanted: &Record,
         hops: u8,
-    ) -> Result<Vec<Position>, Error> {
+    ) -> Result<Vec<RecordPosition>, Error> {
         let lineage = self.lineage;
         let db = &lineage.traces.db;
         let queues: Vec<_> = topic.queues().collect();
         let mut shards = BTreeSet::new();
         for (queue, shard) in queues {
             shards.insert(shard);
-            // Before the requests: a record that has left its queue by then has arrived.
-            let is_waiting = is_queued(&db.reader, queue, (self.csn, self.ts)).await?;
+            // This is checked before the requests: a record that has left its queue by now has arrived.
+            let is_waiting = is_queued(&db.reader, queue, self.commit()).await?;
             self.may_lack_records |= is_waiting;
         }
+
         let mut calls = Vec::new();
         for shard in shards {
             let query = CommitQuery {
@@ -408,24 +476,27 @@ impl<'a> LinkSearch<'a> {
             };
             calls.push(lineage.received(shard, query));
         }
+
         let mut found = Vec::new();
         for received in join_all(calls).await {
             self.may_lack_records |= received
                 .as_ref()
                 .is_none_or(|received| received.is_partial || received.count() >= TRACE_EQUAL_MAX);
             for (index, offsets) in received.unwrap_or_default().offsets {
-                found.push((PartitionId::new(topic.id, index), offsets.start));
+                let partition = PartitionId::new(topic.id, index);
+                found.push(RecordPosition { partition, offset: offsets.start });
             }
         }
         Ok(found)
     }
 
+    /// Scans this shard's partitions of a topic for the commit's records that equal `wanted`.
     async fn equal_here(
         &mut self,
         topic: &TopicRecord,
         wanted: &Record,
         hops: u8,
-    ) -> Result<Vec<Position>, Error> {
+    ) -> Result<Vec<RecordPosition>, Error> {
         let lineage = self.lineage;
         let db = &lineage.traces.db;
         let csn = self.csn;
@@ -448,7 +519,7 @@ impl<'a> LinkSearch<'a> {
                     for record in &records {
                         if is_equal(&record.to_record(records.bytes()), wanted) {
                             let offset = RecordBatch::offset_at(base, record.offset_delta);
-                            found.push((partition, offset));
+                            found.push(RecordPosition { partition, offset });
                         }
                     }
                 }
@@ -458,14 +529,15 @@ impl<'a> LinkSearch<'a> {
     }
 }
 
-/// Whether a binding had a topic as a destination at a time.
+/// Whether any binding had `topic` as a destination at the time `ts`.
 pub(super) fn is_copied_to(catalog: &Catalog, topic: &TopicName, ts: Timestamp) -> bool {
     let bindings = bindings_at(catalog, ts);
-    bindings.iter().any(|(_, _, version)| version.settings.outputs().any(|to| to == topic))
+    bindings.iter().any(|binding| binding.version.settings.outputs().any(|to| to == topic))
 }
 
-/// The bindings that existed at a time, each with its active version, or else the newest one of that time.
-fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Arc<VersionRecord>)> {
+/// Lists the bindings that existed at the time `ts`. Each has its active version if that existed
+/// then, and otherwise the newest one that did.
+fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<BindingVersion> {
     let mut bindings = Vec::new();
     for (name, record) in catalog.deployments().filter(|(_, record)| !record.world.has_lanes()) {
         let newest_first = catalog.version_numbers(name).into_iter().rev();
@@ -476,7 +548,8 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
         if let Some((number, version)) = found
             && matches!(version.settings.kind, DeploymentKind::Binding { .. })
         {
-            bindings.push((name.clone(), number, Arc::clone(version)));
+            let version = Arc::clone(version);
+            bindings.push(BindingVersion { name: name.clone(), number, version });
         }
     }
     bindings
@@ -484,12 +557,14 @@ fn bindings_at(catalog: &Catalog, ts: Timestamp) -> Vec<(DeploymentName, u32, Ar
     bindings
 }
 
-/// A binding that routes like the current alternate of an exchange. Earlier alternates are not known.
+/// If the topic `source` is an exchange with an alternate, which gets the records that match no
+/// binding, builds a binding that routes in the same way. Only the current alternate is known, and
+/// no earlier one.
 fn alternate_of(
     catalog: &Catalog,
     source: &TopicName,
     record: &TopicRecord,
-) -> Option<(DeploymentName, u32, Arc<VersionRecord>)> {
+) -> Option<BindingVersion> {
     let alternate = record.alternate()?;
     let topic = catalog.exchange(alternate).filter(|topic| alternate.allows(topic))?;
     let name = source.as_str().parse().ok()?;
@@ -513,7 +588,7 @@ fn alternate_of(
         note: None,
         records: 0,
     };
-    Some((name, 1, Arc::new(version)))
+    Some(BindingVersion { name, number: 1, version: Arc::new(version) })
 }
 
 /// Whether two records are equal, apart from what a binding does to the idempotency key of a copy for a
@@ -525,7 +600,8 @@ fn is_equal(one: &Record, other: &Record) -> bool {
         && published_key(one) == published_key(other)
 }
 
-/// The idempotency key of a record, without its group and the suffixes for recreated queues.
+/// Returns the idempotency key of a record as its producer published it: without the group and the
+/// suffixes for recreated queues that bindings add.
 fn published_key(record: &Record) -> Option<&[u8]> {
     let mut key: &[u8] = record.control(Idempotency::HEADER)?;
     loop {
@@ -535,6 +611,7 @@ fn published_key(record: &Record) -> Option<&[u8]> {
             _ => break,
         }
     }
+
     let group = record.key.as_deref().unwrap_or_default();
     // A leading space ends an empty group.
     key = key.trim_ascii_start();
@@ -544,26 +621,34 @@ fn published_key(record: &Record) -> Option<&[u8]> {
     Some(key)
 }
 
-/// Pairs equal records with their copies. Copying keeps the order, which is known only within a partition.
-fn pair_in_order(sources: &[Position], copies: &[Position]) -> Vec<(Position, Position)> {
-    let is_ordered = |all: &[Position]| all.windows(2).all(|pair| pair[0].0 == pair[1].0);
-    if sources.len() != copies.len() || !is_ordered(sources) || !is_ordered(copies) {
+/// Pairs equal records with their copies, in order. Copying keeps the order, but that is known only
+/// within a partition. So this returns no pairs unless each side is in one partition, and their
+/// numbers are equal.
+fn pair_in_order(sources: &[RecordPosition], copies: &[RecordPosition]) -> Vec<Pair> {
+    let is_one_partition = |positions: &[RecordPosition]| {
+        positions.windows(2).all(|pair| pair[0].partition == pair[1].partition)
+    };
+    if sources.len() != copies.len() || !is_one_partition(sources) || !is_one_partition(copies) {
         return Vec::new();
     }
-    sources.iter().copied().zip(copies.iter().copied()).collect()
+    sources.iter().zip(copies).map(|(&source, &copy)| Pair { source, copy }).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use logmill_model::TopicId;
+    use logmill_model::{Offset, TopicId};
 
     use super::*;
 
     #[test]
     fn equal_records_are_paired_only_if_their_number_and_order_leave_no_doubt() {
-        let at = |index, offset| (PartitionId::new(TopicId::REQUESTS, index), Offset(offset));
+        let at = |index, offset| RecordPosition {
+            partition: PartitionId::new(TopicId::REQUESTS, index),
+            offset: Offset(offset),
+        };
         let sources = [at(0, 1), at(0, 3)];
-        let expected = [(at(0, 1), at(1, 7)), (at(0, 3), at(1, 8))];
+        let expected =
+            [Pair { source: at(0, 1), copy: at(1, 7) }, Pair { source: at(0, 3), copy: at(1, 8) }];
         assert_eq!(pair_in_order(&sources, &[at(1, 7), at(1, 8)]), expected);
         assert!(pair_in_order(&sources, &[at(1, 7)]).is_empty());
         assert!(pair_in_order(&sources, &[at(1, 7), at(2, 0)]).is_empty());

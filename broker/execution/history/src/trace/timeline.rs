@@ -1,10 +1,16 @@
-//! The timeline of a key: its records, and what deployments did with them.
+//! The timeline of a key: its records, and what deployments did with them, as a list of *events*
+//! from the newest to the oldest.
 //!
-//! Keys have no index, so a search reads every partition that may have events: topics, and the decisions,
-//! state, timers and requests of deployments. It reads them backward, always the one that is least far
-//! back. All events after the time that every partition has reached are then known, so the search can stop
-//! at any limit, and a time is all that the next request needs. **It reads nothing that the caller may not
-//! see**, so neither events nor limits reveal it.
+//! **Problem.** Keys have no index, so a search must read every partition that may have events:
+//! topics, and the recorded attempts, state changes, timers and HTTP requests of deployments. That
+//! may be more than one request can read.
+//!
+//! **Approach.** The search reads all partitions backward, and always continues with the one that
+//! is least far back. All events after the time that every partition has reached are then known. So
+//! the search can end its *page* at any limit, and a time is all that the next request needs.
+//!
+//! **Invariant.** The search reads nothing that the caller may not see, so neither events nor
+//! limits reveal it.
 
 mod describe;
 mod events;
@@ -29,18 +35,20 @@ use read::{Budget, Cursor, Reader, Stop};
 pub use scope::TimelinePart;
 use scope::{Allows, Scope};
 
-/// The place of an event in the timeline. Within a commit, causes precede their effects.
+/// The sort key of an event in the timeline. Within a commit, causes precede their effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     ts: Timestamp,
     csn: Csn,
     stage: Stage,
-    /// The number of an attempt in its commit.
+    /// The index of an attempt in its commit, or 0 for any other event.
     index: usize,
-    /// The record, timer, request or change of state.
+    /// The position of the record, timer, request or state change that the event is about.
     position: RecordPosition,
 }
 
+/// The order of the kinds of events within one commit. Records are ordered by their hops, so that a
+/// copy follows its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Timer,
@@ -50,29 +58,43 @@ enum Stage {
     Record { hops: u8 },
 }
 
-/// The state of one request.
+/// Identifies one value in the state of a deployment.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StateSlot {
+    /// The deployment's partition of `_state`.
+    partition: PartitionId,
+    /// The source partition of the lane that has the value.
+    lane: PartitionId,
+    key: Bytes,
+}
+
+/// The state of the search for one page of a timeline.
 struct Search<'a> {
     traces: &'a Traces,
     scope: &'a Scope<'a>,
     key: &'a [u8],
-    /// The times of the events that are kept.
+    /// The time range of the events that are kept.
     range: Range<Timestamp>,
     reader: Reader<'a>,
     keys: KeyIndex,
     events: BTreeMap<Place, TimelineKind>,
-    /// The time of the newest event that was dropped for lack of room.
+    /// The time of the newest event that was dropped because of [`TIMELINE_EVENTS_HELD_MAX`].
     dropped_ts: Option<Timestamp>,
-    /// The oldest change found so far, by partition of `_state`, lane and key.
-    oldest_changes: BTreeMap<(PartitionId, PartitionId, Bytes), Place>,
+    /// The oldest change found so far of each state value. The next older change supplies the value
+    /// that it replaced.
+    oldest_changes: BTreeMap<StateSlot, Place>,
+    /// Sentences for the user about what the page lacks.
     gaps: Vec<String>,
 }
 
 impl Traces {
-    /// A page of the events of a key in this shard, newest first. `allows` decides what the caller may see.
-    /// Corrupt data is skipped, and reported in the page.
+    /// Finds one page of the events of a key in this shard, newest first. `allows` decides what the
+    /// caller may see. Corrupt data is skipped, and reported in the page.
     ///
     /// # Errors
-    /// [`Error::InvalidParameter`], also if the limits don't suffice for the newest events.
+    ///
+    /// [`Error::InvalidParameter`] if the query is invalid, or if the search reaches its limits
+    /// before it has read the newest batches of every partition.
     pub async fn timeline(
         &self,
         query: &TimelineQuery,
@@ -95,14 +117,17 @@ impl Traces {
             oldest_changes: BTreeMap::new(),
             gaps: Vec::new(),
         };
+
         let mut cursors = search.open().await?;
         let since = Box::pin(search.scan(&mut cursors, max)).await?;
-        let next = (since > range.start).then_some(since);
-        if next == Some(range.end) {
+        if since > range.start && since == range.end {
             return Err(too_wide());
         }
+        let next = if since > range.start { Some(since) } else { None };
+
         search.discard_before(since);
         Box::pin(search.describe(&mut cursors)).await?;
+
         let events = search.events.into_iter().rev();
         let topics = query.topics.iter().filter(|topic| catalog.topic(topic).is_some());
         Ok(TimelinePage {
@@ -117,7 +142,8 @@ impl Traces {
 }
 
 impl Search<'_> {
-    /// Places a cursor at the end of the range in each partition that has batches.
+    /// Creates a cursor at the end of the time range, for each partition that has batches within
+    /// it.
     async fn open(&mut self) -> Result<Vec<Cursor>, Error> {
         let scope = self.scope;
         let mut cursors = Vec::new();
@@ -131,22 +157,31 @@ impl Search<'_> {
         Ok(cursors)
     }
 
-    /// Reads until it has `max` events or reaches a limit. Returns the time from which it has all events.
+    /// Reads backward until the page has `max` events, or a limit is reached. Returns the time from
+    /// which all events have been found.
     async fn scan(&mut self, cursors: &mut [Cursor], max: usize) -> Result<Timestamp, Error> {
+        // The partitions with unread batches. The one that is least far back comes first.
         let mut unread = BinaryHeap::new();
         for (index, cursor) in cursors.iter().enumerate() {
             unread.extend(cursor.unread_before().map(|before| (before, index)));
         }
         loop {
+            // The time of the last event that fits into the page, once there are that many.
             let last = self.events.keys().rev().nth(max - 1).map(|place| place.ts);
             let Some((before, index)) = unread.pop() else {
                 let oldest = self.events.keys().next().map(|place| place.ts);
                 let has_more = oldest < last || self.dropped_ts.is_some();
-                return Ok(last.filter(|_| has_more).unwrap_or(self.range.start));
+                return Ok(match last {
+                    Some(last) if has_more => last,
+                    _ => self.range.start,
+                });
             };
-            if let Some(last) = last.filter(|last| *last >= before) {
+            if let Some(last) = last
+                && last >= before
+            {
                 return Ok(last);
             }
+
             // The quota ends only a page that has made progress, or a low one would allow none.
             if before < self.range.end && self.reader.is_at_quota() {
                 return Ok(before.max(self.range.start));
@@ -172,7 +207,8 @@ impl Search<'_> {
         }
     }
 
-    /// Narrows the range to the part that the page covers.
+    /// Drops the events before the time `since`, at which the page ends. Reports a gap if events
+    /// within the page were dropped for lack of room.
     fn discard_before(&mut self, since: Timestamp) {
         self.range.start = since;
         self.events.retain(|place, _| place.ts >= since);
@@ -185,17 +221,19 @@ impl Search<'_> {
     }
 }
 
-/// Validates a query, and returns its time range and its number of events.
+/// Validates a query, and returns its time range and the number of events after which a page ends.
 fn resolve(query: &TimelineQuery, now: Timestamp) -> Result<(Range<Timestamp>, usize), Error> {
     let invalid = |text: String| Err(Error::InvalidParameter(text));
     if query.key.is_empty() {
         return invalid("a timeline needs a key that is not empty".to_owned());
     }
+
     let max = query.max.unwrap_or(TimelineQuery::EVENTS);
     let limit = TimelineQuery::EVENTS_MAX;
     if !(1..=limit).contains(&max) {
         return invalid(format!("the number of events must be between 1 and {limit}, got {max}"));
     }
+
     let end = now.plus_ms(1);
     let time = |position: StartPosition| match position {
         StartPosition::Earliest => Ok(Timestamp::ZERO),
@@ -206,9 +244,14 @@ fn resolve(query: &TimelineQuery, now: Timestamp) -> Result<(Range<Timestamp>, u
             "a timeline spans partitions, so it has no offset {offset}; use earliest, @TIME or -DURATION"
         ))),
     };
-    let to = query.to.map_or(Ok(end), time)?;
-    let from = query.from.map(time).transpose()?;
-    let from = from.unwrap_or_else(|| to.minus_ms(TimelineQuery::RANGE_MS));
+    let to = match query.to {
+        Some(position) => time(position)?,
+        None => end,
+    };
+    let from = match query.from {
+        Some(position) => time(position)?,
+        None => to.minus_ms(TimelineQuery::RANGE_MS),
+    };
     if from > to {
         let [from, to] = [from, to].map(|time| time.to_rfc3339());
         return invalid(format!("the time range starts at {from}, which is after its end, {to}"));
@@ -216,6 +259,7 @@ fn resolve(query: &TimelineQuery, now: Timestamp) -> Result<(Range<Timestamp>, u
     Ok((from..to, max as usize))
 }
 
+/// Creates the error for a search that has reached its limits without making any progress.
 fn too_wide() -> Error {
     let text = "the search reached its limit before it had read the newest records of every partition; select fewer topics";
     Error::InvalidParameter(text.to_owned())

@@ -1,6 +1,9 @@
-//! Completes the events of a page: earlier values, writers, failures and pending work.
+//! Completes the events of one page of a key's timeline: adds the previous values of state, the
+//! writers of records, the texts of failures and the pending work.
 //!
-//! This takes further reads, so it is done only for the events that are returned, within its own budget.
+//! This takes further reads, so it is done only for the events that are returned, within its own
+//! limits of bytes and time. A *gap* is a sentence that tells the user what the page lacks.
+//! *Decisions* are the outcomes that each commit of a lane records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use logmill_state::database::peers::Source as Link;
 use logmill_state::internal::{DecisionsRecord, RecordPosition};
 use logmill_wire::{
     TimelineCause, TimelineChange, TimelineFailure, TimelineKind, TimelineOmission, TimelineValue,
-    TimelineWriter, TracedVerdict, Waiting,
+    TimelineWriter, TracedSource, TracedVerdict, Waiting,
 };
 
 use super::read::{Budget, Cursor, Stop};
@@ -24,11 +27,14 @@ use crate::trace::{envelope_at, find_in_commit};
 use crate::{Error, StateError};
 
 impl Search<'_> {
+    /// Completes the events of the page, and adds a gap for whatever cannot be found. `cursors` are
+    /// where the search has stopped.
     pub(super) async fn describe(&mut self, cursors: &mut [Cursor]) -> Result<(), Error> {
         self.remove_fired_entries();
         self.find_earlier_values(cursors).await?;
         self.count_attempts();
         self.add_failures();
+
         self.reader.budget = Budget::new(usize::MAX, TIMELINE_LOOKUP_TIME_MAX);
         let mut events = std::mem::take(&mut self.events);
         for (place, kind) in events.iter_mut().rev() {
@@ -48,12 +54,14 @@ impl Search<'_> {
             }
         }
         self.events = events;
+
         self.gaps.dedup();
         self.report_missing_history();
         Ok(())
     }
 
-    /// A timer that fires also deletes its entry, which is not another event.
+    /// Removes the deletion of each fired timer's entry, which belongs to the firing and is not
+    /// another event.
     fn remove_fired_entries(&mut self) {
         let mut fired = BTreeSet::new();
         for (place, kind) in &self.events {
@@ -69,7 +77,8 @@ impl Search<'_> {
         });
     }
 
-    /// Reads `_state` before the page, for the values that its oldest changes replaced.
+    /// Continues reading `_state` before the page, to find the values that the page's oldest state
+    /// changes have replaced.
     async fn find_earlier_values(&mut self, cursors: &mut [Cursor]) -> Result<(), Error> {
         let bytes = TIMELINE_EARLIER_BYTES_MAX.min(self.reader.quota.bytes_max);
         self.reader.budget = Budget::new(bytes, TIMELINE_LOOKUP_TIME_MAX);
@@ -86,11 +95,15 @@ impl Search<'_> {
         Ok(())
     }
 
+    /// Whether the page has a change in this partition of `_state` whose previous value has not
+    /// been found.
     fn lacks_earlier_value(&self, state: PartitionId) -> bool {
         let mut oldest = self.oldest_changes.values();
         oldest.any(|place| place.position.partition == state && self.events.contains_key(place))
     }
 
+    /// Gives each state change the number of successful attempts that its commit has in this
+    /// timeline.
     fn count_attempts(&mut self) {
         let mut handled = BTreeMap::<Csn, u32>::new();
         // The attempts of a commit precede its changes.
@@ -108,8 +121,9 @@ impl Search<'_> {
         }
     }
 
-    /// Adds the texts of failures that are still in memory, unless a dead letter in the page has them.
-    /// A failed attempt that has neither gets the cause.
+    /// Adds the texts of the failures that the broker still has in memory to their attempts and
+    /// requests, unless a dead letter in the page already has the text. A failed attempt whose text
+    /// appears nowhere gets the reason for that.
     fn add_failures(&mut self) {
         let scope = self.scope;
         let mut recent = BTreeMap::<&DeploymentName, Vec<Arc<RecentFailure>>>::new();
@@ -121,17 +135,19 @@ impl Search<'_> {
                 recent.insert(consumer.name, deployment.log.failures.all());
             }
         }
-        let mut in_letters = BTreeSet::new();
-        let mut letters = BTreeSet::new();
+
+        // The texts that dead letters show, and the deployments that have a dead letter, by commit.
+        let mut shown_texts = BTreeSet::new();
+        let mut dead_letters = BTreeSet::new();
         // Newest first, so the dead letters of a commit precede its attempts.
         for (place, kind) in self.events.iter_mut().rev() {
-            let all = kind.deployment().and_then(|name| recent.get(name)).into_iter().flatten();
+            let known = kind.deployment().and_then(|name| recent.get(name)).into_iter().flatten();
             let own: Vec<_> =
-                all.filter(|failure| failure.position == place.position).cloned().collect();
+                known.filter(|failure| failure.position == place.position).cloned().collect();
             match kind {
                 TimelineKind::DeadLetter { deployment, detail, .. } => {
-                    letters.insert((place.csn, deployment.clone()));
-                    in_letters.insert((place.csn, detail.clone()));
+                    dead_letters.insert((place.csn, deployment.clone()));
+                    shown_texts.insert((place.csn, detail.clone()));
                 }
                 TimelineKind::Attempt {
                     deployment,
@@ -148,12 +164,12 @@ impl Search<'_> {
                     });
                     *detail = found.map(|failure| failure.detail.clone()).filter(|text| {
                         *verdict != TracedVerdict::DeadLetter
-                            || !in_letters.contains(&(place.csn, text.clone()))
+                            || !shown_texts.contains(&(place.csn, text.clone()))
                     });
                     let needs_text = match verdict {
                         TracedVerdict::Retry => true,
                         TracedVerdict::DeadLetter => {
-                            !letters.contains(&(place.csn, deployment.clone()))
+                            !dead_letters.contains(&(place.csn, deployment.clone()))
                         }
                         TracedVerdict::Done
                         | TracedVerdict::Drop
@@ -174,10 +190,13 @@ impl Search<'_> {
         }
     }
 
+    /// Fills in the fields of one event that need a lookup: its writer, its pending work, or the
+    /// cause of a state change.
     async fn look_up(&self, place: Place, kind: &mut TimelineKind) -> Result<(), Error> {
         match kind {
             TimelineKind::Record { writer, waiting, .. } => {
                 *waiting = self.waiting(place.position);
+                // A record without hops came from a producer.
                 if place.stage != (Stage::Record { hops: 0 }) {
                     *writer = self.writer(place).await?;
                 }
@@ -205,7 +224,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// The deployments that have yet to handle a record, timer or request.
+    /// Lists the visible deployments that have not handled a record, timer or request yet.
     fn waiting(&self, position: RecordPosition) -> Vec<Waiting> {
         let visible = self.scope.consumers.iter().filter(|consumer| consumer.shows_attempts);
         let waiting = visible.filter_map(|consumer| {
@@ -215,7 +234,8 @@ impl Search<'_> {
         waiting.collect()
     }
 
-    /// The deployment that wrote a record, if the caller may see it and its source.
+    /// Finds the deployment that wrote a record. Returns `None` if it is unknown, or if the caller
+    /// may not see it or the record that it read.
     async fn writer(&self, place: Place) -> Result<Option<TimelineWriter>, Error> {
         let RecordPosition { partition, offset } = place.position;
         let allows = self.scope.allows;
@@ -225,34 +245,31 @@ impl Search<'_> {
         let links = Box::pin(lineage.source(partition, offset)).await?;
         let envelope = envelope_at(&self.traces.db.reader, partition, offset).await?;
         let is_forwarded = envelope.is_some_and(|envelope| envelope.origin().is_some());
-        let writer =
-            match links.source {
-                Some(Link { topic, traced: source, .. }) => {
-                    // `source.topic` is for display, and may equal the name of another topic.
-                    if !allows(TimelinePart::Positions(topic.as_ref())) {
-                        return Ok(None);
-                    }
-                    Some(TimelineWriter {
-                        deployment: source.deployment,
-                        copied: source.copied,
-                        source: Some(RecordSource {
-                            topic: source.topic,
-                            partition: source.partition,
-                            offset: source.offset,
-                        }),
-                    })
+
+        let writer = match links.source {
+            Some(Link { topic, traced, .. }) => {
+                // `traced.topic` is for display, and may equal the name of another topic.
+                if !allows(TimelinePart::Positions(topic.as_ref())) {
+                    return Ok(None);
                 }
-                // This shard may not know the writer.
-                None if links.is_cut || is_forwarded => None,
-                // Routers, replies and delayed outputs have no decisions.
-                None => self.scope.only_writer(partition.topic, place.ts).map(|name| {
-                    TimelineWriter { deployment: name.clone(), source: None, copied: false }
-                }),
-            };
+                let TracedSource { deployment, copied, topic, partition, offset, .. } = traced;
+                let source = Some(RecordSource { topic, partition, offset });
+                Some(TimelineWriter { deployment, copied, source })
+            }
+            // This shard may not know the writer.
+            None if links.is_cut || is_forwarded => None,
+            // Routers, replies and delayed outputs have no decisions.
+            None => {
+                let name = self.scope.only_writer(partition.topic, place.ts).cloned();
+                name.map(|deployment| TimelineWriter { deployment, source: None, copied: false })
+            }
+        };
         Ok(writer.filter(|writer| allows(TimelinePart::Attempts(&writer.deployment))))
     }
 
-    /// Whether a commit is known to have had no decisions. A lane never changes its state without them.
+    /// Whether the commit of a state change is known to have no decisions of the deployment `name`.
+    /// A lane never changes its state without decisions, so a repair or a reset must have made that
+    /// change.
     async fn lacks_decisions(&self, name: &DeploymentName, place: Place) -> Result<bool, Error> {
         let db = &self.traces.db;
         let id = self.scope.catalog.deployment(name).map(|record| record.id);
@@ -265,7 +282,8 @@ impl Search<'_> {
         Ok(first > db.log.start_offset(partition))
     }
 
-    /// What has changed a deployment's state at a time when its lanes were stopped.
+    /// Decides whether a repair or a reset has changed a deployment's state at the time `ts`, given
+    /// that its lanes have not.
     fn cause_at(&self, name: &DeploymentName, ts: Timestamp) -> Result<TimelineCause, Error> {
         let replays = self.traces.db.views.replays();
         let mut repairs = replays.repairs_of(self.scope.catalog.existing(name)?.id);
@@ -275,7 +293,8 @@ impl Search<'_> {
         Ok(if is_swap { TimelineCause::Repair } else { TimelineCause::Reset })
     }
 
-    /// Whether the lane's clocks had reached the due time of an entry in the commit that deleted it.
+    /// Whether a deleted entry had expired: the lane's clocks had reached its due time in the
+    /// commit that deleted it.
     async fn had_expired(
         &self,
         name: &DeploymentName,
@@ -291,11 +310,13 @@ impl Search<'_> {
         let Some((_, record)) = db.reader.record_at(partition, offset).await? else {
             return Ok(false);
         };
+
         let stream = DecisionsRecord::decode(record.value.as_deref())?.stream;
         Ok(stream.is_some_and(|stream| stream.swept.unwrap_or(stream.settled).get(clock) >= due_ts))
     }
 
-    /// Reports corrupt partitions, and state whose history is shorter than the page.
+    /// Adds a gap for each partition with corrupt data, and for each deployment whose state history
+    /// begins after the start of the page.
     fn report_missing_history(&mut self) {
         let scope = self.scope;
         let db = &self.traces.db;
@@ -312,6 +333,7 @@ impl Search<'_> {
                 };
                 self.gaps.push(format!("corrupt data in {what} was skipped"));
             }
+
             let Source::State(index) = *source else { continue };
             let consumer = &scope.consumers[index];
             let since = db.state_history.configured_since(consumer.id);
@@ -330,7 +352,8 @@ impl Search<'_> {
     }
 }
 
-/// Why the caller does not get the text of one of a deployment's failures.
+/// Returns why the caller does not get the text of one of a deployment's failures: it lacks the
+/// right, or the broker no longer has the text.
 fn omission(scope: &Scope<'_>, name: &DeploymentName) -> TimelineOmission {
     if (scope.allows)(TimelinePart::Failures(name)) {
         TimelineOmission::NotKept
@@ -339,15 +362,16 @@ fn omission(scope: &Scope<'_>, name: &DeploymentName) -> TimelineOmission {
     }
 }
 
-/// Whether an error concerns only the records that were requested.
+/// Whether an error means only that some records are corrupt or removed, so that the rest of the
+/// page can still be returned.
 fn is_unreadable(error: &Error) -> bool {
-    matches!(error, Error::State(error) if error.corrupt().is_some())
-        || matches!(
-            error,
-            Error::State(
-                StateError::Invalid(_)
-                    | StateError::OffsetOutOfRange { .. }
-                    | StateError::Unreadable { .. }
-            )
-        )
+    match error {
+        Error::State(
+            StateError::Invalid(_)
+            | StateError::OffsetOutOfRange { .. }
+            | StateError::Unreadable { .. },
+        ) => true,
+        Error::State(error) => error.corrupt().is_some(),
+        _ => false,
+    }
 }

@@ -1,4 +1,8 @@
-//! Finds the events of a key in the batches of each kind of partition.
+//! Finds the events of a key's timeline in the batches of each kind of partition: records, dead
+//! letters, fired timers, attempts, state changes and HTTP requests.
+//!
+//! Batches are read from the newest to the oldest. Attempts and requests name their record only by
+//! position, so its key is looked up.
 
 use logmill_log::StoredBatch;
 use logmill_model::{DeadLetter, HttpOutput, Record, Timer};
@@ -10,13 +14,14 @@ use logmill_wire::{TimelineChange, TimelineKind, TimelineValue};
 
 use super::read::{Cursor, Stop};
 use super::scope::{Consumer, Source};
-use super::{Place, Search, Stage};
+use super::{Place, Search, Stage, StateSlot};
 
-/// The characters that set a key apart in the name of a value of the `lane-state` interface.
+/// The characters that may delimit a record key within the name of a plain state value, as in
+/// `balance/KEY`.
 const SEPARATORS: &[u8] = b"/:.|=# ";
 
 impl Search<'_> {
-    /// Moves a cursor back, and adds the events that it has passed.
+    /// Moves a cursor back by one read, and adds the events in the batches that it has passed.
     pub(super) async fn step(&mut self, cursor: &mut Cursor) -> Result<(), Stop> {
         let consumers = &self.scope.consumers;
         let end = cursor.unread.end;
@@ -36,7 +41,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Whether a record in a searched topic has the key. The record may be older than the range.
+    /// Whether the record at a position has the key. Reads the record unless the index knows it,
+    /// since it may be older than the time range. Returns `false` outside the searched topics.
     async fn has_key(&mut self, position: RecordPosition) -> Result<bool, Stop> {
         let RecordPosition { partition, offset } = position;
         let ends = self.traces.db.log.ends(partition);
@@ -47,6 +53,7 @@ impl Search<'_> {
         if let Some(has_key) = self.keys.get(position) {
             return Ok(has_key);
         }
+
         let key = self.key;
         let mut cursor = Cursor::around(position, ends.end);
         while cursor.unread.end > offset {
@@ -66,13 +73,16 @@ impl Search<'_> {
         Ok(self.keys.get(position) == Some(true))
     }
 
-    /// The record that caused an HTTP request, if it has the key.
+    /// Returns the position of the record that caused an HTTP request, or `None` unless that record
+    /// has the key.
     async fn cause_of(&mut self, request: &Record) -> Result<Option<RecordPosition>, Stop> {
         let Some(source) = RequestSource::from_request(request) else { return Ok(None) };
         let position = RecordPosition { partition: source.partition, offset: source.offset };
-        Ok(self.has_key(position).await?.then_some(position))
+        Ok(if self.has_key(position).await? { Some(position) } else { None })
     }
 
+    /// Adds the records of a topic's batch that have the key, and the dead letters of HTTP requests
+    /// that such records caused.
     async fn add_records(&mut self, stored: &StoredBatch) -> Result<(), Stop> {
         let key = self.key;
         // The dead letter of an HTTP request has another key than its record.
@@ -97,23 +107,25 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// The event of a record that is a dead letter, and not a copy of one.
+    /// Builds the event of a record that is a dead letter. Returns `None` for any other record,
+    /// including a binding's copy of a dead letter.
     fn dead_letter(&self, position: RecordPosition, record: &Record) -> Option<TimelineKind> {
-        let letter = DeadLetter::from_record(record)?.latest();
+        let failure = DeadLetter::from_record(record)?.latest();
         let deployment =
-            self.scope.owner_of_letter(&letter.deployment, position.partition.topic)?;
+            self.scope.dead_letter_owner(&failure.deployment, position.partition.topic)?;
         let status = self.traces.db.views.dead_letters().status(position);
         Some(TimelineKind::DeadLetter {
             deployment,
             record: self.scope.locate(position),
             status,
-            http: letter.source.topic == HttpOutput::TOPIC,
-            edited: letter.edited_from.is_some(),
-            reason: letter.reason,
-            detail: letter.detail,
+            http: failure.source.topic == HttpOutput::TOPIC,
+            edited: failure.edited_from.is_some(),
+            reason: failure.reason,
+            detail: failure.detail,
         })
     }
 
+    /// Adds the key's fired timers in a batch of a deployment's timers topic.
     fn add_timers(&mut self, stored: &StoredBatch, consumer: &Consumer<'_>) {
         let key = self.key;
         for (position, record) in self.reader.select(stored, |record| record.key == Some(key)) {
@@ -134,6 +146,8 @@ impl Search<'_> {
         }
     }
 
+    /// Adds the attempts at records with the key, from a batch of a deployment's recorded
+    /// decisions.
     async fn add_attempts(
         &mut self,
         stored: &StoredBatch,
@@ -149,15 +163,14 @@ impl Search<'_> {
             };
             let attempts: Vec<RecordedAttempt<'_>> = decisions.attempts().collect();
             for (index, found) in attempts.into_iter().enumerate() {
+                let mut has_key = self.has_key(found.position).await?;
                 // Retention may have removed a redriven record, but not its dead letter.
-                let has_key = match (self.has_key(found.position).await?, found.dead_letter) {
-                    (false, Some(letter))
-                        if self.scope.topics.contains(&found.position.partition.topic) =>
-                    {
-                        self.has_key(letter).await?
-                    }
-                    (has_key, _) => has_key,
-                };
+                if !has_key
+                    && let Some(dead_letter) = found.dead_letter
+                    && self.scope.topics.contains(&found.position.partition.topic)
+                {
+                    has_key = self.has_key(dead_letter).await?;
+                }
                 if !has_key {
                     continue;
                 }
@@ -179,7 +192,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Adds changes of state. Each also supplies the earlier value of the change that follows it.
+    /// Adds the changes of the key's state in a batch of `_state`. Each change also supplies the
+    /// previous value for the next newer change of the same state value.
     fn add_changes(&mut self, stored: &StoredBatch, consumer: &Consumer<'_>) {
         let records = self.reader.select(stored, |_| true);
         for (position, record) in records {
@@ -188,7 +202,7 @@ impl Search<'_> {
                 self.reader.damaged.insert(stored.partition);
                 continue;
             };
-            let (name, change, after) = match decode_change(&state, self.key) {
+            let Change { name, change, after } = match decode_change(&state, self.key) {
                 Ok(Some(found)) => found,
                 Ok(None) => continue,
                 Err(_) => {
@@ -196,9 +210,12 @@ impl Search<'_> {
                     continue;
                 }
             };
+
             let at = place(stored, Stage::State, position);
-            let slot = (stored.partition, state.source, state.key);
-            // Compaction or corruption may have removed changes in between.
+            let slot =
+                StateSlot { partition: stored.partition, lane: state.source, key: state.key };
+            // The two changes are linked only if compaction or corruption cannot have removed
+            // others between them.
             if let Some(next) = self.oldest_changes.insert(slot, at)
                 && let Some(TimelineKind::State { before, change: next_change, .. }) =
                     self.events.get_mut(&next)
@@ -210,6 +227,7 @@ impl Search<'_> {
                     *next_change = TimelineChange::TimerCanceled;
                 }
             }
+
             let deployment = consumer.name.clone();
             let kind = TimelineKind::State {
                 deployment,
@@ -224,6 +242,7 @@ impl Search<'_> {
         }
     }
 
+    /// Adds the HTTP requests in a batch of `_requests` that records with the key have caused.
     async fn add_requests(
         &mut self,
         stored: &StoredBatch,
@@ -232,11 +251,14 @@ impl Search<'_> {
         let records = self.reader.select(stored, |_| true);
         for (position, record) in records {
             let Some(cause) = self.cause_of(&record).await? else { continue };
-            let request = HttpOutput::from_record(&record).ok().filter(|_| consumer.shows_urls);
+            let request = match HttpOutput::from_record(&record) {
+                Ok(request) if consumer.shows_urls => Some(without_query(request.line())),
+                _ => None,
+            };
             let kind = TimelineKind::Request {
                 deployment: consumer.name.clone(),
                 record: self.scope.locate(cause),
-                request: request.map(|request| without_query(request.line())),
+                request,
                 pending: None,
                 failures: Vec::new(),
                 omitted: None,
@@ -251,20 +273,31 @@ fn place(stored: &StoredBatch, stage: Stage, position: RecordPosition) -> Place 
     Place { ts: stored.envelope.append_ts, csn: stored.envelope.csn, stage, index: 0, position }
 }
 
-/// The name, the kind and the new value of a change of state.
-type Change = (String, TimelineChange, Option<TimelineValue>);
+/// A change of one state value that belongs to the key.
+struct Change {
+    /// The name of the entry or plain value.
+    name: String,
+    change: TimelineChange,
+    /// The new value, or `None` if it was deleted.
+    after: Option<TimelineValue>,
+}
 
-/// Decodes a record of `_state`; `None` if it does not belong to the key.
+/// Decodes a record of `_state`. Returns `None` unless it changes an entry of the key, or a plain
+/// value that is named after the key.
 fn decode_change(state: &StateRecord, key: &[u8]) -> Result<Option<Change>, logmill_model::Error> {
     let (name, is_entry) = match StateKey::decode(&state.key) {
         Some(StateKey::Entry { key: found, name }) if found == key => (name.to_owned(), true),
         Some(StateKey::Plain(name)) if is_named_after(name, key) => (name.to_owned(), false),
         _ => return Ok(None),
     };
-    let Some(value) = &state.value else { return Ok(Some((name, TimelineChange::Deleted, None))) };
+    let Some(value) = &state.value else {
+        return Ok(Some(Change { name, change: TimelineChange::Deleted, after: None }));
+    };
     if !is_entry {
-        return Ok(Some((name, TimelineChange::Set, Some(TimelineValue::new(value)))));
+        let after = Some(TimelineValue::new(value));
+        return Ok(Some(Change { name, change: TimelineChange::Set, after }));
     }
+
     let StoredEntry { value, due, .. } = StoredEntry::decode(value)?;
     let is_timer = due.is_some_and(|due| due.is_timer);
     let change = if is_timer { TimelineChange::TimerSet } else { TimelineChange::Set };
@@ -273,10 +306,11 @@ fn decode_change(state: &StateRecord, key: &[u8]) -> Result<Option<Change>, logm
         clock: due.map(|due| due.domain),
         ..TimelineValue::new(&value)
     };
-    Ok(Some((name, change, Some(after))))
+    Ok(Some(Change { name, change, after: Some(after) }))
 }
 
-/// Whether a name is the key, or has it between separators, as in `balance/KEY`. The key is not empty.
+/// Whether a name equals the key, or contains it between [`SEPARATORS`], as in `balance/KEY`. The
+/// key must not be empty.
 fn is_named_after(name: &str, key: &[u8]) -> bool {
     let name = name.as_bytes();
     let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| SEPARATORS.contains(byte));

@@ -1,6 +1,8 @@
-//! Remembers which of the records that a search has read have its key. Pure.
+//! Remembers which of the records that a timeline's search has read have the requested key. Does no
+//! IO.
 //!
-//! Decisions and requests name their records only by position.
+//! Recorded attempts and HTTP requests name their records only by position, so the search must look
+//! up the key of each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,21 +12,25 @@ use logmill_state::internal::RecordPosition;
 
 use crate::limits::TIMELINE_KEYED_RECORDS_MAX;
 
+/// A cache of whether the record at a position has the requested key.
 #[derive(Default)]
 pub(super) struct KeyIndex {
-    /// The start and the end of each range that was read. Ranges neither overlap nor touch.
+    /// The exclusive end of each range of offsets that was read, by its start. Ranges neither
+    /// overlap nor touch.
     read: BTreeMap<RecordPosition, Offset>,
+    /// The records in those ranges that have the key.
     keyed: BTreeSet<RecordPosition>,
 }
 
 impl KeyIndex {
-    /// Whether a record has the key; `None` if it was not read.
+    /// Returns whether a record has the key, or `None` if the record has not been read.
     pub(super) fn get(&self, position: RecordPosition) -> Option<bool> {
         let (_, end) = self.last_from(position)?;
-        (position.offset < end).then(|| self.keyed.contains(&position))
+        if position.offset < end { Some(self.keyed.contains(&position)) } else { None }
     }
 
-    /// Whether the search must read no further records into it.
+    /// Whether the index has reached [`TIMELINE_KEYED_RECORDS_MAX`], so that the search must look
+    /// up no further records.
     pub(super) fn is_full(&self) -> bool {
         self.keyed.len() >= TIMELINE_KEYED_RECORDS_MAX
     }
@@ -34,7 +40,8 @@ impl KeyIndex {
         self.keyed.insert(position);
     }
 
-    /// Marks a range whose records with the key have all been inserted.
+    /// Records that a range of offsets has been read, and merges it with adjacent ranges. All its
+    /// records with the key must have been inserted.
     pub(super) fn cover(&mut self, partition: PartitionId, mut offsets: Range<Offset>) {
         let at = |offset| RecordPosition { partition, offset };
         while let Some((start, end)) = self.last_from(at(offsets.end))
@@ -46,10 +53,11 @@ impl KeyIndex {
         self.read.insert(at(offsets.start), offsets.end);
     }
 
-    /// The partition's last range that starts at or before a position.
+    /// Returns the start and the end of the last range in a position's partition that starts at or
+    /// before that position.
     fn last_from(&self, position: RecordPosition) -> Option<(Offset, Offset)> {
         let (start, end) = self.read.range(..=position).next_back()?;
-        (start.partition == position.partition).then_some((start.offset, *end))
+        if start.partition == position.partition { Some((start.offset, *end)) } else { None }
     }
 }
 

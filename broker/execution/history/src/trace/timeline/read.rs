@@ -1,4 +1,8 @@
-//! Reads partitions backward within a budget, and past removed or corrupt batches.
+//! Reads partitions backward for a key's timeline, and skips removed or corrupt batches.
+//!
+//! Two limits apply. The *budget* bounds the bytes and the time of one request, and stops it at
+//! once. The *quota* is the client's allowance for scanned records, and ends a page only after some
+//! progress.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,12 +21,13 @@ use crate::Error;
 use crate::backward::{BackwardReader, ScanQuota, batch_bytes, record_bytes};
 use crate::limits::TIMELINE_READ_BYTES;
 
-/// A lookup reads an aligned block of this many offsets, since the next ones are usually nearby.
+/// The number of offsets that are read to look up one record. The block is aligned, and the next
+/// lookups usually fall into it too.
 const LOOKUP_OFFSETS: u64 = 64;
 
-/// Why a search cannot go on.
+/// The reason why a timeline's search cannot continue.
 pub(super) enum Stop {
-    /// Its budget is spent.
+    /// The search has spent its budget.
     Exhausted,
     Failed(Box<Error>),
 }
@@ -37,7 +42,7 @@ where
     }
 }
 
-/// The bytes and the time that are left.
+/// The bytes that a search may still read, and the time by which it must stop.
 pub(super) struct Budget {
     bytes: usize,
     deadline: Instant,
@@ -54,19 +59,20 @@ impl Budget {
     }
 }
 
-/// The progress in one partition.
+/// The position of a backward scan in one partition.
 pub(super) struct Cursor {
     pub(super) partition: PartitionId,
     pub(super) source: Source,
     /// The offsets that are still to be read.
     pub(super) unread: Range<Offset>,
-    /// Their batches are older than this.
+    /// The time before which all unread batches were appended.
     before: Timestamp,
     reader: BackwardReader,
 }
 
 impl Cursor {
-    /// A cursor for the block of a record that is before `end`, the end of its partition.
+    /// Creates a cursor for the block of [`LOOKUP_OFFSETS`] offsets that contains a record. `end`
+    /// is the end offset of its partition.
     pub(super) fn around(position: RecordPosition, end: Offset) -> Self {
         let RecordPosition { partition, offset } = position;
         let start = offset.0 - offset.0 % LOOKUP_OFFSETS;
@@ -79,19 +85,20 @@ impl Cursor {
         }
     }
 
-    /// The time from which all batches have been read; `None` if none is left.
+    /// Returns the time from which all batches have been read, or `None` if no batch is left.
     pub(super) fn unread_before(&self) -> Option<Timestamp> {
-        (!self.unread.is_empty()).then_some(self.before)
+        if self.unread.is_empty() { None } else { Some(self.before) }
     }
 }
 
+/// Reads the partitions of one timeline request, and accounts for its budget and its quota.
 pub(super) struct Reader<'a> {
     db: &'a Database,
     pub(super) budget: Budget,
     pub(super) quota: &'a ScanQuota,
-    /// The bytes that it has charged to the quota.
+    /// The number of bytes that were charged to the quota so far.
     charged: usize,
-    /// The partitions in which it has skipped corrupt data.
+    /// The partitions in which corrupt data was skipped.
     pub(super) damaged: BTreeSet<PartitionId>,
 }
 
@@ -104,7 +111,8 @@ impl<'a> Reader<'a> {
         self.charged >= self.quota.bytes_max
     }
 
-    /// A cursor for the batches of a time range; `None` if there are none.
+    /// Creates a cursor for the batches that were appended to a partition within a time range.
+    /// Returns `None` if there are none.
     pub(super) async fn open(
         &self,
         partition: PartitionId,
@@ -124,10 +132,12 @@ impl<'a> Reader<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        let has_batches = !unread.is_empty();
+        if unread.is_empty() {
+            return Ok(None);
+        }
+
         let reader = BackwardReader::default();
-        let cursor = Cursor { partition, source, unread, before: times.end, reader };
-        Ok(has_batches.then_some(cursor))
+        Ok(Some(Cursor { partition, source, unread, before: times.end, reader }))
     }
 
     /// Moves a cursor back, and returns the batches that it has passed, oldest first. There may be none.
@@ -137,8 +147,10 @@ impl<'a> Reader<'a> {
         if window.is_corrupt {
             self.damaged.insert(cursor.partition);
         }
+
         let bytes: usize = window.batches.iter().map(batch_bytes).sum();
         self.budget.bytes = self.budget.bytes.saturating_sub(bytes);
+
         cursor.unread.end = window.start;
         if let Some(oldest) = window.batches.first() {
             cursor.unread.end = window.start.min(oldest.envelope.base_offset);
@@ -147,8 +159,8 @@ impl<'a> Reader<'a> {
         Ok(window.batches)
     }
 
-    /// The records of a batch that `keep` accepts and that retention has not removed, newest first.
-    /// All of its records count against the quota.
+    /// Returns the records of a batch that `keep` accepts and that retention has not removed,
+    /// newest first. All records of the batch count against the quota.
     pub(super) fn select(
         &mut self,
         stored: &StoredBatch,
@@ -162,6 +174,7 @@ impl<'a> Reader<'a> {
         let bytes: usize = records.iter().map(record_bytes).sum();
         self.charged += bytes;
         self.quota.charge(bytes);
+
         let start = self.db.log.start_offset(partition);
         let mut selected = Vec::new();
         for record in &records {
