@@ -1,4 +1,9 @@
-//! `logmill replay`: reprocesses records and shows or applies what would change.
+//! `logmill replay`: reprocesses a deployment's past records, and shows or applies what would
+//! change.
+//!
+//! A replay is a *dry run*, which only reports its differences, a *shadow* replay, which also
+//! writes its outputs to separate topics, or a *repair*, which applies its result. The broker
+//! counts all differences, and keeps the first ones as *examples*.
 
 mod difference;
 mod pipeline;
@@ -8,11 +13,11 @@ mod samples;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use itertools::Itertools as _;
 use logmill_client::{Admin, Error};
 use logmill_model::{DeploymentName, RecordSource, StartPosition};
 use logmill_wire::{
-    ReplayBaseline, ReplayDescription, ReplayId, ReplayMode, ReplayRequest, ReplayState,
+    ReplayBaseline, ReplayCounts, ReplayDescription, ReplayId, ReplayMode, ReplayRequest,
+    ReplayState,
 };
 use serde_json::json;
 
@@ -22,9 +27,10 @@ use crate::quantity::{counted, format_duration, format_time, parse_rate};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal};
 
-/// Number of differences shown in text output when a replay finishes. More are shown if a kind would lack its samples.
+/// The number of example differences that the text output shows when a replay finishes. It shows
+/// more if that is needed to have a few of each kind.
 pub(crate) const EXAMPLES_SHOWN: usize = 10;
-/// Interval between progress requests.
+/// The interval at which the command polls the progress of a replay.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reprocess a deployment's records, and show or apply what changes
@@ -137,6 +143,7 @@ impl Args {
         if let Some(command) = command {
             return command.run(session).await;
         }
+
         let (Some(name), Some(from)) = (name, from) else { unreachable!("clap requires them") };
         let request = ReplayRequest {
             name,
@@ -160,6 +167,7 @@ impl Args {
             downstream: BTreeSet::new(),
             part_of: None,
         };
+
         if self.apply {
             return repair::start(session, request, self.choices, self.dry_run).await;
         }
@@ -201,7 +209,8 @@ impl Commands {
     }
 }
 
-/// Waits for a replay to finish and returns it with its differences, or `None` after Ctrl-C.
+/// Shows the progress of a replay until it stops working, also through reconnects. Returns its
+/// description with the examples, or `None` after Ctrl-C.
 pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<ReplayDescription>> {
     let admin = admin.clone().persistent();
     tokio::select! {
@@ -210,7 +219,8 @@ pub(crate) async fn wait(admin: &Admin, replay: ReplayId) -> Result<Option<Repla
     }
 }
 
-/// Shows the progress of a replay until it ends, is paused or awaits confirmation.
+/// Shows the progress of a replay until it ends, is paused or awaits confirmation. Returns its
+/// description with the examples.
 async fn follow(admin: &Admin, replay: ReplayId) -> Result<ReplayDescription, Error> {
     let line = terminal::spinner(format!("replay {replay}"));
     let mut noted: Option<String> = None;
@@ -219,8 +229,10 @@ async fn follow(admin: &Admin, replay: ReplayId) -> Result<ReplayDescription, Er
         if !now.state.is_working() {
             return admin.describe_replay(replay, true).await;
         }
+
         let (done, all) = now.progress();
         let differences = counted(now.counts.differences, "difference");
+        // Without a terminal there is no spinner, so each new reason for waiting is printed once.
         if line.is_hidden() && now.reason != noted {
             if let Some(why) = &now.reason {
                 terminal::note(&format!("replay {replay} is waiting: {}", terminal::escaped(why)));
@@ -253,22 +265,28 @@ pub(crate) fn check(replay: &ReplayDescription) -> Result<()> {
     Ok(())
 }
 
-/// Summarizes the number of changed verdicts and outputs.
+/// Describes in one sentence how many records have another verdict or other outputs, and whether
+/// the version fails on the current state.
 fn differences(replay: &ReplayDescription) -> String {
     let counts = &replay.counts;
-    let verdicts = counts.changes.iter().filter(|change| change.before != change.after);
-    let verdicts: u64 = verdicts.map(|change| change.records).sum();
+    let verdict_changes = counts.changes.iter().filter(|change| change.before != change.after);
+    let verdicts: u64 = verdict_changes.map(|change| change.records).sum();
     let outputs = counts.differences.saturating_sub(verdicts + counts.state_failures);
-    let describe = |count, what| {
-        (count > 0).then(|| format!("the {what} differs for {}", counted(count, "record")))
-    };
-    let failures = (counts.state_failures > 0)
-        .then(|| "the new version fails on the current state".to_owned());
-    let parts = [describe(verdicts, "verdict"), describe(outputs, "output"), failures];
-    format!("in the replay, {}", parts.iter().flatten().join(", and "))
+
+    let mut parts = Vec::new();
+    for (count, what) in [(verdicts, "verdict"), (outputs, "output")] {
+        if count > 0 {
+            parts.push(format!("the {what} differs for {}", counted(count, "record")));
+        }
+    }
+    if counts.state_failures > 0 {
+        parts.push("the new version fails on the current state".to_owned());
+    }
+    format!("in the replay, {}", parts.join(", and "))
 }
 
-/// The last line of `-o json`.
+/// Builds the JSON object that summarizes a replay, which is the last line of the output of
+/// `-o json`.
 fn summary(replay: &ReplayDescription) -> serde_json::Value {
     let ReplayDescription { counts, .. } = replay;
     let mut summary = json!({
@@ -304,15 +322,26 @@ fn summary(replay: &ReplayDescription) -> serde_json::Value {
     summary
 }
 
-/// Shows the differences, then the counts.
+/// Prints the result of a replay: its example differences, and then its counts. The text output
+/// shows about `examples` differences, and the JSON output all that the broker has kept.
 pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
-    let ReplayDescription { replay: id, name, mode, state, counts, .. } = replay;
+    show_examples(output, replay, examples)?;
+    output.json(&summary(replay))?;
+    show_counts(output, replay)
+}
+
+/// Prints the example differences of outcomes, and those of the state that a repair changes.
+fn show_examples(output: &mut Output, replay: &ReplayDescription, examples: usize) -> Result<()> {
+    let ReplayDescription { replay: id, counts, .. } = replay;
     for difference in &replay.examples {
         output.json(&DifferenceJson::from(difference))?;
     }
+
     let shown = samples::choose(&replay.examples, examples);
     for difference in &shown {
-        difference::lines(difference).into_iter().try_for_each(|line| output.text(line))?;
+        for line in difference::lines(difference) {
+            output.text(line)?;
+        }
     }
     let kept = replay.examples.len();
     if kept > shown.len() {
@@ -321,10 +350,19 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         let more = counted(counts.differences - kept as u64, "difference");
         output.text(format_args!("and {more} that were not kept"))?;
     }
+
     for example in replay.repair.iter().flat_map(|repair| &repair.state_examples) {
-        difference::state_lines(example).into_iter().try_for_each(|line| output.text(line))?;
+        for line in difference::state_lines(example) {
+            output.text(line)?;
+        }
     }
-    output.json(&summary(replay))?;
+    Ok(())
+}
+
+/// Prints the text that ends a replay's result: a table of the kinds of differences, the status,
+/// the counts of verdicts, and any notes.
+fn show_counts(output: &mut Output, replay: &ReplayDescription) -> Result<()> {
+    let ReplayDescription { replay: id, name, mode, state, counts, .. } = replay;
     let kinds = counts.changes.iter().map(|change| {
         let example = match &change.example {
             Some(RecordSource { topic, partition, offset }) => {
@@ -335,9 +373,11 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         row![change.before, change.after, change.outputs, change.records, example]
     });
     output.table(&["before", "after", "outputs", "records", "example"], kinds)?;
-    let version = match replay.is_candidate {
-        true => "a candidate".to_owned(),
-        false => format!("version {}", replay.version),
+
+    let version = if replay.is_candidate {
+        "a candidate".to_owned()
+    } else {
+        format!("version {}", replay.version)
     };
     let records = counted(counts.records, "record");
     let time = format_duration(replay.elapsed_ms);
@@ -348,6 +388,7 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
         let what = if replay.state.is_working() { "is waiting" } else { "failed" };
         output.block(format_args!("it {what}: {reason}"))?;
     }
+
     let verdicts = &counts.verdicts;
     output.text(format_args!(
         "{} done, {} dropped, {} dead-lettered, {}, {} {}; {}",
@@ -366,24 +407,32 @@ pub(crate) fn show(output: &mut Output, replay: &ReplayDescription, examples: us
             counted(counts.state_failures, "new failure")
         ))?;
     }
+
     for line in replay.notes().into_iter().chain(replay.repair_lines()) {
         output.text(line)?;
     }
-    for topic in replay.topics.iter().filter(|_| *mode == ReplayMode::Shadow) {
-        output.text(format_args!("wrote to {topic}"))?;
+    if *mode == ReplayMode::Shadow {
+        for topic in &replay.topics {
+            output.text(format_args!("wrote to {topic}"))?;
+        }
     }
     Ok(())
 }
 
 fn list(output: &mut Output, replays: &[ReplayDescription]) -> Result<()> {
-    replays.iter().try_for_each(|replay| output.json(&summary(replay)))?;
+    for replay in replays {
+        output.json(&summary(replay))?;
+    }
+
     let rows = replays.iter().map(|replay| {
         let ReplayDescription { name, version, mode, state, counts, .. } = replay;
         let version = if replay.is_candidate { "candidate" } else { &version.to_string() };
         let started = format_time(replay.created_ts);
-        let waiting = replay.reason.as_deref().filter(|_| replay.state.is_working());
-        let waiting = waiting.unwrap_or_default();
-        let (records, differences) = (counts.records, counts.differences);
+        let waiting = match &replay.reason {
+            Some(reason) if state.is_working() => reason.as_str(),
+            _ => "",
+        };
+        let ReplayCounts { records, differences, .. } = *counts;
         row![replay.replay, name, version, mode, state, records, differences, started, waiting]
     });
     let head = [

@@ -1,4 +1,5 @@
-//! Human-readable diffs of a record's outcome, and of a module's state.
+//! Formats the differences that a replay has found as lines of text: the old and the new outcome of
+//! a record, and the old and the new value of a state key.
 
 use logmill_model::{Header, HttpOutput};
 use logmill_wire::{
@@ -12,16 +13,17 @@ use crate::record_text;
 
 /// The headers of a W3C trace context, which the broker passes from a record to its outputs.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
-/// Maximum changed fields listed per value.
-const PARTS_MAX: usize = 20;
+/// The maximum number of changed fields that are listed for one JSON value.
+const FIELDS_MAX: usize = 20;
 
-/// The lines for a difference.
+/// Formats the difference of one record or timer: a line with its old and new verdict, followed by
+/// any stack traces and by its changed, removed and added outputs.
 pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     let ReplayDifference { before, after, .. } = difference;
     let texts = [("before", before.to_string()), ("after", after.to_string())];
     let [old, new] = texts.each_ref().map(|(_, text)| text.lines().next().unwrap_or_default());
     let mut lines = vec![format!("{}: {old} → {new}", difference.subject())];
-    // The rest of a detail is its stack trace.
+    // The further lines of a failure's text are its stack trace.
     for (when, text) in &texts {
         lines.extend(text.lines().skip(1).map(|frame| format!("    {when}: {frame}")));
     }
@@ -44,7 +46,8 @@ pub(super) fn lines(difference: &ReplayDifference) -> Vec<String> {
     lines
 }
 
-/// The lines for a key or entry of the state: its changed fields, or else its old and new value on one line.
+/// Formats the difference of one key or entry of the state. JSON values get one line for each
+/// changed field, and other values one line with the old and the new value.
 pub(super) fn state_lines(StateDifference { before, after, .. }: &StateDifference) -> Vec<String> {
     let Some(StateValue { lane, key, name, .. }) = before.as_ref().or(after.as_ref()) else {
         return Vec::new();
@@ -75,7 +78,8 @@ pub(super) fn state_lines(StateDifference { before, after, .. }: &StateDifferenc
     vec![format!("{subject}: {before} → {after}")]
 }
 
-/// A copy of an output without the headers that the broker adds. They differ between runs of the same module.
+/// Copies an output without the headers that the broker adds, which differ between runs of the same
+/// module.
 fn without_broker_headers(output: &ReplayOutput) -> ReplayOutput {
     let mut output = output.clone();
     output.headers.retain(|header| {
@@ -85,7 +89,8 @@ fn without_broker_headers(output: &ReplayOutput) -> ReplayOutput {
     output
 }
 
-/// An added or removed output. An HTTP request has its method and URL in place of a topic.
+/// Formats an added or removed output as one line of JSON. An HTTP request has its method and URL
+/// in place of a topic.
 fn shown(output: &ReplayOutput) -> String {
     let destination = output.destination();
     let is_request = output.topic.as_str() == HttpOutput::TOPIC;
@@ -101,10 +106,12 @@ fn shown(output: &ReplayOutput) -> String {
         Some(line) => line.to_owned(),
         None => json(&output.value.clone().map(BytesJson)),
     };
+
     if is_request {
         return format!(r#"{destination} {{"body":{value},"headers":{headers}}}"#);
     }
-    let (topic, key) = (json(&destination), json(&output.key.clone().map(BytesJson)));
+    let topic = json(&destination);
+    let key = json(&output.key.clone().map(BytesJson));
     format!(r#"{{"topic":{topic},"key":{key},"value":{value},"headers":{headers}}}"#)
 }
 
@@ -112,15 +119,16 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// The text of a value that is a JSON object or array on one line, and so needs no quotes.
+/// Returns a value as text if it is a JSON object or array on one line, which can be embedded
+/// without quotes.
 fn json_line(value: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(value).ok()?;
     let is_line = text.starts_with(['{', '[']) && !text.contains(char::is_control);
-    (is_line && serde_json::from_str::<Value>(text).is_ok()).then_some(text)
+    if is_line && serde_json::from_str::<Value>(text).is_ok() { Some(text) } else { None }
 }
 
-/// The lines for two outputs with the same destination and key: the changed fields and headers if the values are JSON,
-/// and otherwise both outputs in full.
+/// Formats the change between two outputs with the same destination and key: the changed fields and
+/// headers if the values are JSON, and otherwise both outputs in full.
 fn output_changes(before: &ReplayOutput, after: &ReplayOutput) -> Vec<String> {
     if before == after {
         return Vec::new();
@@ -132,7 +140,7 @@ fn output_changes(before: &ReplayOutput, after: &ReplayOutput) -> Vec<String> {
     };
 
     let destination = after.destination();
-    // The key of a request is the broker's own.
+    // The key of a request is set by the broker, and means nothing to the user.
     let is_request = after.topic.as_str() == HttpOutput::TOPIC;
     let mut lines = vec![match &after.key {
         Some(key) if !is_request => format!("    {destination}, key {}:", record_text::text(key)),
@@ -149,8 +157,8 @@ fn output_changes(before: &ReplayOutput, after: &ReplayOutput) -> Vec<String> {
     lines
 }
 
-/// One line for each field that differs between two JSON objects or two JSON arrays. `None` for other values, and if no
-/// field differs.
+/// Returns one line for each field that differs between two JSON objects or two JSON arrays.
+/// Returns `None` for other values, and if no field differs.
 fn changed_fields(old: &[u8], new: &[u8]) -> Option<Vec<String>> {
     let old: Value = serde_json::from_slice(old).ok()?;
     let new: Value = serde_json::from_slice(new).ok()?;
@@ -161,14 +169,16 @@ fn changed_fields(old: &[u8], new: &[u8]) -> Option<Vec<String>> {
 
     let mut parts = Vec::new();
     compare("", &old, &new, &mut parts);
-    if parts.len() > PARTS_MAX {
-        let more = parts.len() - PARTS_MAX;
-        parts.truncate(PARTS_MAX);
+    if parts.len() > FIELDS_MAX {
+        let more = parts.len() - FIELDS_MAX;
+        parts.truncate(FIELDS_MAX);
         parts.push(format!("and {more} more"));
     }
     Some(parts)
 }
 
+/// Compares two JSON values recursively, and adds a line to `parts` for each difference. `path` is
+/// their location in the document, such as `/items/0`.
 fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
@@ -183,14 +193,14 @@ fn compare(path: &str, old: &Value, new: &Value, parts: &mut Vec<String>) {
             parts.extend(added.map(|(name, value)| format!("+ {path}/{name}: {value}")));
         }
         (Value::Array(old), Value::Array(new)) => {
-            for (at, (old, new)) in old.iter().zip(new).enumerate() {
-                compare(&format!("{path}/{at}"), old, new, parts);
+            for (index, (old, new)) in old.iter().zip(new).enumerate() {
+                compare(&format!("{path}/{index}"), old, new, parts);
             }
-            for (at, value) in old.iter().enumerate().skip(new.len()) {
-                parts.push(format!("- {path}/{at}: {value}"));
+            for (index, value) in old.iter().enumerate().skip(new.len()) {
+                parts.push(format!("- {path}/{index}: {value}"));
             }
-            for (at, value) in new.iter().enumerate().skip(old.len()) {
-                parts.push(format!("+ {path}/{at}: {value}"));
+            for (index, value) in new.iter().enumerate().skip(old.len()) {
+                parts.push(format!("+ {path}/{index}: {value}"));
             }
         }
         (old, new) if old == new => {}

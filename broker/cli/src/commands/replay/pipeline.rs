@@ -1,13 +1,20 @@
-//! Repairs the later stages of a pipeline one after the other, and reports what is correct afterward.
+//! Repairs the later stages of a pipeline one after the other, and reports what is correct
+//! afterward.
 //!
-//! The broker lists the stages, and each repair finds its own start from the corrections that its stage lacks. So this keeps
-//! nothing between two commands: after an interruption, the same command continues where the last one ended.
+//! A *stage* is one deployment of the pipeline. The *first stage* is the one that the user repairs,
+//! and a *later stage* reads its outputs, directly or through further stages. An *obstacle* is a
+//! reason why a stage cannot be repaired, with the user's next step. A stage is *stale* while it
+//! lacks corrections of its sources.
+//!
+//! The broker lists the stages, and each repair finds its own start from the corrections that its
+//! stage lacks. So the command keeps no state: after an interruption, the same command continues
+//! where the last one ended.
 
 use logmill_client::{Admin, Error};
 use logmill_model::{DeploymentName, StartPosition, named_enum};
 use logmill_wire::{
-    DeploymentStatus, PipelineStage, RepairCounts, RepairSummary, ReplayDescription, ReplayMode,
-    ReplayRequest, ReplayState, StageInput, StageObstacle,
+    DeploymentStatus, PipelineStage, RepairSummary, ReplayDescription, ReplayMode, ReplayRequest,
+    ReplayState, StageInput, StageObstacle,
 };
 use serde_json::{Value, json};
 
@@ -16,11 +23,11 @@ use crate::output::row;
 use crate::quantity::counted;
 use crate::{Failure, Output, Result, terminal};
 
-/// What a command has achieved for one stage.
+/// The result of this command for one stage.
 enum StageResult {
-    /// Its repair has finished, and may be incomplete.
+    /// The stage's repair has finished, and may be incomplete.
     Finished(Box<ReplayDescription>),
-    /// None of its inputs is corrected.
+    /// The stage needs no repair, because none of its inputs is corrected.
     Unaffected,
     NotRepaired(StageObstacle),
 }
@@ -35,11 +42,11 @@ impl StageResult {
 named_enum! {
     /// The result of a stage in the final table.
     StageStatus as "status" {
-        /// It has the results that it would have without the bug.
+        /// The stage has the results that it would have without the bug.
         Correct = "correct",
-        /// It was repaired, but something remains in it or in an earlier stage.
+        /// The stage was repaired, but something remains to be done in it or in an earlier stage.
         Incomplete = "incomplete",
-        /// It needs a repair, and has not had it.
+        /// The stage needs a repair, and has not had it.
         NotRepaired = "not repaired",
     }
 }
@@ -47,7 +54,7 @@ named_enum! {
 /// The stages of a pipeline, with the results so far.
 pub(super) struct Pipeline {
     stages: Vec<PipelineStage>,
-    /// One for each of the first stages.
+    /// The results of the stages that have been handled so far, in the order of `stages`.
     results: Vec<StageResult>,
     from: StartPosition,
     has_unapplied_preview: bool,
@@ -57,11 +64,12 @@ pub(super) struct Pipeline {
 struct StageReport {
     name: String,
     status: StageStatus,
-    /// What the repair has changed.
+    /// A short description of what the repair has changed.
     changes: String,
-    /// What is not correct, each with its next step.
+    /// Descriptions of what is still not correct, each with the user's next step.
     remaining: Vec<String>,
-    /// What the user should know, although a run without the bug would have it too.
+    /// Facts that the user should know, but that do not make the stage incomplete, such as records
+    /// that still fail.
     notes: Vec<String>,
 }
 
@@ -85,7 +93,7 @@ impl Pipeline {
         self.has_unapplied_preview
     }
 
-    /// Tells the user, before anything is repaired, which stages follow and which of them may stay wrong.
+    /// Prints, before anything is repaired, which stages follow and which of them may stay wrong.
     pub(super) fn announce(&self, output: &mut Output) -> Result<()> {
         if !self.has_later_stages() {
             return Ok(());
@@ -96,9 +104,10 @@ impl Pipeline {
             later.join(", ")
         ))?;
         for stage in &self.stages[1..] {
-            let of_inputs = stage.inputs.iter().filter_map(|input| input.obstacle.as_ref());
+            let input_obstacles = stage.inputs.iter().filter_map(|input| input.obstacle.as_ref());
+            let obstacle = stage.obstacle.iter().chain(input_obstacles).next();
             let name = name_of(stage);
-            if let Some(StageObstacle { why, .. }) = stage.obstacle.iter().chain(of_inputs).next() {
+            if let Some(StageObstacle { why, .. }) = obstacle {
                 terminal::note(&format!(
                     "warning: {name} cannot be repaired if its input changes: {why}"
                 ));
@@ -109,10 +118,12 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Continues after the first stage, whose repair has finished.
+    /// Repairs each later stage in turn, after the repair of the `first` stage has finished.
     ///
     /// # Errors
-    /// If the broker cannot be reached. The failure of a stage is one of the results.
+    ///
+    /// Fails only if the broker cannot be reached. Any other failure of a stage becomes that
+    /// stage's result.
     pub(super) async fn repair_later_stages(
         &mut self,
         repairer: &mut Repairer<'_>,
@@ -121,7 +132,8 @@ impl Pipeline {
         self.results.push(StageResult::Finished(Box::new(first)));
         for index in 1..self.stages.len() {
             let stage = self.stages[index].clone();
-            let result = match (self.find_obstacle(repairer.admin, &stage).await, &stage.name) {
+            let skipped = self.result_without_repair(repairer.admin, &stage).await;
+            let result = match (skipped, &stage.name) {
                 (Some(result), _) => result,
                 (None, Some(name)) => self.repair(repairer, name).await?,
                 (None, None) => StageResult::Unaffected,
@@ -131,8 +143,13 @@ impl Pipeline {
         Ok(())
     }
 
-    /// The result of a stage that is not repaired; `None` if it is.
-    async fn find_obstacle(&self, admin: &Admin, stage: &PipelineStage) -> Option<StageResult> {
+    /// Returns the result of a stage that needs no repair or cannot have one. Returns `None` if its
+    /// repair must be started.
+    async fn result_without_repair(
+        &self,
+        admin: &Admin,
+        stage: &PipelineStage,
+    ) -> Option<StageResult> {
         for StageInput { writer, .. } in &stage.inputs {
             if matches!(self.results[*writer], StageResult::NotRepaired(_)) {
                 let writer = name_of(&self.stages[*writer]);
@@ -169,13 +186,16 @@ impl Pipeline {
         Some(if is_stale { StageResult::NotRepaired(obstacle) } else { StageResult::Unaffected })
     }
 
-    /// Whether the writer of an input has corrected it.
+    /// Whether the repair of the stage that writes an input has corrected its topic. If the caller
+    /// may not see that topic, any corrected topic counts.
     fn is_corrected(&self, input: &StageInput) -> bool {
         let StageResult::Finished(replay) = &self.results[input.writer] else { return false };
-        let topics = replay.repair.iter().flat_map(|summary| &summary.corrected_topics);
-        topics.into_iter().any(|topic| input.topic.as_ref().is_none_or(|read| read == topic))
+        let mut topics = replay.repair.iter().flat_map(|summary| &summary.corrected_topics);
+        topics.any(|topic| input.topic.as_ref().is_none_or(|read| read == topic))
     }
 
+    /// Repairs the later stage `name`. A failure becomes the stage's result, unless the broker is
+    /// unreachable.
     async fn repair(
         &mut self,
         repairer: &mut Repairer<'_>,
@@ -223,6 +243,8 @@ impl Pipeline {
         self.reports().iter().all(|report| report.status == StageStatus::Correct)
     }
 
+    /// Builds the rows of the final table. A stage that reads from one which is not correct is
+    /// incomplete too.
     fn reports(&self) -> Vec<StageReport> {
         let mut reports: Vec<StageReport> = Vec::new();
         for (stage, result) in self.stages.iter().zip(&self.results) {
@@ -246,6 +268,7 @@ impl Pipeline {
                     report.remaining.push(format!("{why}; {next_step}"));
                 }
             }
+
             if report.remaining.is_empty()
                 && let Some(input) = stage
                     .inputs
@@ -275,7 +298,7 @@ impl Pipeline {
         output.table(&["stage", "result", "changes", "what remains, and the next step"], rows)
     }
 
-    /// Adds the results of all stages to the description of the first one's repair.
+    /// Adds the results of all stages to `first`, the JSON description of the first stage's repair.
     pub(super) fn add_to_json(&self, first: &mut Value) {
         let mut stages = Vec::new();
         let mut incomplete = first["incomplete"].as_array().cloned().unwrap_or_default();
@@ -291,6 +314,7 @@ impl Pipeline {
             }
             stages.push(stage);
         }
+
         first["stages"] = json!(stages);
         first["incomplete"] = json!(incomplete);
         if !self.is_correct() {
@@ -307,7 +331,8 @@ fn name_of(stage: &PipelineStage) -> String {
     stage.name.as_ref().map_or_else(|| "a hidden stage".to_owned(), ToString::to_string)
 }
 
-/// Lists the removed, the still failing and the late records of a stage.
+/// Describes the records of a stage that retention has removed, that still fail, or that were late,
+/// one line for each kind.
 fn notes(replay: &ReplayDescription, summary: &RepairSummary) -> Vec<String> {
     let name = &replay.name;
     let mut notes = Vec::new();
@@ -334,17 +359,14 @@ fn notes(replay: &ReplayDescription, summary: &RepairSummary) -> Vec<String> {
 
 /// Summarizes what a repair has changed, in a few words.
 fn describe_changes(summary: &RepairSummary) -> String {
-    let RepairCounts { keys_added, keys_changed, keys_removed, .. } = summary.counts;
     let counts = summary.counts;
+    let state_keys = counts.keys_added + counts.keys_changed + counts.keys_removed;
     let outputs = format!("outputs +{} -{}", counts.outputs_added, counts.outputs_retracted);
     let parts = [
         (counts.outputs_added + counts.outputs_retracted, outputs),
         (counts.outputs_moved, format!("{} moved", counts.outputs_moved)),
         (counts.last_values, counted(counts.last_values, "last value")),
-        (
-            keys_added + keys_changed + keys_removed,
-            counted(keys_added + keys_changed + keys_removed, "state key"),
-        ),
+        (state_keys, counted(state_keys, "state key")),
         (
             counts.dead_letters_closed,
             format!("{} closed", counted(counts.dead_letters_closed, "dead letter")),

@@ -1,4 +1,10 @@
 //! `logmill replay --apply` and `logmill replay confirm`: previews, confirms and follows a repair.
+//!
+//! A repair first computes a *preview* of its changes, and is then *ready*. The user confirms it
+//! with the *choices*: the *impacts*, or risks, that they accept. The broker then applies it, also
+//! if this command is interrupted. Afterward the command repairs the *later stages*, the
+//! deployments that read the repaired one's outputs. A repair of a deployment in several shards has
+//! one *part* in each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +25,7 @@ use crate::confirm::{ConfirmFlag, impact_parser};
 use crate::record_json::DifferenceJson;
 use crate::{Failure, Output, Result, Session, terminal, usage};
 
-/// Delay before a request is repeated while a shard is unavailable.
+/// The delay before a request is repeated, such as while a shard is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The flags that confirm a repair.
@@ -36,7 +42,8 @@ pub(super) struct ChoiceFlags {
 }
 
 impl ChoiceFlags {
-    /// The accepted impacts that change a repair's result, and that its start must therefore have.
+    /// Returns the accepted impacts that change a repair's result, and that must therefore be
+    /// passed when it is started.
     fn accepted_at_start(&self) -> BTreeSet<RepairImpact> {
         self.accept
             .iter()
@@ -45,7 +52,9 @@ impl ChoiceFlags {
             .collect()
     }
 
-    /// Returns the confirmed choices. Blocks while it prompts for what the flags leave open.
+    /// Returns the choices with which to confirm a repair. Blocks while it prompts for the impacts
+    /// and the confirmation that the flags do not supply. If the repair was confirmed earlier,
+    /// returns those choices, unless the flags contradict them.
     fn choose(&self, replay: &ReplayDescription) -> Result<RepairChoices> {
         let mut choices = RepairChoices { accept: self.accept.iter().copied().collect() };
         if let Some(earlier) = &replay.choices {
@@ -61,8 +70,8 @@ impl ChoiceFlags {
                 if !choices.accept.insert(impact) {
                     continue;
                 }
-                if !terminal::ask(&format!("{impact}: {}. Accept this?", terminal::escaped(&text)))?
-                {
+                let question = format!("{impact}: {}. Accept this?", terminal::escaped(&text));
+                if !terminal::ask(&question)? {
                     return Err(Failure::Declined.into());
                 }
             }
@@ -73,7 +82,8 @@ impl ChoiceFlags {
     }
 }
 
-/// Repairs a deployment and its later stages. With `is_preview`, only shows what the first repair would change.
+/// Repairs a deployment and its later stages. If `is_preview` is set, only shows what the first
+/// repair with any differences would change.
 pub(super) async fn start(
     session: &mut Session,
     request: ReplayRequest,
@@ -98,7 +108,8 @@ pub(super) async fn start(
     .await
 }
 
-/// Continues with a repair that was started earlier, and with its later stages. It stays ready unless it is confirmed.
+/// Continues a repair that was started earlier, and then repairs its later stages. If the user does
+/// not confirm the repair, it stays ready.
 pub(super) async fn resume(
     admin: &Admin,
     output: &mut Output,
@@ -118,6 +129,7 @@ pub(super) async fn resume(
     .await
 }
 
+/// Runs `work`, but fails with advice for the user after Ctrl-C.
 async fn until_interrupted(work: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::select! {
         result = Box::pin(work) => result,
@@ -134,14 +146,19 @@ pub(super) struct Repairer<'a> {
     flags: ChoiceFlags,
     /// Whether a repair ends after its preview.
     is_preview: bool,
-    /// The most records per second.
+    /// The maximum number of records per second, or `None` for no limit.
     rate: Option<u64>,
-    /// The latest description of the last repair, even if that has failed.
+    /// The latest description of the most recent repair, even if that has failed. `None` during the
+    /// command's first repair.
     last: Option<ReplayDescription>,
 }
 
 impl Repairer<'_> {
-    /// Starts a repair with the command's flags, and takes it to its end. Returns it if it has finished, completely or not.
+    /// Starts a repair with the command's flags, and follows it to its end. Returns its description
+    /// if it has finished, even if it is incomplete.
+    ///
+    /// If the repair needs to send new safe HTTP calls, this asks the user, and starts it again
+    /// with `--refetch`.
     pub(super) async fn repair(&mut self, request: ReplayRequest) -> Result<ReplayDescription> {
         self.finish_interrupted(&request.name).await?;
         let mut request = ReplayRequest {
@@ -151,7 +168,7 @@ impl Repairer<'_> {
             ..request
         };
         loop {
-            // A second start replaces a first one whose response was lost.
+            // Retrying is safe: a second start replaces a first one whose response was lost.
             let mut replay = retry(async || self.admin.replay(request.clone()).await).await?;
             let result = self.complete(&mut replay).await;
             self.end_unconfirmed(&mut replay).await;
@@ -166,6 +183,7 @@ impl Repairer<'_> {
                 "{} makes safe calls that are new or have changed (about {calls})",
                 replay.name
             );
+
             if self.is_preview {
                 return Err(Failure::Negative(format!(
                     "{needs}; only a repair with --refetch and without --dry-run sends them"
@@ -182,7 +200,8 @@ impl Repairer<'_> {
         }
     }
 
-    /// Completes a confirmed repair of a deployment that an earlier command has left, since no other can start before it ends.
+    /// Waits for a confirmed repair of the deployment that an earlier command has left unfinished,
+    /// since no other repair can start before it ends.
     async fn finish_interrupted(&mut self, name: &DeploymentName) -> Result<()> {
         let replays = retry(async || self.admin.replays().await).await?;
         let interrupted = replays.into_iter().find(|replay| {
@@ -193,13 +212,16 @@ impl Repairer<'_> {
                 "waiting for repair {} of {name}, which was confirmed earlier",
                 replay.replay
             ))?;
-            let choices = replay.choices.filter(|_| !self.is_preview);
+            // Repeating the confirmation reaches any part that has missed it.
+            let choices = if self.is_preview { None } else { replay.choices };
             settle(self.admin, replay.replay, choices).await?;
         }
         Ok(())
     }
 
-    /// Ends a repair that was not confirmed. One that has failed may be ready in other shards. What is not ended here expires.
+    /// Ends a repair that was not confirmed, so that it stops holding history. A failed repair is
+    /// canceled, since its parts in other shards may be ready. Errors are ignored, because an
+    /// unconfirmed repair expires anyway.
     async fn end_unconfirmed(&self, replay: &mut ReplayDescription) {
         let end = match replay.state {
             ReplayState::Ready => ReplayState::Previewed,
@@ -213,7 +235,8 @@ impl Repairer<'_> {
         }
     }
 
-    /// Takes a repair from any state to its end, and keeps `replay` up to date.
+    /// Takes a repair from any state to its end: waits for its preview, shows that, gets the user's
+    /// confirmation, and waits until it is applied. Keeps `replay` up to date, also if it fails.
     async fn complete(&mut self, replay: &mut ReplayDescription) -> Result<()> {
         let Self { admin, ref mut output, ref flags, is_preview, .. } = *self;
         *replay = settle(admin, replay.replay, None).await?;
@@ -224,6 +247,7 @@ impl Repairer<'_> {
             // Flags that contradict an earlier confirmation are rejected.
             flags.choose(replay)?;
         }
+
         // A later stage without corrected input has only its row in the final table.
         let is_idle = replay.partitions.is_empty()
             && self.last.is_some()
@@ -238,15 +262,20 @@ impl Repairer<'_> {
         if !output.is_json() {
             show(output, replay, EXAMPLES_SHOWN)?;
         } else if terminal::is_interactive() {
-            replay.repair_lines().iter().for_each(|line| terminal::note(&terminal::escaped(line)));
+            for line in replay.repair_lines() {
+                terminal::note(&terminal::escaped(&line));
+            }
         }
+
         if replay.state == ReplayState::Ready {
             if is_preview {
                 return Err(Failure::NegativeShown.into());
             }
             output.flush()?;
-            let (flags, preview) = (flags.clone(), replay.clone());
+            let flags = flags.clone();
+            let preview = replay.clone();
             let choices = prompt(move || flags.choose(&preview)).await?;
+
             let shown = replay.repair_lines();
             *replay = settle(admin, replay.replay, Some(choices)).await?;
             check(replay)?;
@@ -265,7 +294,8 @@ impl Repairer<'_> {
         output.flush()
     }
 
-    /// Repairs the later stages if the `first` one has finished, and prints the result of the command.
+    /// Repairs the later stages if the `first` repair has finished, and prints the result of the
+    /// command. Fails unless all stages are correct.
     async fn finish(
         &mut self,
         first: Result<ReplayDescription>,
@@ -294,10 +324,13 @@ impl Repairer<'_> {
             is_correct = pipeline.is_correct();
         }
         self.output.json(&printed)?;
-        match (is_correct, pipeline.has_unapplied_preview()) {
-            (true, _) => Ok(()),
-            (false, true) => Err(Failure::NegativeShown.into()),
-            (false, false) => Err(Failure::Incomplete.into()),
+
+        if is_correct {
+            Ok(())
+        } else if pipeline.has_unapplied_preview() {
+            Err(Failure::NegativeShown.into())
+        } else {
+            Err(Failure::Incomplete.into())
         }
     }
 }
@@ -306,14 +339,16 @@ async fn ask(question: String) -> Result<bool> {
     prompt(move || terminal::ask(&terminal::escaped(&question))).await
 }
 
-/// Runs a function that waits for the user. A thread of its own keeps it from blocking Ctrl-C, and the exit after that.
+/// Runs a function that blocks on the user's input. It gets its own thread, so that it blocks
+/// neither Ctrl-C nor the exit of the process.
 async fn prompt<T: Send + 'static>(wait: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let (sender, answer) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || sender.send(wait()).is_ok());
     answer.await?
 }
 
-/// Follows a repair through restarts and failovers. With choices, confirms it until no part is ready.
+/// Follows a repair through broker restarts and failovers, until it ends, is paused or is ready.
+/// With `choices`, it also confirms the repair, repeatedly until no part of it is ready.
 async fn settle(
     admin: &Admin,
     id: ReplayId,
@@ -323,7 +358,8 @@ async fn settle(
         if let Some(choices) = &choices
             && let Err(error) = admin.confirm_repair(id, choices.clone()).await
         {
-            // If it has failed meanwhile, its description has the cause.
+            // If the repair has failed meanwhile, its description has the cause, so this error is
+            // dropped.
             if is_transient(&error)
                 || admin.describe_replay(id, false).await?.state == ReplayState::Ready
             {
@@ -347,7 +383,8 @@ async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T> {
     loop {
         match request().await {
             Err(error) if is_transient(&error) => {
-                if !std::mem::replace(&mut has_noted, true) {
+                if !has_noted {
+                    has_noted = true;
                     terminal::note(&terminal::escaped(&format!("retrying: {error}")));
                 }
             }
@@ -363,7 +400,8 @@ fn is_transient(error: &Error) -> bool {
         || error.code().is_some_and(|code| code == ErrorCode::Unknown || code.is_retryable())
 }
 
-/// The description, with keys and values as other commands print them.
+/// Converts the description of a repair to JSON. Keys and values are formatted as other commands
+/// print them, and `incomplete` lists what remains to be done.
 pub(super) fn description_json(replay: &ReplayDescription) -> Value {
     let mut object = json!(ReplayDescription { examples: Vec::new(), ..replay.clone() });
     object["examples"] = json!(Vec::from_iter(replay.examples.iter().map(DifferenceJson::from)));
@@ -373,6 +411,7 @@ pub(super) fn description_json(replay: &ReplayDescription) -> Value {
     object
 }
 
+/// Converts the summary of a repair's changes to JSON, and adds its impacts.
 pub(super) fn summary_json(summary: &RepairSummary) -> Value {
     let example = |StateDifference { before, after, truncated }: &StateDifference| {
         let [before, after] = [before, after].map(|side| side.as_ref().map(StateJson::exact));

@@ -1,8 +1,12 @@
-//! Chooses which of a replay's differences the text output shows.
+//! Chooses which of a replay's example differences the text output shows.
+//!
+//! The *samples* are the first few examples of each kind of difference. They are always shown, so
+//! that a frequent kind does not hide a rare one.
 
 use logmill_wire::{KeptExamples, ReplayDifference};
 
-/// The examples to show, in their order: a few samples of each kind, and further ones while the total is below `wanted`.
+/// Returns the examples to show, in their original order: all samples, and further examples while
+/// the total is below `wanted`.
 pub(super) fn choose(examples: &[ReplayDifference], wanted: usize) -> Vec<&ReplayDifference> {
     let mut seen = KeptExamples::default();
     let mut are_samples = Vec::new();
