@@ -1,12 +1,19 @@
 "use strict";
 
-// Keeps the page's content up to date while it is visible.
+// The console's only script. It draws the charts, and keeps the content of a live page up to date
+// while the page is visible: the server sends each new version as a server-sent event, which is
+// morphed into the existing elements.
+
+// The content of a live page, or null if this page does not update.
 const main = document.querySelector("main[data-live]");
+// The EventSource that receives the new versions of `main`.
 let updates;
 
-// The plot of each chart element.
+// The uPlot instance of each chart element.
 const plots = new Map();
+// Returns a function that reads a CSS variable, so that a redraw follows the color scheme.
 const color = name => () => getComputedStyle(document.body).getPropertyValue(name);
+// Formats seconds since 1970 as the first `length` characters of HH:MM:SS, in UTC.
 const clock = (seconds, length) => new Date(seconds * 1000).toISOString().slice(11, 11 + length);
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const sizeOf = chart => ({ width: chart.clientWidth, height: chart.clientHeight });
@@ -14,6 +21,7 @@ const resizes = new ResizeObserver(entries => {
   for (const { target } of entries) plots.get(target)?.setSize(sizeOf(target));
 });
 
+// Draws `data`, an array of times and an array of values, in a chart element, and returns the plot.
 function createPlot(chart, data) {
   const hover = Object.assign(document.createElement("output"), { hidden: true });
   const showHover = ({ cursor: { idx }, data: [times, values] }) => {
@@ -61,6 +69,8 @@ function drawCharts() {
   }
 }
 
+// Whether a live update may replace `node` with `next`. It leaves a form alone once the user has
+// typed in it.
 function shouldMorph(node, next) {
   // A chart takes only the new data, and keeps its canvas and cursor.
   if (plots.has(node)) {
@@ -80,6 +90,7 @@ const morphing = {
   },
 };
 
+// Subscribes to the updates of a live page while it is visible, and unsubscribes otherwise.
 function follow() {
   updates?.close();
   if (!main || document.hidden) return;

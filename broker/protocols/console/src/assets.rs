@@ -7,7 +7,7 @@ use axum::routing::get;
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Routes for the stylesheet and scripts. They require no authentication.
+/// Returns the router of the stylesheets and scripts. They require no authentication.
 pub fn assets() -> Router {
     Router::new()
         .merge(file("/assets/console.css", CSS, include_str!("../assets/console.css")))

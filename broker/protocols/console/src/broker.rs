@@ -1,4 +1,8 @@
-//! The broker interface used by pages.
+//! The interface through which the console's pages access the broker.
+//!
+//! The server creates a [`Broker`] for each request, with the rights of the signed-in user, the
+//! *visitor*. In a cluster, a page is still rendered if some shards are unavailable. It then names
+//! those as *missing*.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,20 +24,23 @@ pub trait Broker: Send + Sync {
     /// Runs a request on the shard that owns its resource.
     fn dispatch(&self, request: Request) -> BoxFuture<'_, Result<Response, ErrorResponse>>;
 
-    /// Runs a request on each available shard, of which there is at least one. The others become
-    /// [missing](Self::missing_shards), so **no action may rely on the result being complete**.
+    /// Runs a request on each available shard, and returns at least one response. The other shards
+    /// become [missing](Self::missing_shards), so **no action may rely on the result being
+    /// complete**.
     fn broadcast(&self, request: Request) -> BoxFuture<'_, Result<Vec<Response>, ErrorResponse>>;
 
-    /// The shards that broadcasts and metrics have omitted so far for this page.
+    /// Returns the unavailable shards that broadcasts and metrics have omitted so far for this
+    /// page.
     fn missing_shards(&self) -> BTreeSet<ShardId>;
 
-    /// Whether the shard that stores the consumer groups is not [missing](Self::missing_shards).
+    /// Whether consumer groups can be listed, because the shard that stores them is not
+    /// [missing](Self::missing_shards).
     fn has_groups(&self) -> bool;
 
-    /// This broker's ID in its cluster; `None` if it is standalone.
+    /// Returns this broker's ID in its cluster, or `None` if it is standalone.
     fn id(&self) -> Option<u32>;
 
-    /// Reads a partition's records starting at `from`, without waiting for new ones.
+    /// Reads up to `max` records of a partition starting at `from`, without waiting for new ones.
     fn read<'a>(
         &'a self,
         topic: &'a TopicName,
@@ -42,8 +49,9 @@ pub trait Broker: Send + Sync {
         max: usize,
     ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>>;
 
-    /// Reads up to `max` records of a partition's corrected view, which starts at `from`. With `after`, it continues behind
-    /// the record with that offset or ID.
+    /// Reads up to `max` records of a partition's corrected view, which has the corrections of
+    /// repairs applied. The view starts at `from`. If `after` is set, the read continues after the
+    /// record with that offset or ID.
     fn read_corrected<'a>(
         &'a self,
         topic: &'a TopicName,
@@ -75,17 +83,19 @@ pub trait Broker: Send + Sync {
         value: Bytes,
     ) -> BoxFuture<'_, Result<Offset, ErrorResponse>>;
 
-    /// Recent warnings of this broker, newest first.
+    /// Returns the recent warnings of this broker, newest first.
     fn warnings(&self) -> Vec<Event>;
 
-    /// An [excerpt](History::excerpt) of the metrics of all available brokers. It is not filtered by
-    /// rights: look up only resources that the visitor may see.
+    /// Returns an [excerpt](History::excerpt) of the metrics of all available brokers, with all
+    /// samples of the deployment `chart`.
+    ///
+    /// The result is not filtered by rights, so look up only resources that the visitor may see.
     fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History>;
 
-    /// The broker's time.
+    /// Returns the broker's current time.
     fn now(&self) -> Timestamp;
 
-    /// The signed-in user.
+    /// Returns the signed-in user.
     fn visitor(&self) -> &Visitor;
 }
 
@@ -95,7 +105,7 @@ pub(crate) type BrokerExt = axum::Extension<Arc<dyn Broker>>;
 /// The user viewing a page.
 #[derive(Debug, Clone, Default)]
 pub struct Visitor {
-    /// The name of the token.
+    /// The name of the token with which the user has signed in.
     pub name: String,
     /// Whether changes are denied, regardless of the token's rights.
     pub is_read_only: bool,
@@ -103,18 +113,19 @@ pub struct Visitor {
     pub has_session: bool,
     /// Whether the token may read the audit log.
     pub is_administrator: bool,
-    /// The result of the previous action.
+    /// A message that reports the result of the user's previous action, if there was one.
     pub notice: Option<String>,
 }
 
-/// An error returned for a page's request.
+/// The error of a request that a page has made. It is shown to the user as an error page.
 #[derive(Debug, Clone)]
 pub struct ErrorResponse {
     /// The HTTP status code.
     pub status: StatusCode,
     /// The error message.
     pub text: String,
-    /// The impacts of a request that needs confirmation.
+    /// The risks that the user must confirm, if the request was rejected for lack of a
+    /// confirmation. Otherwise empty.
     pub impacts: Vec<logmill_wire::Impact>,
 }
 
@@ -123,13 +134,15 @@ impl ErrorResponse {
         Self { status, text: text.into(), impacts: Vec::new() }
     }
 
+    /// Creates an error with the status 400, for invalid input.
     pub(crate) fn bad(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 }
 
-/// Omits an optional part of a page if the broker rejects its request (4xx): the subject is deleted,
-/// hidden from the visitor or does not apply to this broker. A failure of the broker remains an error.
+/// Turns a rejected request (4xx) into `None`, for an optional part of a page. Its subject is then
+/// deleted, hidden from the visitor, or does not apply to this broker. A failure of the broker
+/// remains an error.
 pub(crate) fn optional<T>(response: Result<T, ErrorResponse>) -> Result<Option<T>, ErrorResponse> {
     match response {
         Err(error) if error.status.is_client_error() => Ok(None),
@@ -152,21 +165,21 @@ impl dyn Broker + '_ {
         typed(self.dispatch(operation.into()).await?)
     }
 
-    /// Runs an operation on all available shards, and merges the responses. Create the page's frame
-    /// afterward, so that it names the missing shards.
+    /// Runs an operation on all available shards, and merges the responses. Create the page's
+    /// [`Frame`](crate::layout::Frame) afterward, so that it names the missing shards.
     pub(crate) async fn call_all<O: Control + Sharded>(
         &self,
         operation: O,
     ) -> Result<O::Response, ErrorResponse> {
         let mut responses = self.broadcast(operation.clone().into()).await?.into_iter();
-        let mut all = typed(responses.next().unwrap_or(Response::Done))?;
+        let mut merged = typed(responses.next().unwrap_or(Response::Done))?;
         for response in responses {
-            operation.merge(&mut all, typed(response)?);
+            operation.merge(&mut merged, typed(response)?);
         }
-        Ok(all)
+        Ok(merged)
     }
 
-    /// Calls `visit` for each record in a range. One read may return only a part of it.
+    /// Calls `visit` for each record in a range of offsets, with as many reads as that takes.
     pub(crate) async fn scan(
         &self,
         topic: &TopicName,
@@ -174,20 +187,23 @@ impl dyn Broker + '_ {
         range: Range<Offset>,
         mut visit: impl FnMut(&ReadRecord),
     ) -> Result<(), ErrorResponse> {
-        let mut at = range.start;
-        while at < range.end {
-            let max = usize::try_from(at.distance_to(range.end)).unwrap_or(usize::MAX);
-            let read = self.read(topic, partition, StartPosition::Offset(at), max).await?;
-            read.records.iter().take_while(|stored| stored.offset < range.end).for_each(&mut visit);
-            if read.next <= at {
+        let mut next = range.start;
+        while next < range.end {
+            let max = usize::try_from(next.distance_to(range.end)).unwrap_or(usize::MAX);
+            let read = self.read(topic, partition, StartPosition::Offset(next), max).await?;
+            for stored in read.records.iter().take_while(|stored| stored.offset < range.end) {
+                visit(stored);
+            }
+            if read.next <= next {
                 break;
             }
-            at = read.next;
+            next = read.next;
         }
         Ok(())
     }
 }
 
+/// Converts a response into the type that its operation returns. A mismatch is an internal error.
 fn typed<T: TryFrom<Response>>(response: Response) -> Result<T, ErrorResponse> {
     response.try_into().map_err(|_| {
         ErrorResponse::new(

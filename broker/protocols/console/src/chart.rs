@@ -6,16 +6,17 @@ use askama::Template;
 
 use crate::{History, SAMPLE_INTERVAL};
 
-/// A series of samples. It is displayed as HTML.
+/// The samples of one chart, which render themselves as an HTML element.
 #[derive(Template)]
 #[template(path = "chart.html")]
 pub(crate) struct Chart {
-    /// Unique within a page.
+    /// The chart's name, which must be unique within a page.
     name: &'static str,
     /// The suffix of a value, such as `/s`.
     unit: &'static str,
-    /// The time of the last sample and the interval between samples, in seconds.
+    /// The time of the last sample, in seconds since 1970.
     end: u64,
+    /// The interval between samples, in seconds.
     step: u64,
     /// The samples, separated by spaces, oldest first.
     values: String,
@@ -38,7 +39,8 @@ impl Chart {
         }
     }
 
-    /// The element's ID, by which a live update finds the existing plot.
+    /// Returns the ID of the chart's HTML element, by which a live update of the page finds the
+    /// existing plot.
     fn id(&self) -> String {
         format!("chart-{}", self.name.to_lowercase().replace(' ', "-"))
     }

@@ -17,7 +17,7 @@ pub(crate) fn routes() -> Router {
 struct Show {
     frame: Frame,
     status: BrokerStatus,
-    /// `None` for a standalone broker.
+    /// The brokers and shards of the cluster, or `None` for a standalone broker.
     cluster: Option<ClusterDescription>,
 }
 

@@ -1,4 +1,8 @@
-//! Dead letters: why records failed, and how to fix them.
+//! The pages that list a deployment's open dead letters, grouped by why they failed, and that
+//! redrive or purge them.
+//!
+//! An action applies only to the dead letters that the user has seen. So the form submits the
+//! bounds of the displayed ones, and dead letters outside them are left alone.
 
 mod detail;
 mod search;
@@ -16,9 +20,11 @@ use serde::Deserialize;
 use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{History, deployments, failure, form};
-use search::{Entry, Group, mark};
+use search::{Entry, Group, apply_action};
 
+/// The maximum number of dead letters that a page lists.
 const ENTRIES_SHOWN: usize = 50;
+/// The maximum number of causes that a page lists.
 const GROUPS_SHOWN: usize = 100;
 
 pub(crate) fn routes() -> Router {
@@ -47,13 +53,15 @@ async fn list(Extension(broker): BrokerExt) -> Page {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct Selected {
+    /// The reason of the selected cause, or empty to select all open dead letters.
     reason: String,
-    /// A [`failure::pattern`].
+    /// The [`failure::pattern`] of the selected cause's error text.
     detail: String,
-    /// Failure time of the newest dead letter that the user has seen. Actions ignore later ones.
+    /// The failure time of the newest dead letter that the user has seen, in milliseconds. Actions
+    /// ignore later ones.
     until: String,
-    /// The oldest dead letters that the user has seen, from [`format_oldest`]. Actions ignore earlier ones,
-    /// which the limited search finds once newer ones are closed.
+    /// The offsets of the oldest dead letters that the user has seen, from [`format_oldest`].
+    /// Actions ignore earlier ones, which the limited search finds once newer ones are closed.
     oldest: String,
 }
 
@@ -65,7 +73,7 @@ impl Selected {
     }
 }
 
-/// The lowest offset in each partition that has entries: `0:17,2:4`.
+/// Formats the lowest offset in each partition that has entries, as in `0:17,2:4`.
 fn format_oldest(entries: &[Entry]) -> String {
     let mut oldest: BTreeMap<u32, u64> = BTreeMap::new();
     for entry in entries {
@@ -76,6 +84,7 @@ fn format_oldest(entries: &[Entry]) -> String {
     pairs.collect::<Vec<_>>().join(",")
 }
 
+/// Parses the result of [`format_oldest`] into the lowest offset of each partition.
 fn parse_oldest(field: &str) -> Result<BTreeMap<u32, Offset>, ErrorResponse> {
     let mut oldest = BTreeMap::new();
     for pair in field.split_terminator(',') {
@@ -92,21 +101,21 @@ struct Show {
     frame: Frame,
     deployment: DeploymentDescription,
     groups: Vec<Group>,
-    /// How many reasons are not shown.
+    /// The number of causes that are not shown.
     more_groups: usize,
     selected: Selected,
-    /// Failure time of the newest selected dead letter.
+    /// The failure time of the newest selected dead letter.
     until: Timestamp,
-    /// The positions of the oldest selected ones.
+    /// The offsets of the oldest selected dead letters, from [`format_oldest`].
     oldest: String,
     /// The number of selected dead letters.
     count: usize,
-    /// The number of distinct keys among them.
+    /// The number of distinct keys among the selected dead letters.
     keys: u64,
     entries: Vec<Entry>,
     /// The number of open dead letters older than the searched range.
     older: u64,
-    /// The number of selected ones that are behind the watermark.
+    /// The number of selected dead letters whose event time is behind the watermark.
     late: usize,
     /// The position from which a replay includes all open dead letters.
     from: String,
@@ -127,11 +136,14 @@ async fn show(
     let mut groups = search::groups(&entries);
     let more_groups = groups.len().saturating_sub(GROUPS_SHOWN);
     groups.truncate(GROUPS_SHOWN);
+
     let older = deployment.open_dead_letters.saturating_sub(entries.len() as u64);
-    let first = entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
-    let from = first
-        .filter(|_| older == 0)
-        .map_or_else(|| "earliest".to_owned(), |first| format!("@{}", first.to_rfc3339()));
+    let first_append_ts = entries.iter().map(|entry| entry.cause.source_append_ts).min().flatten();
+    let from = match first_append_ts {
+        Some(first) if older == 0 => format!("@{}", first.to_rfc3339()),
+        _ => "earliest".to_owned(),
+    };
+
     entries.retain(|entry| selected.matches(entry));
     let late = entries.iter().filter(|entry| entry.is_late).count();
     let count = entries.len();
@@ -139,6 +151,7 @@ async fn show(
     let oldest = format_oldest(&entries);
     let keys = entries.iter().map(|entry| &entry.key).collect::<HashSet<_>>().len() as u64;
     entries.truncate(ENTRIES_SHOWN);
+
     let frame = Frame::new(&*broker, "/dead-letters", format!("Dead letters of {name}"));
     render(&Show {
         frame,
@@ -157,6 +170,7 @@ async fn show(
     })
 }
 
+/// Redrives or purges the selected dead letters that the user has seen.
 async fn change(
     Extension(broker): BrokerExt,
     Path((name, action)): Path<(String, String)>,
@@ -171,12 +185,13 @@ async fn change(
         )
     })?;
     let oldest = parse_oldest(&selected.oldest)?;
+
     let is_seen = |entry: &&Entry| {
         selected.matches(entry)
             && entry.cause.last_failed_ts <= until
             && oldest.get(&entry.partition).is_some_and(|lowest| entry.offset >= *lowest)
     };
     let entries: Vec<_> = found.iter().filter(is_seen).collect();
-    let text = mark(&*broker, &deployment.name, &action, &entries).await?;
+    let text = apply_action(&*broker, &deployment.name, &action, &entries).await?;
     done(&format!("/dead-letters/{name}"), &text)
 }

@@ -22,8 +22,10 @@ use crate::layout::{Frame, Page, done, render};
 use crate::watermarks::Watermarks;
 use crate::{History, form, module_log, text};
 
-/// Lanes that are shown, those with a problem first.
+/// The maximum number of lanes that a deployment's page shows. Waiting lanes come first, and then
+/// those with the highest lag.
 const LANES_MAX: usize = 50;
+/// The maximum number of log entries that a deployment's page shows.
 const LOG_LINES_SHOWN: usize = 50;
 
 pub(crate) fn routes() -> Router {
@@ -36,18 +38,22 @@ pub(crate) fn routes() -> Router {
 /// A row of the deployments table.
 pub(crate) struct Row {
     pub(crate) name: DeploymentName,
+    /// The deployment's source topics, separated by commas.
     pub(crate) on: String,
     pub(crate) version: u32,
-    /// Records per second.
+    /// The latest processing rate, in records per second.
     pub(crate) rate: f32,
     pub(crate) lag: String,
+    /// The number of outgoing HTTP requests that wait to be sent.
     pub(crate) waiting_requests: u64,
     pub(crate) dead_letters: u64,
-    /// Whether it has lanes, without which it has no rate, lag or dead letters.
+    /// Whether the deployment has lanes. Routers, filters and bindings have none, and so no rate,
+    /// lag or dead letters.
     pub(crate) has_lanes: bool,
     pub(crate) state: String,
+    /// The CSS class that colors the deployment's state.
     pub(crate) class: &'static str,
-    /// Whether the visitor may open the deployment's pages.
+    /// Whether the user may open the deployment's pages, so that the row links to them.
     pub(crate) is_linked: bool,
 }
 
@@ -99,7 +105,7 @@ struct Show {
     frame: Frame,
     deployment: DeploymentDescription,
     row: Row,
-    /// The total number of lanes; only some are shown.
+    /// The total number of lanes, of which only some may be shown.
     lanes: usize,
     /// Whether retention removed records that a lane had not processed.
     has_lost: bool,
@@ -108,6 +114,7 @@ struct Show {
     log: Vec<ModuleLogLine>,
     chart: Chart,
     watermarks: Option<Watermarks>,
+    /// The mean duration of the module's recent calls, in milliseconds, if it has had any.
     call_ms: Option<f32>,
 }
 
@@ -119,6 +126,7 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let log = module_log::newest_calls_first(&log, LOG_LINES_SHOWN);
     let history = broker.history(Some(&name)).await;
     let row = Row::new(&deployment, &history);
+
     let mut listed = std::mem::take(&mut deployment.lanes);
     listed.retain(|lane| deployment.is_listed(lane));
     deployment.lanes = listed;
@@ -127,10 +135,12 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     let has_lost = deployment.lanes.iter().any(|lane| lane.state == LaneState::Lost);
     deployment.lanes.sort_by_key(|lane| (lane.waiting.is_none(), std::cmp::Reverse(lane.lag)));
     deployment.lanes.truncate(LANES_MAX);
+
     let idle = VecDeque::new();
     let rates = history.by_deployment.get(name.as_str()).unwrap_or(&idle);
     let chart = Chart::new("Records handled", "/s", rates, &history);
     let call_ms = history.call_ms.get(name.as_str()).copied();
+
     let settings = settings(&deployment);
     let frame = Frame::new(&*broker, "/deployments", name.as_str());
     render(&Show {
@@ -148,7 +158,8 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     })
 }
 
-/// The settings that apply to its world.
+/// Lists the settings that apply to a deployment's kind, as pairs of a name and a formatted value.
+/// Empty ones are left out.
 fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     let settings = &deployment.settings;
     let joined = |all: Vec<String>| all.join(", ");
@@ -163,6 +174,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             joined(settings.annotations.iter().map(|(k, v)| format!("{k}={v}")).collect()),
         ),
     ];
+
     if let Some(delivery) = settings.delivery() {
         let attempts = DeliverySpec::format_count(delivery.max_attempts);
         let dlq = match &delivery.on_failure {
@@ -176,6 +188,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             ("dead letters", dlq.to_owned()),
         ]);
     }
+
     if let Some(consumer) = settings.consumer().filter(|consumer| !consumer.idempotency.is_none()) {
         all.push(("idempotency", consumer.idempotency.to_string()));
     }
@@ -187,6 +200,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
     }
     let history_ms = settings.consumer().and_then(|consumer| consumer.state_history_ms);
     all.extend(history_ms.map(|ms| ("state history", text::duration(&ms))));
+
     if let Some(stream) = settings.stream() {
         let duration = |ms: u64| if ms == 0 { String::new() } else { text::duration(&ms) };
         all.extend([
@@ -199,6 +213,7 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
             ("timers", stream.timers.to_string()),
         ]);
     }
+
     all.extend(settings.queue().into_iter().flat_map(QueueSpec::summary));
     if let DeploymentKind::Binding { conditions, .. } = &settings.kind {
         all.push(("copies", conditions.to_string()));
@@ -216,16 +231,20 @@ fn settings(deployment: &DeploymentDescription) -> Vec<(&'static str, String)> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Change {
-    /// The version to switch to.
+    /// The number of the version to switch to, for a rollback.
     to: String,
+    /// Whether resuming skips the records that retention has removed before they were processed.
     skip_lost: bool,
+    /// The impacts of a rollback that the user has confirmed, as JSON.
     accepted: Option<String>,
-    /// In MiB.
+    /// The new memory limit of the module, in MiB.
     memory: String,
-    /// In milliseconds.
+    /// The new time limit of a module call, in milliseconds.
     deadline: String,
 }
 
+/// Pauses, resumes or rolls back a deployment, or changes its limits. A rollback with impacts first
+/// shows a confirmation page.
 async fn change(
     Extension(broker): BrokerExt,
     Path((name, action)): Path<(String, String)>,

@@ -1,38 +1,44 @@
-//! The event list: entries of the audit log, and recent warnings of the broker.
+//! The events that the overview page lists: entries of the audit log, and recent warnings of the
+//! broker.
 
 use std::collections::VecDeque;
 
 use logmill_model::Timestamp;
 use logmill_wire::AuditEntry;
 
+/// The number of warnings that [`Events`] keeps.
 const EVENTS_MAX: usize = 500;
+/// The length to which the text of a warning is truncated, in bytes.
 const TEXT_BYTES_MAX: usize = 500;
 
 /// An audit entry or a broker warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The time of the last occurrence.
+    /// The time of the event's last occurrence.
     pub at: Timestamp,
-    /// The principal, or `None` for the broker itself.
+    /// The client that caused the event and its protocol, or `None` for a warning of the broker
+    /// itself.
     pub who: Option<String>,
-    /// The description.
+    /// A one-line description of the event.
     pub text: String,
     /// The number of consecutive occurrences.
     pub count: u64,
 }
 
-/// The latest warnings. Uses at most 300 KB, and is not persisted.
+/// A buffer of the broker's latest warnings. It uses at most 300 KB, and is not persisted.
 #[derive(Debug, Default)]
 pub struct Events(VecDeque<Event>);
 
 impl Events {
-    /// Adds an event. Repetitions of the last one are counted.
+    /// Adds a warning that occurred at the time `at`. If it repeats the last one, only that one's
+    /// count and time change.
     pub fn add(&mut self, at: Timestamp, mut text: String) {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         if let Some(last) = self.0.back_mut()
             && last.text == text
         {
-            (last.at, last.count) = (at, last.count + 1);
+            last.at = at;
+            last.count += 1;
             return;
         }
         if self.0.len() == EVENTS_MAX {
@@ -47,7 +53,7 @@ impl Events {
     }
 }
 
-/// Omits the parameters, which `logmill audit` shows.
+/// Describes an audit entry in one line. Omits its parameters, which `logmill audit` shows.
 impl From<AuditEntry> for Event {
     fn from(entry: AuditEntry) -> Self {
         let AuditEntry { ts, principal, protocol, operation, resource, result, suppressed, .. } =

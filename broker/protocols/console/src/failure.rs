@@ -1,48 +1,49 @@
-//! Displays and groups the text of failures and log entries, which may be a stack trace. Pure.
+//! Displays the text of failures and log entries, which may be a stack trace, and groups failures
+//! by their cause. Does no IO.
 //!
 //! The first line of such a text is its summary, such as `KeyError: 'amount' (app.py:17)`.
 
 use askama::Template;
 use logmill_model::{is_source_position, is_unsafe_to_display, split_source_position};
 
-/// Replaces a value in a [`pattern`].
+/// The placeholder for a variable part of a message in a [`pattern`].
 const ANY: &str = "…";
 
-/// Untrusted text of any number of lines. It is displayed as HTML.
+/// Untrusted text of any number of lines, which renders itself as HTML.
 #[derive(Template)]
 #[template(path = "trace.html")]
 pub(crate) struct Block {
     first: String,
-    /// The other lines.
+    /// The lines after the first.
     rest: String,
-    /// Whether only the first line is visible at first.
+    /// Whether only the first line is visible until the user expands it.
     is_folded: bool,
 }
 
-/// Displays all of a text.
+/// Prepares a text to be displayed in full.
 pub(crate) fn block(text: &str) -> Block {
     let text = printable(text.trim_start_matches(['\r', '\n']).trim_end());
     let (first, rest) = text.split_once('\n').unwrap_or((text.as_str(), ""));
     Block { first: first.to_owned(), rest: rest.to_owned(), is_folded: false }
 }
 
-/// Displays the first line of a text, which expands to the rest.
+/// Prepares a text to be displayed as its first line, which the user can expand to the rest.
 pub(crate) fn folded(text: &str) -> Block {
     Block { is_folded: true, ..block(text) }
 }
 
-/// The first line, made [`printable`].
+/// Returns the first non-blank line of a text, made [`printable`].
 pub(crate) fn first_line(text: &str) -> String {
     printable(text.trim_start().lines().next().unwrap_or_default())
 }
 
-/// The lines after the first.
+/// Returns the lines of a text after its first non-blank one.
 pub(crate) fn other_lines(text: &str) -> &str {
     text.trim_start().split_once('\n').map_or("", |(_, rest)| rest)
 }
 
-/// Escapes unsafe characters other than line feeds and tabs, so that text is shown in its order, and is
-/// harmless if it is copied to a terminal.
+/// Escapes unsafe characters other than line feeds and tabs. The text then cannot change its own
+/// display order, and is harmless if it is copied to a terminal.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.replace("\r\n", "\n").chars() {
@@ -55,7 +56,7 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
-/// Returns one line that is equal for failures with the same cause.
+/// Reduces the text of a failure to one line that is equal for failures with the same cause.
 ///
 /// An exception is identified by its type and source position. Any other failure is identified by
 /// its first line, without quoted strings and words that contain digits.
@@ -68,17 +69,24 @@ pub(crate) fn pattern(detail: &str) -> String {
     without_values(&line)
 }
 
+/// Replaces the quoted strings and the words with digits in a line by [`ANY`]. Source positions and
+/// HTTP status codes stay.
 fn without_values(line: &str) -> String {
     let mut words: Vec<&str> = Vec::new();
     let mut open_quote: Option<char> = None;
     for word in line.split_whitespace() {
+        // The rest of a quoted string belongs to the placeholder of its first word.
         if let Some(quote) = open_quote {
-            open_quote = open_quote.filter(|_| !word.contains(quote));
+            if word.contains(quote) {
+                open_quote = None;
+            }
             continue;
         }
+
         // An apostrophe within a word opens no string.
         let quote = word.chars().find(|&c| c == '"' || (c == '\'' && word.starts_with(c)));
         open_quote = quote.filter(|&quote| word.matches(quote).count() == 1);
+
         // The status code of an HTTP response is a cause, not a value.
         let is_status = words.ends_with(&["responded", "with"]);
         let has_digit = word.contains(|c: char| c.is_ascii_digit());

@@ -1,4 +1,5 @@
-//! Fields of forms and queries.
+//! Parses the text fields of HTML forms and URL queries. An invalid field yields an error with the
+//! status 400.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -8,49 +9,53 @@ use logmill_model::{Error, StartPosition, parse_key};
 
 use crate::ErrorResponse;
 
-/// Returns the trimmed field, unless it is empty.
+/// Returns the trimmed text of a field, or `None` if it is blank.
 pub(crate) fn filled(text: &str) -> Option<&str> {
-    Some(text.trim()).filter(|text| !text.is_empty())
+    let text = text.trim();
+    if text.is_empty() { None } else { Some(text) }
 }
 
-/// The value of a field; None if it was left empty.
+/// Parses an optional field, and returns `None` if it is blank. `name` names the field in an error
+/// message.
 pub(crate) fn parse<T: FromStr<Err: Display>>(
     name: &str,
     text: &str,
 ) -> Result<Option<T>, ErrorResponse> {
-    let parse = |text: &str| {
-        text.parse()
-            .map_err(|error| ErrorResponse::bad(format!("invalid {name} {text:?}: {error}")))
-    };
-    filled(text).map(parse).transpose()
+    let Some(text) = filled(text) else { return Ok(None) };
+    match text.parse() {
+        Ok(value) => Ok(Some(value)),
+        Err(error) => Err(ErrorResponse::bad(format!("invalid {name} {text:?}: {error}"))),
+    }
 }
 
-/// Parses a key field; None if it was left empty. A key may begin or end with spaces.
+/// Parses an optional record key, and returns `None` if the field is empty. It is not trimmed,
+/// since a key may begin or end with spaces.
 pub(crate) fn key(text: &str) -> Result<Option<Bytes>, ErrorResponse> {
-    (!text.is_empty()).then(|| any_key(text)).transpose()
+    if text.is_empty() { Ok(None) } else { any_key(text).map(Some) }
 }
 
-/// Parses a key, which may be empty.
+/// Parses a record key, and treats an empty field as the empty key.
 pub(crate) fn any_key(text: &str) -> Result<Bytes, ErrorResponse> {
     parse_key(text).map_err(|error| ErrorResponse::bad(error.to_string()))
 }
 
-/// Parses a position field. Also accepts times as pages display them, in UTC.
+/// Parses an optional position in a topic, in the notation of `--from`. Also accepts a UTC time as
+/// pages display it, such as `2026-01-31 14:02`.
 pub(crate) fn position(text: &str) -> Result<Option<StartPosition>, ErrorResponse> {
     let Some(text) = filled(text) else { return Ok(None) };
     let time = text.strip_prefix('@').unwrap_or(text).split_once([' ', 'T']);
-    let position = match time.filter(|(day, _)| day.len() == 10) {
-        Some((day, time)) => {
-            let seconds = if time.len() == 5 { ":00" } else { "" };
+    let position = match time {
+        Some((day, time)) if day.len() == "YYYY-MM-DD".len() => {
+            let seconds = if time.len() == "HH:MM".len() { ":00" } else { "" };
             let zone = if time.contains(['Z', '+', '-']) { "" } else { "Z" };
             format!("@{day}T{time}{seconds}{zone}").parse()
         }
-        None => text.parse(),
+        _ => text.parse(),
     };
     position.map(Some).map_err(|_: Error| Error::Position(text.to_owned()).into())
 }
 
-/// Parses a required field.
+/// Parses a field that must not be blank. `name` names the field in an error message.
 pub(crate) fn required<T: FromStr<Err: Display>>(
     name: &str,
     text: &str,

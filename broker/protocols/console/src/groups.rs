@@ -15,6 +15,8 @@ use crate::confirm::{self, Confirm};
 use crate::layout::{Frame, Page, done, render};
 use crate::{ErrorResponse, deployments, form, text};
 
+/// The maximum number of partitions that a group's page shows. It chooses those with the highest
+/// lag.
 const PARTITIONS_SHOWN: usize = 100;
 
 pub(crate) fn routes() -> Router {
@@ -26,7 +28,7 @@ pub(crate) fn routes() -> Router {
 struct List {
     frame: Frame,
     groups: Vec<GroupDescription>,
-    /// The queues.
+    /// The table rows of the queues.
     deployments: Vec<deployments::Row>,
 }
 
@@ -34,6 +36,7 @@ async fn list(Extension(broker): BrokerExt) -> Page {
     let queues = broker.call_all(ops::QueueLs).await?;
     let groups = if broker.has_groups() { broker.call(ops::GroupLs).await? } else { Vec::new() };
     let mut deployments = deployments::rows(&queues, &broker.history(None).await);
+
     // A worker sees its queues, but their pages require the right to manage them.
     let managed = broker.call_all(ops::ModuleLs).await?;
     let managed: HashSet<_> = managed.iter().map(|deployment| deployment.name.as_str()).collect();
@@ -49,7 +52,7 @@ async fn list(Extension(broker): BrokerExt) -> Page {
 struct Show {
     frame: Frame,
     group: GroupDescription,
-    /// The total number of partitions; only some are shown.
+    /// The total number of the group's partitions, of which only some may be shown.
     all: usize,
 }
 
@@ -62,13 +65,18 @@ async fn show(Extension(broker): BrokerExt, Path(name): Path<String>) -> Page {
     render(&Show { frame: Frame::new(&*broker, "/groups", name), group, all })
 }
 
+/// The form that resets a group's offsets in one topic.
 #[derive(Deserialize)]
 struct Reset {
     topic: String,
+    /// The position to reset to, such as `earliest` or a time.
     to: String,
+    /// The impacts that the user has confirmed, as JSON. `None` in the first submission.
     accepted: Option<String>,
 }
 
+/// Resets a group's offsets, or shows a confirmation page if that has impacts which the user has
+/// not accepted yet.
 async fn reset(
     Extension(broker): BrokerExt,
     Path(name): Path<String>,
@@ -79,6 +87,7 @@ async fn reset(
     let topic: TopicName = reset.topic.parse()?;
     let mode = confirm::mode(reset.accepted.as_deref())?;
     let path = format!("/groups/{}", text::encoded(&name));
+
     let request = GroupReset { group, topic, partition: None, to, mode };
     let moved = match broker.call(ops::GroupReset(request)).await {
         Err(ErrorResponse { impacts, .. }) if !impacts.is_empty() => {
@@ -93,6 +102,7 @@ async fn reset(
         }
         result => result?,
     };
+
     let moved = text::counted(&(moved.len() as u64), "partition");
     done(&path, &format!("Reset {moved} of {name} to {to}."))
 }

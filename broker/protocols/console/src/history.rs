@@ -1,17 +1,21 @@
-//! The last hour of metrics, for charts, sampled from the Prometheus output.
+//! The last hour of a broker's metrics, for the console's charts and rates.
+//!
+//! The server passes its Prometheus output to a [`History`] at a fixed interval. Each such
+//! *reading* has cumulative counters, and a *sample* is the rate between two readings. In a
+//! cluster, a page merges an *excerpt* of each broker's history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use logmill_model::{DeploymentName, Timestamp, TopicName};
+use logmill_model::{DeploymentName, Timestamp, TopicName, serialize_as_array};
 use serde::{Deserialize, Serialize};
 
-/// How often [`History::add`] expects the metrics.
+/// The interval at which the server must call [`History::add`].
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// One hour of samples.
+/// The number of samples that each series keeps, which is one hour's worth.
 const SAMPLES_MAX: usize = 360;
-/// Deployments beyond this limit have no chart.
+/// The maximum number of deployments that have a series. Further ones have no chart.
 const DEPLOYMENTS_MAX: usize = 1000;
 
 const RECEIVED: &str = "logmill_received_records_total";
@@ -21,9 +25,11 @@ const CALL_COUNT: &str = "logmill_lane_call_seconds_count";
 const ACK_BUCKETS: &str = "logmill_ack_seconds_bucket";
 const JOURNAL: &str = "logmill_journal_bytes";
 
-/// The last hour of metrics, newest last. Uses at most 1.5 MB, and 50 bytes per topic.
+/// The samples of the last hour, as one series for each metric, oldest first. It uses at most 1.5
+/// MB, plus 50 bytes per topic.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct History {
+    /// The previous reading, from which the next samples are computed.
     #[serde(skip)]
     last: Option<Reading>,
     sampled_ts: Timestamp,
@@ -33,32 +39,65 @@ pub struct History {
     pub(crate) handled: VecDeque<f32>,
     /// Records processed per second, by deployment.
     pub(crate) by_deployment: BTreeMap<String, VecDeque<f32>>,
-    /// Mean call duration of each module, in milliseconds.
+    /// The mean duration of each deployment's module calls in the latest interval that had any, in
+    /// milliseconds.
     pub(crate) call_ms: BTreeMap<String, f32>,
-    /// The p99 ack latency, in milliseconds.
+    /// The 99th percentile of the time to acknowledge a produced record, in milliseconds.
     pub(crate) ack_ms: VecDeque<f32>,
     /// Log growth in bytes per second.
     pub(crate) growth: VecDeque<f32>,
-    /// The sum of each topic's end offsets at `topics_ts`, and its growth per second until then.
-    topics: BTreeMap<TopicName, (u64, f32)>,
+    /// The latest sample of each topic.
+    topics: BTreeMap<TopicName, TopicSample>,
+    /// The time of the samples in `topics`.
     topics_ts: Timestamp,
 }
 
-/// A snapshot of the counters.
+/// The latest sample of one topic.
+#[derive(Debug, Clone, Copy, Default)]
+struct TopicSample {
+    /// The sum of the end offsets of the topic's partitions.
+    end: u64,
+    /// The records that were appended per second since the previous sample.
+    rate: f32,
+}
+
+serialize_as_array!(TopicSample [end, rate]);
+
+/// The cumulative duration and number of a deployment's module calls.
+#[derive(Debug, Clone, Copy, Default)]
+struct CallTotals {
+    seconds: f64,
+    count: f64,
+}
+
+/// A bucket of a Prometheus histogram.
+#[derive(Debug, Clone, Copy)]
+struct Bucket {
+    /// The upper bound, in seconds.
+    limit: f64,
+    /// The number of observations up to that bound.
+    count: f64,
+}
+
+/// The values of the broker's cumulative counters at one time.
 #[derive(Debug, Clone, Default)]
 struct Reading {
     at: Timestamp,
+    /// The number of records that were produced.
     received: f64,
+    /// The number of records that each deployment has processed.
     handled: BTreeMap<String, f64>,
-    /// Total call seconds and call count of each module.
-    calls: BTreeMap<String, (f64, f64)>,
-    /// Histogram buckets: the upper bound in seconds and the cumulative count.
-    acks: Vec<(f64, f64)>,
+    /// The module calls of each deployment.
+    calls: BTreeMap<String, CallTotals>,
+    /// The histogram of the times to acknowledge a produced record.
+    acks: Vec<Bucket>,
+    /// The size of the log, in bytes.
     journal: f64,
 }
 
 impl History {
-    /// Adds a sample. `metrics` is in the Prometheus text format.
+    /// Adds a sample to each series, from the `metrics` at the time `at` in the Prometheus text
+    /// format. The first call only stores the counters.
     pub fn add(&mut self, at: Timestamp, metrics: &str) {
         let now = Reading::parse(at, metrics);
         self.sampled_ts = at;
@@ -67,12 +106,14 @@ impl History {
         if seconds <= 0.0 {
             return;
         }
+
         let rate = |before: f64, after: f64| ((after - before) / seconds) as f32;
         push(&mut self.produced, rate(last.received, now.received).max(0.0));
         let total = |reading: &Reading| reading.handled.values().sum::<f64>();
         push(&mut self.handled, rate(total(&last), total(&now)).max(0.0));
         push(&mut self.ack_ms, p99(&last.acks, &now.acks) * 1000.0);
         push(&mut self.growth, rate(last.journal, now.journal));
+
         // A deployment that was deleted, or whose shard has moved, may no longer have a counter.
         for (name, series) in &mut self.by_deployment {
             if !now.handled.contains_key(name) {
@@ -87,34 +128,41 @@ impl History {
                 self.by_deployment.insert(name.clone(), VecDeque::from([rate]));
             }
         }
-        for (name, (seconds, calls)) in &now.calls {
+
+        for (name, calls) in &now.calls {
             let before = last.calls.get(name).copied().unwrap_or_default();
-            if *calls > before.1 {
-                let ms = 1000.0 * (seconds - before.0) / (calls - before.1);
+            if calls.count > before.count {
+                let ms = 1000.0 * (calls.seconds - before.seconds) / (calls.count - before.count);
                 self.call_ms.insert(name.clone(), ms as f32);
             }
         }
+
         self.call_ms.retain(|name, _| self.by_deployment.contains_key(name));
         // Drop deployments that were deleted or idle for an hour.
         self.by_deployment.retain(|_, series| series.iter().any(|rate| *rate > 0.0));
     }
 
-    /// Adds a sample of all topics, each with the sum of its partitions' end offsets.
+    /// Samples the append rate of all topics. `ends` has the sum of each topic's end offsets at the
+    /// time `at`. Topics that it lacks are forgotten.
     pub fn add_topics(&mut self, at: Timestamp, mut ends: Vec<(TopicName, u64)>) {
-        let seconds = std::mem::replace(&mut self.topics_ts, at).ms_until(at) as f32 / 1000.0;
+        let seconds = self.topics_ts.ms_until(at) as f32 / 1000.0;
+        self.topics_ts = at;
+
+        // Both lists are sorted by name, so one pass matches them.
         let mut before = std::mem::take(&mut self.topics).into_iter().peekable();
         ends.sort();
         let topics = ends.into_iter().map(|(name, end)| {
             while before.next_if(|(deleted, _)| *deleted < name).is_some() {}
             let known = before.next_if(|(known, _)| *known == name);
-            let added = known.map_or(0, |(_, (earlier, _))| end.saturating_sub(earlier));
+            let added = known.map_or(0, |(_, earlier)| end.saturating_sub(earlier.end));
             let rate = if seconds > 0.0 { added as f32 / seconds } else { 0.0 };
-            (name, (end, rate))
+            (name, TopicSample { end, rate })
         });
         self.topics = topics.collect();
     }
 
-    /// What a page needs: the totals, the current rates, and all samples of one deployment.
+    /// Copies the part that one page needs: the series of the whole broker, the current rate of
+    /// each busy topic and deployment, and all samples of the deployment `chart`.
     #[must_use]
     pub fn excerpt(&self, chart: Option<&DeploymentName>) -> Self {
         let mut excerpt = Self {
@@ -133,12 +181,13 @@ impl History {
                 excerpt.by_deployment.insert(name.clone(), VecDeque::from([*rate]));
             }
         }
-        let busy = self.topics.iter().filter(|(_, (_, rate))| *rate > 0.0);
+        let busy = self.topics.iter().filter(|(_, sample)| sample.rate > 0.0);
         excerpt.topics = busy.map(|(name, sample)| (name.clone(), *sample)).collect();
         excerpt
     }
 
-    /// Adds the metrics of another broker. Their newest samples count as simultaneous.
+    /// Adds the samples of another broker to these. The newest samples of both count as
+    /// simultaneous.
     pub fn merge(&mut self, other: Self) {
         let sum = |a: f32, b: f32| a + b;
         self.sampled_ts = self.sampled_ts.max(other.sampled_ts);
@@ -157,8 +206,8 @@ impl History {
             }
             combine(own, &series, sum);
         }
-        for (name, (_, rate)) in other.topics {
-            self.topics.entry(name).or_default().1 += rate;
+        for (name, sample) in other.topics {
+            self.topics.entry(name).or_default().rate += sample.rate;
         }
     }
 
@@ -168,28 +217,29 @@ impl History {
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// Decodes the result of [`to_bytes`](Self::to_bytes).
+    /// Decodes the result of [`to_bytes`](Self::to_bytes), or returns `None` if it is malformed.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// The time of the newest sample.
+    /// Returns the time of the newest sample.
     pub(crate) fn sampled_ts(&self) -> Timestamp {
         self.sampled_ts
     }
 
-    /// The records per second that were last appended to a topic.
+    /// Returns a topic's latest append rate, in records per second.
     pub(crate) fn topic_rate(&self, name: &TopicName) -> f32 {
-        self.topics.get(name).map_or(0.0, |(_, rate)| *rate)
+        self.topics.get(name).map_or(0.0, |sample| sample.rate)
     }
 
-    /// The records per second that a deployment last processed.
+    /// Returns a deployment's latest processing rate, in records per second.
     pub(crate) fn deployment_rate(&self, name: &DeploymentName) -> f32 {
         self.by_deployment.get(name.as_str()).and_then(VecDeque::back).copied().unwrap_or(0.0)
     }
 }
 
+/// Appends a sample to a series, and drops the oldest one if the series is full.
 fn push(series: &mut VecDeque<f32>, value: f32) {
     if series.len() == SAMPLES_MAX {
         series.pop_front();
@@ -197,7 +247,8 @@ fn push(series: &mut VecDeque<f32>, value: f32) {
     series.push_back(value);
 }
 
-/// Combines two series that end at the same time.
+/// Combines `other` into `series` sample by sample, using the function `with`. The two series end
+/// at the same time, and missing older samples count as zero.
 fn combine(series: &mut VecDeque<f32>, other: &VecDeque<f32>, with: fn(f32, f32) -> f32) {
     while series.len() < other.len() {
         series.push_front(0.0);
@@ -207,28 +258,31 @@ fn combine(series: &mut VecDeque<f32>, other: &VecDeque<f32>, with: fn(f32, f32)
     }
 }
 
-/// Returns the p99 between two readings of a histogram, in seconds.
-fn p99(before: &[(f64, f64)], after: &[(f64, f64)]) -> f32 {
-    let earlier = |index: usize| before.get(index).map_or(0.0, |bucket| bucket.1);
-    let buckets = after.iter().enumerate();
-    let counts: Vec<_> =
-        buckets.map(|(at, (limit, count))| (*limit, count - earlier(at))).collect();
-    let wanted = counts.last().map_or(0.0, |(_, all)| all * 0.99);
-    let mut from = 0.0;
-    let mut below = 0.0;
-    for (limit, count) in counts {
-        if count >= wanted && count > below {
+/// Estimates the 99th percentile of the observations between two readings of a histogram, in
+/// seconds. Returns 0 if there were none.
+fn p99(before: &[Bucket], after: &[Bucket]) -> f32 {
+    let mut added = Vec::new();
+    for (index, bucket) in after.iter().enumerate() {
+        let earlier = before.get(index).map_or(0.0, |earlier| earlier.count);
+        added.push(Bucket { limit: bucket.limit, count: bucket.count - earlier });
+    }
+    let wanted = added.last().map_or(0.0, |last| last.count * 0.99);
+
+    let mut previous = Bucket { limit: 0.0, count: 0.0 };
+    for bucket in added {
+        if bucket.count >= wanted && bucket.count > previous.count {
             // Interpolate linearly within the bucket.
-            let part = (wanted - below) / (count - below);
-            let width = if limit.is_finite() { limit - from } else { 0.0 };
-            return (from + width * part) as f32;
+            let part = (wanted - previous.count) / (bucket.count - previous.count);
+            let width = if bucket.limit.is_finite() { bucket.limit - previous.limit } else { 0.0 };
+            return (previous.limit + width * part) as f32;
         }
-        (from, below) = (limit, count);
+        previous = bucket;
     }
     0.0
 }
 
 impl Reading {
+    /// Extracts the counters that the console uses from metrics in the Prometheus text format.
     fn parse(at: Timestamp, metrics: &str) -> Self {
         let mut reading = Self { at, ..Self::default() };
         for line in metrics.lines() {
@@ -244,15 +298,15 @@ impl Reading {
                 RECEIVED => reading.received += value,
                 JOURNAL => reading.journal = value,
                 HANDLED => *reading.handled.entry(deployment()).or_default() += value,
-                CALL_SUM => reading.calls.entry(deployment()).or_default().0 = value,
-                CALL_COUNT => reading.calls.entry(deployment()).or_default().1 = value,
+                CALL_SUM => reading.calls.entry(deployment()).or_default().seconds = value,
+                CALL_COUNT => reading.calls.entry(deployment()).or_default().count = value,
                 ACK_BUCKETS => {
                     let limit = label("le").and_then(|le| le.parse().ok());
                     let limit = limit.unwrap_or(f64::INFINITY);
                     // Each protocol has the same buckets.
-                    match reading.acks.iter_mut().find(|(known, _)| *known == limit) {
-                        Some((_, count)) => *count += value,
-                        None => reading.acks.push((limit, value)),
+                    match reading.acks.iter_mut().find(|bucket| bucket.limit == limit) {
+                        Some(bucket) => bucket.count += value,
+                        None => reading.acks.push(Bucket { limit, count: value }),
                     }
                 }
                 _ => {}

@@ -1,4 +1,7 @@
-//! The layout shared by all pages, and response helpers.
+//! The layout that all pages of the console share, and helpers that build their responses.
+//!
+//! The navigation bar divides the pages into *sections*. An action, such as a submitted form,
+//! redirects to a page that shows its result as a *notice*.
 
 use askama::Template;
 use axum::Extension;
@@ -13,7 +16,7 @@ use percent_encoding::percent_decode_str;
 use crate::broker::{Broker, BrokerExt, ErrorResponse, Visitor};
 use crate::text::encoded;
 
-/// The navigation entries.
+/// The path and the name of each section in the navigation bar.
 const SECTIONS: [(&str, &str); 10] = [
     ("/", "Overview"),
     ("/topology", "Topology"),
@@ -27,15 +30,18 @@ const SECTIONS: [(&str, &str); 10] = [
     ("/cluster", "Cluster"),
 ];
 
+/// The maximum size of an error response whose text the error page shows, in bytes.
 const ERROR_BYTES_MAX: usize = 64 * 1024;
+/// The length to which a notice is truncated, in bytes, so that it fits into a cookie.
+const NOTICE_BYTES_MAX: usize = 500;
 
 /// The data for the layout around a page's content.
 pub(crate) struct Frame {
     pub(crate) title: String,
-    /// The path of its section.
+    /// The path of the section that the navigation bar highlights.
     section: &'static str,
     pub(crate) visitor: Visitor,
-    /// Names the shards that the page omits, if any.
+    /// A sentence that names the unavailable shards whose data the page lacks, if any.
     pub(crate) missing: Option<String>,
 }
 
@@ -54,7 +60,8 @@ impl Frame {
         Self { title: title.into(), section, visitor: broker.visitor().clone(), missing }
     }
 
-    /// Whether to show controls that make changes.
+    /// Whether the page shows controls that make changes, which it does unless the user is
+    /// read-only.
     pub(crate) fn can_change(&self) -> bool {
         !self.visitor.is_read_only
     }
@@ -68,6 +75,7 @@ impl Frame {
 /// The result of a page handler.
 pub(crate) type Page = Result<Response, ErrorResponse>;
 
+/// Renders a template as the HTML response of a page.
 pub(crate) fn render(template: &impl Template) -> Page {
     let text = template.render().map_err(|error| {
         ErrorResponse::new(
@@ -95,15 +103,16 @@ impl Notice {
 
 /// Returns the value of a request cookie.
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
-    let mut all =
-        all.flat_map(|header| header.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    all.find(|(found, _)| *found == name).map(|(_, value)| value)
+    let headers = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let mut cookies =
+        headers.flat_map(|header| header.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    cookies.find(|(found, _)| *found == name).map(|(_, value)| value)
 }
 
-/// Redirects to `to`, which shows `text` as a notice.
+/// Responds to a successful action: redirects to the page at the path `to`, which shows `text` as a
+/// notice.
 pub(crate) fn done(to: &str, text: &str) -> Page {
-    let text = &text[..text.floor_char_boundary(500)];
+    let text = &text[..text.floor_char_boundary(NOTICE_BYTES_MAX)];
     let cookie = format!(
         "{}={}; Path=/; Max-Age=5; HttpOnly; SameSite=Strict",
         Notice::COOKIE,
@@ -127,7 +136,8 @@ impl IntoResponse for ErrorResponse {
 struct ErrorPage {
     frame: Frame,
     text: String,
-    /// The path of the referring page.
+    /// The path of the referring page, for the link that leads back. `None` if the browser sent no
+    /// referrer.
     back: Option<String>,
 }
 
@@ -137,14 +147,17 @@ pub(crate) async fn show_errors(
     request: Request,
     next: Next,
 ) -> Response {
-    let from = request.headers().get(REFERER).and_then(|header| header.to_str().ok());
-    let path = |url: &str| Some(format!("/{}", url.splitn(4, '/').nth(3)?));
-    let back = from.and_then(path);
+    let referrer = request.headers().get(REFERER).and_then(|header| header.to_str().ok());
+    // In `scheme://host/path`, the path follows the third slash.
+    let path = referrer.and_then(|url| url.splitn(4, '/').nth(3));
+    let back = path.map(|path| format!("/{path}"));
+
     let response = next.run(request).await;
     let status = response.status();
     if !status.is_client_error() && !status.is_server_error() {
         return response;
     }
+
     let text = to_bytes(response.into_body(), ERROR_BYTES_MAX).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();
     let page = ErrorPage { frame: Frame::new(&*broker, "", "Request failed"), text, back };
@@ -158,7 +171,8 @@ struct SignIn<'a> {
     problem: Option<&'a str>,
 }
 
-/// Renders the sign-in page, which prompts for a token and then redirects to `to`.
+/// Renders the sign-in page, which prompts for a token and then redirects to the path `to`.
+/// `problem` explains why the previous try has failed.
 pub fn sign_in_page(to: &str, problem: Option<&str>) -> Html<String> {
     Html(SignIn { to, problem }.render().unwrap_or_default())
 }

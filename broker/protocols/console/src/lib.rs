@@ -1,23 +1,24 @@
-//! The web console. Pages are rendered on the server from broker responses.
+//! The web console. Its pages are rendered on the server from the broker's responses.
 //!
-//! Pages use the same requests as any client, with the rights of the signed-in user. **The console
-//! can therefore do nothing that the CLI cannot**, and each page shows the equivalent commands.
-//! This crate does not handle sockets, tokens or the engine: the server provides a [`Broker`].
+//! Pages use the same requests as any client, with the rights of the signed-in user, the *visitor*.
+//! **The console can therefore do nothing that the CLI cannot**, and each page shows the equivalent
+//! commands. This crate does not handle sockets, tokens or the engine: the server provides a
+//! [`Broker`].
 //!
-//! | page | where |
+//! | Page | File |
 //! |---|---|
-//! | problems and broker health | `overview.rs` |
-//! | the graph of topics and deployments | `topology.rs` |
-//! | topics, and their records | `topics.rs` |
-//! | the search of a topic | `search.rs` |
-//! | a record and its lineage | `record.rs` |
-//! | the events of one key | `timeline.rs` |
-//! | modules, queues, webhooks and bindings | `deployments.rs` |
-//! | the state of a module | `state.rs` |
-//! | dead letters, and redrive previews | `dead_letters.rs` |
-//! | replays | `replays.rs` |
-//! | consumer groups | `groups.rs` |
-//! | cluster members | `cluster.rs` |
+//! | Problems and broker health | `overview.rs` |
+//! | The graph of topics and deployments | `topology.rs` |
+//! | Topics, and their records | `topics.rs` |
+//! | The search of a topic | `search.rs` |
+//! | A record and its lineage | `record.rs` |
+//! | The events of one key | `timeline.rs` |
+//! | Modules, queues, webhooks and bindings | `deployments.rs` |
+//! | The state of a module | `state.rs` |
+//! | Dead letters, and redrive previews | `dead_letters.rs` |
+//! | Replays | `replays.rs` |
+//! | Consumer groups | `groups.rs` |
+//! | Cluster members | `cluster.rs` |
 //!
 //! # Add a page
 //!
@@ -62,7 +63,8 @@ pub use events::{Event, Events};
 pub use history::{History, SAMPLE_INTERVAL};
 pub use layout::{Notice, cookie, sign_in_page};
 
-/// All pages. Each request needs an extension `Arc<dyn Broker>`.
+/// Returns the router of all pages. The server must attach an `Arc<dyn Broker>` to each request as
+/// an extension.
 pub fn pages() -> Router {
     Router::new()
         .merge(overview::routes())

@@ -1,16 +1,17 @@
-//! Reads the log of a deployment.
+//! Reads the log of a deployment, which has the lines that its module has logged, for display.
 
 use logmill_model::{DeploymentName, LogLevel};
 use logmill_wire::{ModuleLogLine, ops};
 
 use crate::broker::{Broker, ErrorResponse, optional};
 
+/// The number of entries that one request fetches.
 const PAGE_LINES: u32 = 1000;
-/// More than a log retains.
+/// The maximum number of requests for one log. They cover more entries than a log retains.
 const PAGES_MAX: usize = 16;
 
-/// Returns the retained entries, oldest first. Empty if the deployment never ran or the visitor may
-/// not read its log.
+/// Reads the retained entries of a deployment's log, oldest first. Returns none if the deployment
+/// never ran, or if the user may not read its log.
 pub(crate) async fn read(
     broker: &dyn Broker,
     name: &DeploymentName,
@@ -28,7 +29,8 @@ pub(crate) async fn read(
     Ok(lines)
 }
 
-/// Returns the last `max` entries: the newest call first, and the entries of a call in reading order.
+/// Returns the last `max` entries, grouped by the call of the module that logged them. The newest
+/// call comes first, and the entries of one call stay in their order.
 pub(crate) fn newest_calls_first(lines: &[ModuleLogLine], max: usize) -> Vec<ModuleLogLine> {
     let last = &lines[lines.len().saturating_sub(max)..];
     let calls = last.chunk_by(|a, b| {
@@ -38,7 +40,7 @@ pub(crate) fn newest_calls_first(lines: &[ModuleLogLine], max: usize) -> Vec<Mod
     calls.rev().flatten().cloned().collect()
 }
 
-/// The class of an entry's tag.
+/// Returns the CSS class that colors the tag of a log level.
 pub(crate) fn level_class(level: &LogLevel) -> &'static str {
     match level {
         LogLevel::Error => "bad",

@@ -8,19 +8,25 @@ use axum::{Extension, Router};
 use logmill_model::Timestamp;
 use logmill_wire::{AuditQuery, BrokerStatus, Problem, ProblemKind, ops};
 
-use crate::broker::BrokerExt;
+use crate::broker::{Broker, BrokerExt};
 use crate::chart::Chart;
 use crate::layout::{Frame, Page, render};
 use crate::{Event, History, deployments, text};
 
-/// Problems that are shown; the rest is counted.
+/// The maximum number of problems that the overview shows. The rest are only counted.
 const PROBLEMS_MAX: usize = 20;
-/// Deployments that are shown, the busiest first.
+/// The maximum number of deployments that the overview shows. It chooses the busiest ones.
 const DEPLOYMENTS_MAX: usize = 20;
+/// The maximum number of events that the overview shows.
 const EVENTS_MAX: usize = 30;
-/// Ten minutes.
+/// The number of samples, ten minutes' worth, from which the log's growth is used to predict when
+/// the disk is full.
 const GROWTH_SAMPLES_MIN: usize = 60;
 const HOUR_MS: u64 = 3_600_000;
+/// The longest time until the disk is full that the overview shows, in seconds: about a year.
+const DISK_FORECAST_SECONDS_MAX: f32 = 3.2e7;
+/// The width of the disk's usage bar when the disk is full.
+const DISK_BAR_WIDTH: f32 = 120.0;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/", get(overview))
@@ -40,11 +46,11 @@ struct Overview {
     all: usize,
     events: Vec<Event>,
     now: Timestamp,
-    /// The source of the warnings, in a cluster.
+    /// The ID of the broker whose warnings are shown, or `None` if it is standalone.
     broker_id: Option<u32>,
 }
 
-/// A metric's current value and its last hour.
+/// A metric's current value, and the chart of its last hour.
 struct Stat {
     name: &'static str,
     value: String,
@@ -67,10 +73,12 @@ fn stats(history: &History) -> [Stat; 3] {
     })
 }
 
+/// The tile that shows how full the disk is. If the log is in an object store, it shows the log's
+/// size instead.
 struct Disk {
     title: String,
     value: String,
-    /// Width of the usage bar, out of 120.
+    /// The width of the usage bar, out of [`DISK_BAR_WIDTH`].
     width: f32,
 }
 
@@ -82,17 +90,21 @@ impl Disk {
             let value = text::bytes(&status.journal_bytes);
             return Self { title: "Log, in the cluster's store".into(), value, width: 0.0 };
         }
-        let part = used as f32 / (used + free) as f32;
+
+        // Early samples only reflect the allocations of the startup.
+        let has_enough_samples = history.growth.len() >= GROWTH_SAMPLES_MIN;
         let growth = history.growth.iter().sum::<f32>() / history.growth.len().max(1) as f32;
-        // Early samples only reflect startup allocation.
-        let is_known = history.growth.len() >= GROWTH_SAMPLES_MIN;
-        let left = free.saturating_sub(status.disk.reserved_bytes) as f32 / growth;
-        let title = match left {
-            // The log is barely growing.
-            _ if !is_known || growth < 1.0 || left > 3.2e7 => "Disk".to_owned(),
-            _ => format!("Disk, {} left at this rate", text::duration(&((left * 1000.0) as u64))),
+        let seconds_left = free.saturating_sub(status.disk.reserved_bytes) as f32 / growth;
+        let is_barely_growing = growth < 1.0 || seconds_left > DISK_FORECAST_SECONDS_MAX;
+        let title = if !has_enough_samples || is_barely_growing {
+            "Disk".to_owned()
+        } else {
+            let ms_left = (seconds_left * 1000.0) as u64;
+            format!("Disk, {} left at this rate", text::duration(&ms_left))
         };
-        Self { title, value: format!("{:.0} %", part * 100.0), width: part * 120.0 }
+
+        let usage = used as f32 / (used + free) as f32;
+        Self { title, value: format!("{:.0} %", usage * 100.0), width: usage * DISK_BAR_WIDTH }
     }
 }
 
@@ -106,6 +118,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     };
     let now = broker.now();
     let history = broker.history(None).await;
+
     let mut problems = dedup_problems(status.problems());
     for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::DeadLetters) {
         // A button links to a deployment's dead letters, so omit the suggested command.
@@ -116,6 +129,7 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     let urgent = problems.iter().filter(|problem| problem.kind < ProblemKind::Waiting).count();
     let more = problems.len().saturating_sub(PROBLEMS_MAX);
     problems.truncate(PROBLEMS_MAX);
+
     let stats = stats(&history);
     let disk = Disk::new(&status, &history);
     let all = status.deployments.len();
@@ -124,20 +138,8 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     rows.truncate(DEPLOYMENTS_MAX);
     // Keep the row order stable.
     rows.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut events = broker.warnings();
-    if broker.visitor().is_administrator {
-        let from = Some(now.minus_ms(HOUR_MS));
-        let query = AuditQuery { from, max: EVENTS_MAX as u32, ..AuditQuery::default() };
-        match broker.call_all(ops::AuditLs(query)).await {
-            Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
-            Err(rejection) => {
-                events.push(Event { at: now, who: None, text: rejection.text, count: 1 })
-            }
-        }
-    }
-    events.sort_by_key(|event| std::cmp::Reverse(event.at));
-    events.retain(|event| event.at.ms_until(now) < HOUR_MS);
-    events.truncate(EVENTS_MAX);
+    let events = recent_events(&*broker, now).await;
+
     let title = match urgent + broker.missing_shards().len() {
         0 => "No problems".to_owned(),
         1 => "1 problem needs attention".to_owned(),
@@ -158,7 +160,28 @@ async fn overview(Extension(broker): BrokerExt) -> Page {
     })
 }
 
-/// Collapses problems of the same kind across a deployment's lanes.
+/// Returns the newest warnings of the last hour and, for an administrator, the audit entries.
+async fn recent_events(broker: &dyn Broker, now: Timestamp) -> Vec<Event> {
+    let mut events = broker.warnings();
+    if broker.visitor().is_administrator {
+        let from = Some(now.minus_ms(HOUR_MS));
+        let query = AuditQuery { from, max: EVENTS_MAX as u32, ..AuditQuery::default() };
+        match broker.call_all(ops::AuditLs(query)).await {
+            Ok(entries) => events.extend(entries.into_iter().rev().map(Event::from)),
+            Err(rejection) => {
+                events.push(Event { at: now, who: None, text: rejection.text, count: 1 })
+            }
+        }
+    }
+
+    events.sort_by_key(|event| std::cmp::Reverse(event.at));
+    events.retain(|event| event.at.ms_until(now) < HOUR_MS);
+    events.truncate(EVENTS_MAX);
+    events
+}
+
+/// Collapses adjacent problems of the same kind and deployment, such as one for each lane, into the
+/// first. An ellipsis in its text shows that there are more.
 fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.dedup_by(|next, first| {
         let is_same = first.deployment.is_some()
@@ -171,7 +194,7 @@ fn dedup_problems(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// The class of a problem's tag.
+/// Returns the CSS class that colors the tag of a problem by its severity.
 pub(crate) fn class(kind: &ProblemKind) -> &'static str {
     match kind {
         ProblemKind::Waiting => "off",

@@ -1,4 +1,5 @@
-//! The page for one record: its lineage, and each consumer's attempts and outcome.
+//! The page for one record: its content, its lineage, and each deployment's attempts at it and
+//! their outcome.
 
 use askama::Template;
 use axum::extract::Path;
@@ -13,22 +14,25 @@ use crate::broker::{Broker, BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, render};
 use crate::{module_log, value};
 
-/// Maximum deployments whose logs are searched for a record, and entries shown for each.
+/// The maximum number of deployments whose logs are searched for a record.
 const LOGS_MAX: usize = 5;
+/// The maximum number of log entries that are shown for each deployment.
 const LOG_LINES_MAX: usize = 50;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/{partition}/{offset}", get(show))
 }
 
-/// The attempts of one consumer, and what the last one wrote.
+/// The attempts of one deployment at the record, oldest first.
 struct Consumer {
     name: String,
     attempts: Vec<TracedAttempt>,
 }
 
 impl Consumer {
-    /// The number of attempts. A late ack is not one, but implies one. Nor is a wait for an HTTP call.
+    /// Counts the attempts, and returns at least 1. An ack that arrived after its lease ended is
+    /// not an attempt, but implies one. A run that only began to wait for an HTTP call is not one
+    /// either.
     fn attempt_count(&self) -> usize {
         let has_ended = |attempt: &&TracedAttempt| {
             !attempt.is_late_ack() && attempt.verdict != TracedVerdict::Waiting
@@ -40,7 +44,8 @@ impl Consumer {
         self.attempts.last()
     }
 
-    /// The page of the dead letter that the last attempt came from.
+    /// Returns the path of the dead letter from which the record was redriven, if an attempt before
+    /// the last one dead-lettered it.
     fn redriven_from(&self) -> Option<String> {
         let mut before = self.attempts.iter().rev().skip(1);
         let dead = before.find(|attempt| attempt.verdict == TracedVerdict::DeadLetter)?;
@@ -61,13 +66,14 @@ struct Show {
     stored: ReadRecord,
     value: String,
     key: String,
-    /// The path of the timeline of its key.
+    /// The path of the timeline of the record's key, or `None` if it has no key.
     timeline: Option<String>,
     headers: Vec<(String, String)>,
     trace: Trace,
     consumers: Vec<Consumer>,
+    /// The path of a dead letter from which the record was redriven, if any.
     redriven_from: Option<String>,
-    /// The detail of the last failure, if the record is a dead letter.
+    /// The error text of the last failure, if the record is a dead letter.
     detail: Option<String>,
     logs: Vec<Log>,
 }
@@ -82,14 +88,17 @@ async fn show(
     Extension(broker): BrokerExt,
     Path((topic, partition, offset)): Path<(String, u32, u64)>,
 ) -> Page {
-    let (topic, offset): (TopicName, _) = (topic.parse()?, Offset(offset));
+    let topic: TopicName = topic.parse()?;
+    let offset = Offset(offset);
     let stored = read_one(&*broker, &topic, partition, offset).await?;
     let trace = broker.call(ops::Trace { topic: topic.clone(), partition, offset }).await?;
+
     let consumers = trace.attempts.chunk_by(|a, b| a.deployment == b.deployment);
     let consumers: Vec<_> = consumers
         .map(|same| Consumer { name: same[0].deployment.to_string(), attempts: same.to_vec() })
         .collect();
     let logs = failure_logs(&*broker, &trace, &topic, partition, offset).await?;
+
     let record = &stored.record;
     let headers = record.headers.iter().map(|header| {
         let readable = readable_value(header);
@@ -97,6 +106,7 @@ async fn show(
         let shown = if readable == header.value { value::preview } else { value::text };
         (value::preview(Some(header.name.as_bytes())), shown(Some(&readable[..])))
     });
+
     let frame = Frame::new(&*broker, "/topics", format!("{topic}/{partition}@{offset}"));
     render(&Show {
         frame,
@@ -115,8 +125,8 @@ async fn show(
     })
 }
 
-/// Returns the logs of the deployments that failed on a record. A decision stores only the kind of
-/// a failure, so the text is available for as long as the log retains it.
+/// Returns the log entries for a record, from the deployments that failed on it. A trace has only
+/// the kind of each failure, so its text is available only as long as the log retains it.
 async fn failure_logs(
     broker: &dyn Broker,
     trace: &Trace,
@@ -132,6 +142,7 @@ async fn failure_logs(
             names.push(attempt.deployment.clone());
         }
     }
+
     let mut logs = Vec::new();
     for name in names {
         let mut lines = module_log::read(broker, &name).await?;
@@ -145,7 +156,7 @@ async fn failure_logs(
     Ok(logs)
 }
 
-/// The record at an offset.
+/// Reads the record at an offset. Fails with the status 404 if there is none.
 pub(crate) async fn read_one(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -154,12 +165,15 @@ pub(crate) async fn read_one(
 ) -> Result<ReadRecord, ErrorResponse> {
     let read = broker.read(topic, partition, StartPosition::Offset(offset), 1).await?;
     let found = read.records.into_iter().find(|stored| stored.offset == offset);
-    found.ok_or_else(|| ErrorResponse::new(StatusCode::NOT_FOUND, format!(
+    found.ok_or_else(|| {
+        let text = format!(
             "{topic}/{partition} has no record at offset {offset}: it was removed, or has not been produced yet"
-        )))
+        );
+        ErrorResponse::new(StatusCode::NOT_FOUND, text)
+    })
 }
 
-/// The class of a verdict's tag.
+/// Returns the CSS class that colors the tag of a verdict.
 pub(crate) fn verdict_class(verdict: &TracedVerdict) -> &'static str {
     match verdict {
         TracedVerdict::Done => "",

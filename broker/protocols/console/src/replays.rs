@@ -1,4 +1,9 @@
-//! Replay pages: start a replay, view its differences, and activate its version or confirm its repair.
+//! The pages that start a replay, show its differences, and activate its version or confirm its
+//! repair.
+//!
+//! A *replay* runs a version of a module on past records, and compares the outcomes. A *repair* is
+//! a replay whose result is applied, once the user has confirmed it and accepted its *impacts*, or
+//! risks.
 
 use askama::Template;
 use axum::extract::{Path, Query};
@@ -16,6 +21,7 @@ use crate::broker::{BrokerExt, ErrorResponse};
 use crate::layout::{Frame, Page, done, render};
 use crate::{form, text, value};
 
+/// The number of differences on one page.
 const DIFFERENCES_SHOWN: usize = 20;
 
 pub(crate) fn routes() -> Router {
@@ -43,9 +49,9 @@ struct List {
     frame: Frame,
     replays: Vec<ReplayDescription>,
     consumers: Vec<DeploymentName>,
-    /// The deployment to replay, and its versions, the newest first.
+    /// The deployment that the form has selected, with its versions, newest first.
     chosen: Option<(DeploymentName, Vec<VersionDescription>)>,
-    /// The version to try.
+    /// The version that the form preselects. If it is `None`, that is the active one.
     version: Option<u32>,
 }
 
@@ -54,6 +60,7 @@ impl List {
         self.chosen.as_ref().is_some_and(|(chosen, _)| chosen == name)
     }
 
+    /// Whether the form preselects this version for the replay.
     fn is_tried(&self, description: &VersionDescription) -> bool {
         self.version.map_or(description.active, |version| version == description.version)
     }
@@ -81,7 +88,7 @@ async fn list(Extension(broker): BrokerExt, Query(new): Query<ReplayForm>) -> Pa
     render(&List { frame, replays, consumers, chosen, version })
 }
 
-/// How much of a replay is done, in percent.
+/// Returns how much of a replay is done, in percent. A replay without records is complete.
 fn progress(replay: &ReplayDescription) -> u64 {
     let (handled, all) = replay.progress();
     (100 * handled).checked_div(all).unwrap_or(100)
@@ -104,11 +111,12 @@ async fn start(Extension(broker): BrokerExt, Form(new): Form<ReplayForm>) -> Pag
     done(&format!("/replays/{replay}"), &format!("Replay {replay} has started."))
 }
 
-/// The query that selects which differences to show.
+/// The URL query that selects which of a replay's differences to show.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct DifferenceQuery {
-    /// The index of a kind of change.
+    /// The index of the only kind of change to show, in the replay's table of changes. `None` shows
+    /// all kinds.
     change: Option<usize>,
     /// The number of differences to skip.
     skip: usize,
@@ -130,7 +138,8 @@ struct Show {
     differences: Vec<Difference>,
     /// The number of matching differences after this page.
     more: usize,
-    /// The active version, or `None` if the deployment was deleted.
+    /// The deployment's active version, or `None` if the deployment cannot be described, as after
+    /// its deletion.
     active: Option<u32>,
 }
 
@@ -141,6 +150,7 @@ async fn show(
 ) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
     let description = broker.call(ops::ReplayShow { replay, examples: true }).await?;
+
     let change = wanted.change.and_then(|number| description.counts.changes.get(number));
     let is_wanted = |difference: &&ReplayDifference| {
         change.is_none_or(|change| {
@@ -150,15 +160,18 @@ async fn show(
     let mut left = description.examples.iter().filter(is_wanted).skip(wanted.skip);
     let differences = left.by_ref().take(DIFFERENCES_SHOWN).map(Difference::from).collect();
     let more = left.count();
+
     let state = description.repair.iter().flat_map(|repair| &repair.state_examples);
     let state = state.map(StateRow::from).collect();
     let deployment = broker.call(ops::ModuleDescribe { name: description.name.clone() }).await;
     let active = deployment.ok().map(|deployment| deployment.active_version);
+
     let frame =
         Frame::new(&*broker, "/replays", format!("Replay {replay} of {}", description.name));
     render(&Show { frame, description, wanted, state, differences, more, active })
 }
 
+/// Pauses, resumes or cancels a replay.
 async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, String)>) -> Page {
     let replay: ReplayId = form::required("replay", &id)?;
     let state = match state.as_str() {
@@ -171,6 +184,7 @@ async fn change(Extension(broker): BrokerExt, Path((id, state)): Path<(String, S
     done(&format!("/replays/{replay}"), &format!("The replay is {state}."))
 }
 
+/// Confirms a repair. The form has one field `accept` for each impact that the user accepts.
 async fn confirm(
     Extension(broker): BrokerExt,
     Path(id): Path<String>,
@@ -188,7 +202,7 @@ async fn confirm(
     done(&format!("/replays/{replay}"), "The repair is confirmed.")
 }
 
-/// A key or entry that a repair changes.
+/// A state key or entry that a repair changes, with its old and new value formatted for display.
 struct StateRow {
     key: String,
     name: String,
@@ -210,10 +224,10 @@ impl From<&StateDifference> for StateRow {
     }
 }
 
-/// A record or timer whose outcome differs, with a text diff.
+/// A record or timer whose outcome differs, with a line diff of the two outcomes.
 struct Difference {
     subject: String,
-    /// The page of the record; `None` for a timer without an offset.
+    /// The path of the record's page, or `None` for a timer without an offset.
     link: Option<String>,
     lines: Vec<value::Line>,
 }
@@ -227,6 +241,8 @@ impl From<&ReplayDifference> for Difference {
     }
 }
 
+/// Formats an outcome for a diff: its verdict, followed by the destination, key and value of each
+/// output.
 fn outcome(outcome: &ReplayOutcome) -> String {
     let mut lines = vec![crate::failure::printable(&outcome.to_string())];
     for output in &outcome.outputs {

@@ -1,4 +1,5 @@
-//! Searches a topic by expression, key and time. The page is not live, since each request scans the log.
+//! The page that searches a topic by expression, key and time. It does not update live, since each
+//! request scans the log.
 
 use askama::Template;
 use axum::extract::{Path, Query};
@@ -17,7 +18,7 @@ pub(crate) fn routes() -> Router {
     Router::new().route("/topics/{topic}/search", get(show))
 }
 
-/// The search form, as it was typed.
+/// The fields of the search form, as the user typed them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Fields {
@@ -27,27 +28,33 @@ struct Fields {
     partition: String,
     from: String,
     to: String,
+    /// The position at which the previous page of results ended. Empty for the first page.
     cursor: String,
 }
 
 impl Fields {
     fn parse(&self, now: Timestamp) -> Result<Search, ErrorResponse> {
+        // The expression is not trimmed, because an error names a column in it.
+        let expression =
+            if self.expression.trim().is_empty() { None } else { Some(self.expression.clone()) };
         let search = Search {
-            // Not trimmed: an error names a column.
-            expression: form::filled(&self.expression).map(|_| self.expression.clone()),
+            expression,
             key: form::key(&self.key)?,
             partition: form::parse("partition", &self.partition)?,
             from: time(&self.from, now)?,
             to: time(&self.to, now)?,
             cursor: form::parse("cursor", &self.cursor)?,
         };
-        if search.from.zip(search.to).is_some_and(|(from, to)| from >= to) {
+        if let (Some(from), Some(to)) = (search.from, search.to)
+            && from >= to
+        {
             return Err(ErrorResponse::bad("the time range is empty: From must be before To"));
         }
         Ok(search)
     }
 }
 
+/// Parses an optional time field, which may be absolute or relative to `now`.
 fn time(field: &str, now: Timestamp) -> Result<Option<Timestamp>, ErrorResponse> {
     match form::position(field) {
         Ok(None) => Ok(None),
@@ -59,8 +66,9 @@ fn time(field: &str, now: Timestamp) -> Result<Option<Timestamp>, ErrorResponse>
     }
 }
 
-/// The conditions other than expression and key, by the name of their field and flag. Times are absolute,
-/// so that the range does not move between pages.
+/// Returns the partition and the time range of a search, as pairs of a name and a value. The names
+/// serve both as query fields and as flags. Times are absolute, so that the range does not move
+/// between pages.
 fn bounds(search: &Search) -> Vec<(&'static str, String)> {
     let position = |time: Timestamp| StartPosition::Time(time).to_string();
     let mut bounds = Vec::new();
@@ -70,7 +78,7 @@ fn bounds(search: &Search) -> Vec<(&'static str, String)> {
     bounds
 }
 
-/// The command that prints the same records, oldest first.
+/// Builds the CLI command that prints the same records, oldest first.
 fn command(topic: &TopicName, search: &Search) -> String {
     let key = search.key.as_deref().map(|key| match std::str::from_utf8(key) {
         // A JSON string is also a CEL string.
@@ -100,11 +108,12 @@ struct Show {
     results: Option<Results>,
 }
 
-/// Why the search is invalid.
+/// The reason why a search is invalid, which is shown above the form.
 struct Rejection {
     text: String,
-    /// The expression, and a line that points at the error.
-    marked: Option<String>,
+    /// The expression, followed by a line with a caret under the error. `None` if the error names
+    /// no column.
+    pointer: Option<String>,
 }
 
 impl Rejection {
@@ -112,27 +121,33 @@ impl Rejection {
         let column = text
             .strip_prefix("invalid expression: 1:")
             .and_then(|rest| rest.split_once(':')?.0.parse::<usize>().ok());
-        let marked = column.map(|column| format!("{expression}\n{:>column$}", "^"));
-        Self { text: failure::printable(&text), marked: marked.as_deref().map(failure::printable) }
+        let pointer = column.map(|column| format!("{expression}\n{:>column$}", "^"));
+        Self {
+            text: failure::printable(&text),
+            pointer: pointer.as_deref().map(failure::printable),
+        }
     }
 }
 
+/// One page of search results, formatted for the template.
 struct Results {
     title: String,
     rows: Vec<Row>,
-    /// How much was scanned.
+    /// The number and size of the records that were scanned, as text.
     scanned: String,
+    /// Whether the page ends because the search has reached the limit of one request.
     is_limited: bool,
     is_unordered: bool,
     failure: Option<Failure>,
-    /// The number of corrupt offsets, if any.
+    /// The number of corrupt offsets that were skipped, as text. `None` if there were none.
     corrupt: Option<String>,
-    /// The query of the next page.
+    /// The URL query of the next page, or `None` on the last one.
     next: Option<String>,
     command: String,
 }
 
-/// The records on which the expression failed, and the first of them.
+/// The number of records on which evaluating the expression failed, and the position and error of
+/// the first.
 struct Failure {
     records: String,
     partition: u32,
@@ -230,9 +245,9 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_marked_at_its_column() {
-        let marked = |text: &str| Rejection::new(text.to_owned(), "a = 1").marked;
-        assert_eq!(marked("invalid expression: 1:3: x").as_deref(), Some("a = 1\n  ^"));
-        assert_eq!(marked("invalid expression: must be at most 3 bytes"), None);
+    fn an_error_is_pointed_out_at_its_column() {
+        let pointer = |text: &str| Rejection::new(text.to_owned(), "a = 1").pointer;
+        assert_eq!(pointer("invalid expression: 1:3: x").as_deref(), Some("a = 1\n  ^"));
+        assert_eq!(pointer("invalid expression: must be at most 3 bytes"), None);
     }
 }

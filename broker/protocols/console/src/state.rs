@@ -1,7 +1,11 @@
-//! The state browser: modules, the keys of a module, and the entries of a key.
+//! The state browser: pages that list the modules, the state keys of one module, and the values of
+//! one key.
 //!
-//! The `read-state` right allows neither listing nor describing deployments, so everything that comes
-//! from a description is optional.
+//! A key of a stream module may have several named values, its *entries*. An entry may have a *due
+//! time*, at which it expires or fires as a timer.
+//!
+//! The `read-state` right allows neither listing nor describing deployments, so everything that
+//! comes from a deployment's description is optional.
 
 mod selection;
 
@@ -19,13 +23,14 @@ use crate::layout::{Frame, Page, render};
 use crate::{form, text, timeline, value};
 use selection::Selection;
 
-/// How much of a value is shown until all of it is requested.
+/// The bytes of a value that are shown until the user requests all of it.
 const EXCERPT_BYTES_MAX: usize = 2048;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/state", get(list)).route("/deployments/{name}/state", get(show))
 }
 
+/// The form in which the user enters the name of a deployment whose state to browse.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Chosen {
@@ -54,36 +59,38 @@ struct Show {
     frame: Frame,
     name: DeploymentName,
     selection: Selection,
-    /// Whether the visitor may open the deployment's page, and has a use for timelines.
+    /// Whether the user may open the deployment's page, and has a use for links to timelines.
     is_linked: bool,
-    /// Whether it is a stream module, or may be one.
+    /// Whether the deployment is a stream module, or the user may not see whether it is.
     may_be_stream: bool,
-    /// The size of all state, if it is known.
+    /// The size of the deployment's whole state as text, if it is known.
     total: Option<String>,
-    /// The selected key. Its values are in `entries`; without one, `keys` is filled.
+    /// The selected key, whose values are in `entries`. If it is `None`, the page lists `keys`
+    /// instead.
     key: Option<String>,
-    /// The path of its timeline.
+    /// The path of the selected key's timeline.
     timeline: Option<String>,
     keys: Vec<KeyRow>,
     entries: Vec<Entry>,
     /// Whether the values are entries of a stream module.
     has_entries: bool,
-    /// The number and size of the values on this page.
+    /// The number and size of the values on this page, as text.
     summary: String,
-    /// The query of the next page.
+    /// The URL query of the next page, or `None` on the last one.
     next: Option<String>,
     command: String,
 }
 
-/// A key of one lane, and its values on this page.
+/// A table row for one key of one lane, which summarizes the key's values on this page.
 struct KeyRow {
     lane: String,
     key: String,
+    /// The URL query of the page that shows all values of the key.
     query: String,
     timeline: Option<String>,
     values: usize,
     size: String,
-    /// The earliest due time.
+    /// The earliest due time of the values as text, or empty if none has one.
     due: String,
     preview: String,
 }
@@ -112,14 +119,14 @@ impl KeyRow {
     }
 }
 
-/// A value of the selected key.
+/// One value of the selected key, formatted for display.
 struct Entry {
     name: String,
     lane: String,
     size: String,
     due: Option<String>,
     value: String,
-    /// The query for the complete value, if `value` is only its start.
+    /// The URL query of the page that shows the whole value, or `None` if `value` is complete.
     complete: Option<String>,
 }
 
@@ -127,11 +134,12 @@ impl Entry {
     fn new(found: &StateValue, selection: &Selection, clocks: &Clocks<'_>) -> Self {
         let bytes_max = if selection.complete { usize::MAX } else { EXCERPT_BYTES_MAX };
         let (shown, is_complete) = value::excerpt(&found.value, bytes_max);
+        let name = match &found.name {
+            Some(name) => label(name.as_bytes()),
+            None => "Value".to_owned(),
+        };
         Self {
-            name: found
-                .name
-                .as_ref()
-                .map_or_else(|| "Value".to_owned(), |name| label(name.as_bytes())),
+            name,
             lane: found.lane.to_string(),
             size: text::bytes(&(found.value.len() as u64)),
             due: found.due.map(|due| clocks.describe(due, &found.lane)),
@@ -141,14 +149,15 @@ impl Entry {
     }
 }
 
-/// The times that due times are relative to.
+/// The clocks with which due times are compared: the current time, and the watermark of each lane.
 struct Clocks<'a> {
     now: Timestamp,
     lanes: &'a [StreamLaneDescription],
 }
 
 impl Clocks<'_> {
-    /// `Timer at 2026-01-31 14:02:09, processing time (in 4 minutes)`.
+    /// Describes a due time and its distance from its clock, as in `Timer at 2026-01-31 14:02:09,
+    /// processing time (in 4 minutes)`.
     fn describe(&self, due: Due, lane: &StateLane) -> String {
         let Due { domain, at, is_timer } = due;
         let is_lane =
@@ -169,18 +178,19 @@ impl Clocks<'_> {
     }
 }
 
-/// An entry name as the text of a heading, which must not be empty.
+/// Formats the name of an entry as the text of a heading, which must not be empty.
 fn label(name: &[u8]) -> String {
     if name.is_empty() { "(empty)".to_owned() } else { value::summary(name) }
 }
 
-/// The size of the values, without their keys and names.
+/// Formats the total size of the values, without their keys and names.
 fn size(values: &[StateValue]) -> String {
     text::bytes(&values.iter().map(|found| found.value.len() as u64).sum::<u64>())
 }
 
-/// Describes the deployment if the visitor may manage it. It consults the list first, because a live page
-/// would add a denial to the audit log every few seconds.
+/// Describes the deployment, or returns `None` if the user may not manage it. It checks the list of
+/// deployments first, because a live page would otherwise add a denial to the audit log every few
+/// seconds.
 async fn describe(
     broker: &dyn Broker,
     name: &DeploymentName,
@@ -203,7 +213,9 @@ async fn show(
     let deployment = describe(&*broker, &name).await?;
     let lanes = deployment.as_ref().map(|found| found.stream_lanes.as_slice()).unwrap_or_default();
     let clocks = Clocks { now: broker.now(), lanes };
-    let total: Option<u64> = lanes.iter().map(|lane| lane.state_bytes).sum();
+    let total_bytes: Option<u64> =
+        if lanes.is_empty() { None } else { lanes.iter().map(|lane| lane.state_bytes).sum() };
+
     let mut summary = text::counted(&(page.values.len() as u64), "value");
     let mut keys: Vec<KeyRow> = Vec::new();
     let mut entries: Vec<Entry> = Vec::new();
@@ -214,13 +226,14 @@ async fn show(
         keys.extend(groups.map(|values| KeyRow::new(values, &selection, &clocks)));
         summary = format!("{}, {summary}", text::counted(&(keys.len() as u64), "key"));
     }
+
     let scope = if page.next.is_some() || request.after.is_some() { " on this page" } else { "" };
     render(&Show {
         frame: Frame::new(&*broker, "/state", format!("State of {name}")),
         name,
         is_linked: deployment.is_some(),
         may_be_stream: deployment.as_ref().is_none_or(|found| found.settings.stream().is_some()),
-        total: total.filter(|_| !lanes.is_empty()).map(|bytes| text::bytes(&bytes)),
+        total: total_bytes.map(|bytes| text::bytes(&bytes)),
         key: request.key.as_deref().map(|key| value::key(Some(key))),
         timeline: timeline::path(request.key.as_deref()),
         keys,

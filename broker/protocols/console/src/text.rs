@@ -1,11 +1,12 @@
-//! Human-readable formatting of numbers and times. Templates pass arguments by reference.
+//! Formats numbers, times and other values for the console's pages. The functions take references,
+//! because that is how templates pass arguments.
 
 use std::fmt::Display;
 
 use logmill_model::{Timestamp, TopicName, shell_word};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// `1,204`.
+/// Formats a number with thousands separators, as in `1,204`.
 pub(crate) fn count(number: &u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -18,7 +19,7 @@ pub(crate) fn count(number: &u64) -> String {
     text
 }
 
-/// `48.2 k`.
+/// Formats a rate compactly, as in `48.2 k`.
 pub(crate) fn rate(number: &f32) -> String {
     match *number {
         ..0.05 => "0".to_owned(),
@@ -29,12 +30,12 @@ pub(crate) fn rate(number: &f32) -> String {
     }
 }
 
-/// `1.5 GiB`.
+/// Formats a size with a binary unit, as in `1.5 GiB`.
 pub(crate) fn bytes(bytes: &u64) -> String {
     bytesize::ByteSize::b(*bytes).display().iec().to_string()
 }
 
-/// `4 minutes`.
+/// Formats a duration of `ms` milliseconds in one unit, rounded down, as in `4 minutes`.
 pub(crate) fn duration(ms: &u64) -> String {
     let (number, unit) = match ms / 1000 {
         0 => return format!("{ms} ms"),
@@ -46,7 +47,7 @@ pub(crate) fn duration(ms: &u64) -> String {
     format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
 }
 
-/// `4 minutes ago`.
+/// Formats how long before `now` a time was, as in `4 minutes ago`.
 pub(crate) fn ago(time: &Timestamp, now: &Timestamp) -> String {
     match time.ms_until(*now) {
         ..1000 => "just now".to_owned(),
@@ -54,19 +55,20 @@ pub(crate) fn ago(time: &Timestamp, now: &Timestamp) -> String {
     }
 }
 
-/// A time without its fraction, in UTC: `2026-01-31 14:02:09`.
+/// Formats a time in UTC and without its fraction, as in `2026-01-31 14:02:09`.
 pub(crate) fn time(time: &Timestamp) -> String {
     let text = time.to_rfc3339();
     let second = text.split(['.', 'Z']).next().unwrap_or(&text);
     second.replacen('T', " ", 1)
 }
 
-/// Splits `text` at backticks, marking the parts that are commands.
+/// Splits `text` at backticks. Yields each part, and whether it was between backticks and so is
+/// shown as code.
 pub(crate) fn parts(text: &str) -> impl Iterator<Item = (&str, bool)> {
     text.split('`').enumerate().map(|(index, part)| (part, index % 2 == 1))
 }
 
-/// `1 lane`, `2 lanes`.
+/// Formats a number with a noun in the singular or plural, as in `1 lane` and `2 lanes`.
 pub(crate) fn counted(number: &u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if *number == 1 { "" } else { "s" })
 }
@@ -77,19 +79,21 @@ pub(crate) fn encoded(part: impl Display) -> String {
     utf8_percent_encode(&part.to_string(), KEPT).to_string()
 }
 
-/// `a=1&b=2`, with the values percent-encoded.
+/// Formats a URL query such as `a=1&b=2`, with the values percent-encoded.
 pub(crate) fn query(pairs: &[(&str, String)]) -> String {
     let pairs = pairs.iter().map(|(name, value)| format!("{name}={}", encoded(value)));
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// ` --name value`, to append to a command.
+/// Formats a flag such as ` --name value` to append to a shell command, with the value quoted if
+/// necessary.
 pub(crate) fn flag(name: &str, value: &str) -> String {
     let separator = if value.starts_with('-') { '=' } else { ' ' };
     format!(" --{name}{separator}{}", shell_word(value))
 }
 
-/// Whether the records of a topic have pages. Those of internal topics, such as `_requests`, do not.
+/// Whether the console has pages for the records of a topic. It has none for internal topics, such
+/// as `_requests`.
 pub(crate) fn has_pages(topic: impl Display) -> bool {
     topic.to_string().parse::<TopicName>().is_ok()
 }

@@ -1,4 +1,5 @@
-//! The timeline of one key. A search is expensive, so the page does not update live.
+//! The timeline page: the events of one record key, newest first. Its search is expensive, so the
+//! page does not update live.
 
 use askama::Template;
 use axum::extract::Query;
@@ -20,17 +21,18 @@ pub(crate) fn routes() -> Router {
     Router::new().route("/timeline", get(show))
 }
 
-/// The path of a key's timeline; None if the key is missing or empty.
+/// Returns the path of a key's timeline page, or `None` if the key is missing or empty.
 pub(crate) fn path(key: Option<&[u8]>) -> Option<String> {
     let key = format_key(key.filter(|key| !key.is_empty())?);
     Some(format!("/timeline?key={}", text::encoded(key)))
 }
 
+/// The fields of the timeline's form, as the user typed them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Selection {
     key: String,
-    /// Separated by commas or spaces.
+    /// The topics to search, separated by commas or spaces. Empty for all topics.
     topics: String,
     from: String,
     to: String,
@@ -41,32 +43,40 @@ struct Selection {
 struct Show {
     frame: Frame,
     selection: Selection,
-    /// None until a key is entered.
+    /// The result of the search, or `None` until a key is entered.
     found: Option<Found>,
 }
 
 struct Found {
     rows: Vec<Row>,
-    /// The range that was searched.
+    /// The start of the time range that was searched, as text.
     since: String,
+    /// The end of the time range that was searched, as text.
     until: String,
+    /// Sentences about what the page lacks within its range, such as corrupt records.
     gaps: Vec<String>,
-    /// The page that continues a partial search.
+    /// The path of the page with earlier events, or `None` if the search has reached the start of
+    /// the range.
     earlier: Option<String>,
     command: String,
 }
 
+/// One event, formatted for display.
 struct Row {
-    /// The kind of event, and the class of its marker.
+    /// A short name for the kind of event.
     label: &'static str,
+    /// The CSS class that colors the event.
     class: &'static str,
     time: String,
     ago: String,
     summary: String,
     links: Vec<Link>,
+    /// The state value before the event, if it is known.
     before: Option<String>,
+    /// The value of the record, or the state value after the event.
     after: Option<String>,
     notes: Vec<String>,
+    /// The error text of a failure.
     detail: Option<String>,
 }
 
@@ -80,6 +90,7 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         let frame = Frame::new(&*broker, "/timeline", "Timeline");
         return render(&Show { frame, selection, found: None });
     }
+
     let query = selection.query()?;
     let page = broker.call_all(ops::Timeline(query.clone())).await?;
     if let Some(topic) = query.missing_topic(&page)
@@ -88,6 +99,7 @@ async fn show(Extension(broker): BrokerExt, Query(selection): Query<Selection>) 
         let text = format!("topic {topic} does not exist");
         return Err(ErrorResponse::new(StatusCode::NOT_FOUND, text));
     }
+
     let now = broker.now();
     let found = Found {
         rows: page.events.iter().map(|event| Row::new(event, now)).collect(),
@@ -114,7 +126,8 @@ impl Selection {
         })
     }
 
-    /// The path of the page that continues this one.
+    /// Returns the path of the page with the events before those of `page`, or `None` if there is
+    /// no such page.
     fn earlier(&self, page: &TimelinePage) -> Option<String> {
         let [from, to] = [page.from, page.next?].map(|ts| text::encoded(StartPosition::Time(ts)));
         let [key, topics] = [&self.key, &self.topics].map(text::encoded);
@@ -122,7 +135,7 @@ impl Selection {
     }
 }
 
-/// The equivalent command, quoted for a shell.
+/// Builds the CLI command that prints the same timeline, quoted for a shell.
 fn command(key: &str, query: &TimelineQuery) -> String {
     let mut words = vec!["logmill timeline".to_owned()];
     words.extend(query.topics.iter().map(|topic| format!("--topic {topic}")));
@@ -135,7 +148,7 @@ fn command(key: &str, query: &TimelineQuery) -> String {
 
 impl Row {
     fn new(TimelineEvent { ts, kind }: &TimelineEvent, now: Timestamp) -> Self {
-        let (label, class) = marker(kind);
+        let (label, class) = label_and_class(kind);
         let (before, after) = kind.values();
         let shown = |value: &TimelineValue| failure::printable(&value.text());
         Self {
@@ -153,7 +166,8 @@ impl Row {
     }
 }
 
-fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
+/// Returns the short name of an event's kind, and the CSS class that colors it.
+fn label_and_class(kind: &TimelineKind) -> (&'static str, &'static str) {
     match kind {
         TimelineKind::Record { waiting, .. } if !waiting.is_empty() => ("no outcome", "warn"),
         TimelineKind::Record { .. } => ("record", "record"),
@@ -177,6 +191,7 @@ fn marker(kind: &TimelineKind) -> (&'static str, &'static str) {
     }
 }
 
+/// Builds the links to the pages of an event's record and of its deployment.
 fn links(kind: &TimelineKind) -> Vec<Link> {
     let mut links = Vec::new();
     if let Some(RecordSource { topic, partition, offset }) = kind.record()

@@ -1,4 +1,4 @@
-//! Topics and their records.
+//! The pages that list the topics, show the records of one topic, and produce a record to it.
 
 mod list;
 
@@ -33,7 +33,7 @@ async fn list(Extension(broker): BrokerExt) -> Page {
     render(&List { frame: Frame::new(&*broker, "/topics", "Topics"), topics })
 }
 
-/// The stored size of a topic, in bytes.
+/// Returns the stored size of a topic, in bytes.
 fn bytes(topic: &TopicDescription) -> u64 {
     topic.partitions.iter().map(|partition| partition.bytes).sum()
 }
@@ -45,6 +45,7 @@ struct Show {
     topic: TopicDescription,
     wanted: RecordQuery,
     list: RecordList,
+    /// The deployments that read the topic.
     readers: Vec<DeploymentDescription>,
 }
 
@@ -58,6 +59,7 @@ async fn show(
         let query = text::query(&[("key", wanted.key), ("partition", wanted.partition)]);
         return Ok(Redirect::to(&format!("/topics/{topic}/search?{query}")).into_response());
     }
+
     let topic = broker.call(ops::TopicDescribe { topic }).await?;
     let list = wanted.find(&*broker, &topic).await?;
     // Omit the readers if the user is not authorized to list them.
@@ -67,6 +69,7 @@ async fn show(
     render(&Show { frame, topic, wanted, list, readers })
 }
 
+/// The form that produces a record. An empty key stands for no key.
 #[derive(Deserialize)]
 struct Produced {
     key: String,

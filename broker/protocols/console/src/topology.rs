@@ -1,4 +1,6 @@
-//! The topology page: a graph of the topics and deployments that the visitor may see.
+//! The topology page: a graph of the topics and deployments that the user may see.
+//!
+//! The page shows either the whole graph, or the neighborhood of one *focused* topic or deployment.
 
 mod graph;
 mod layers;
@@ -17,22 +19,24 @@ use crate::layout::{Frame, Page, render};
 use graph::{Graph, Node};
 use layers::{NODE_HEIGHT, NODE_WIDTH, Point};
 
-/// Maximum nodes and edges that are drawn.
+/// The maximum number of nodes that are drawn.
 const NODES_MAX: usize = 150;
+/// The maximum number of edges that are drawn.
 const EDGES_MAX: usize = 400;
-/// The default distance from the focused node, in edges.
+/// The default distance from the focused node up to which nodes are shown, in edges.
 const STEPS: usize = 2;
 
 pub(crate) fn routes() -> Router {
     Router::new().route("/topology", get(show))
 }
 
-/// The part of the graph to show.
+/// The URL query that selects the part of the graph to show.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Wanted {
     /// The name of a topic or deployment; empty for the whole graph.
     focus: String,
+    /// The distance from the focused node up to which nodes are shown, in edges.
     steps: String,
 }
 
@@ -44,8 +48,9 @@ struct Show {
     steps: usize,
     nodes: Vec<PlacedNode>,
     edges: Vec<PlacedEdge>,
-    /// The numbers of nodes and edges beyond the limits.
+    /// The number of nodes that are left out because of [`NODES_MAX`].
     more_nodes: usize,
+    /// The number of edges that are left out because of [`EDGES_MAX`].
     more_edges: usize,
     width: i32,
     height: i32,
@@ -53,12 +58,14 @@ struct Show {
     node_height: i32,
 }
 
+/// A node with the position of its top left corner.
 struct PlacedNode {
     node: Node,
     at: Point,
     is_focused: bool,
 }
 
+/// An edge with its SVG path and its tooltip.
 struct PlacedEdge {
     class: &'static str,
     path: String,
@@ -72,12 +79,14 @@ async fn show(Extension(broker): BrokerExt, Query(wanted): Query<Wanted>) -> Pag
     let deployments = broker.call_all(ops::ModuleLs).await?;
     let history = broker.history(None).await;
     let graph = Graph::new(&topics, &deployments, &history);
+
     let mut kept = select(&graph, &focus, steps)?;
     let more_nodes = kept.len().saturating_sub(NODES_MAX);
     kept.truncate(NODES_MAX);
     let Graph { nodes, mut edges } = graph.subgraph(&kept);
     let more_edges = edges.len().saturating_sub(EDGES_MAX);
     edges.truncate(EDGES_MAX);
+
     let ends: Vec<_> = edges.iter().map(|edge| (edge.from, edge.to)).collect();
     let layout = layers::lay_out(nodes.len(), &ends);
     let edges = edges.iter().zip(layout.edges).map(|(edge, path)| {
@@ -88,6 +97,7 @@ async fn show(Extension(broker): BrokerExt, Query(wanted): Query<Wanted>) -> Pag
     let nodes = nodes.into_iter().zip(layout.nodes);
     let nodes = nodes.map(|(node, at)| PlacedNode { is_focused: node.name == focus, node, at });
     let nodes = nodes.collect();
+
     render(&Show {
         frame: Frame::new(&*broker, "/topology", "Topology"),
         focus,
@@ -103,7 +113,8 @@ async fn show(Extension(broker): BrokerExt, Query(wanted): Query<Wanted>) -> Pag
     })
 }
 
-/// Returns the nodes to show, the most important first.
+/// Returns the indexes of the nodes to show, the most important first. Fails if no node has the
+/// name `focus`.
 fn select(graph: &Graph, focus: &str, steps: usize) -> Result<Vec<usize>, ErrorResponse> {
     if focus.is_empty() {
         return Ok(graph.by_importance());

@@ -1,4 +1,5 @@
-//! Displays record values: pretty-printed JSON and diffs.
+//! Formats the keys and values of records for display: as previews, as pretty-printed JSON, in
+//! hexadecimal, and as diffs.
 
 use std::time::Duration;
 
@@ -8,18 +9,21 @@ use similar::{ChangeTag, TextDiff};
 
 use crate::failure;
 
-/// How much of a value is shown.
+/// The maximum bytes of a text value that a page shows, or lets the user edit.
 const SHOWN_BYTES_MAX: usize = 64 * 1024;
+/// The maximum bytes of a binary value that a page shows.
 const BINARY_BYTES_MAX: usize = 512;
-/// Diff timeout. After it, the diff is still correct but not minimal.
+/// The time limit for computing a diff. After it, the diff is still correct, but not minimal.
 const DIFFERENCE_TIME: Duration = Duration::from_millis(50);
 
-/// A value as text, with its control characters escaped.
+/// Formats a whole value for display, up to a limit. JSON is pretty-printed, control characters are
+/// escaped, and binary data is shown in hexadecimal. `None` is a tombstone.
 pub(crate) fn text(value: Option<&[u8]>) -> String {
     let Some(value) = value else { return "(no value: a tombstone)".to_owned() };
     let Ok(text) = std::str::from_utf8(value) else {
         return binary(value, BINARY_BYTES_MAX);
     };
+
     let indented = indented(text);
     let text = indented.as_deref().unwrap_or(text);
     if text.len() <= SHOWN_BYTES_MAX {
@@ -29,7 +33,7 @@ pub(crate) fn text(value: Option<&[u8]>) -> String {
     format!("{shown}…\n({} bytes; `logmill consume -o json` prints all)", value.len())
 }
 
-/// The size of a value, and its first `bytes_max` bytes in hexadecimal.
+/// Formats a binary value as its size, and its first `bytes_max` bytes in hexadecimal.
 fn binary(value: &[u8], bytes_max: usize) -> String {
     let line =
         |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
@@ -37,14 +41,15 @@ fn binary(value: &[u8], bytes_max: usize) -> String {
     format!("{} bytes, binary:\n{}", value.len(), lines.join("\n"))
 }
 
-/// A value as text, unless it is binary. Small binary integers are valid UTF-8, but have control characters.
+/// Returns a value as text, or `None` if it is binary. Small binary integers are valid UTF-8, so
+/// control characters count as binary too.
 fn printable(value: &[u8]) -> Option<&str> {
     let is_control = |char: char| char.is_control() && !matches!(char, '\n' | '\r' | '\t');
     std::str::from_utf8(value).ok().filter(|text| !text.contains(is_control))
 }
 
-/// About `bytes_max` bytes of a value as text, and whether that is all of it. JSON is pretty-printed
-/// unless it is very long.
+/// Formats about `bytes_max` bytes of a value as text, and returns whether that is the whole value.
+/// JSON is pretty-printed unless it is very long.
 pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
     let Some(text) = printable(value) else {
         // A byte takes three characters.
@@ -58,7 +63,8 @@ pub(crate) fn excerpt(value: &[u8], bytes_max: usize) -> (String, bool) {
     (format!("{}…", &text[..text.floor_char_boundary(bytes_max)]), false)
 }
 
-/// As [`preview`], but shows text with control characters in hexadecimal too.
+/// Formats a short preview of a value. Unlike [`preview`], it also shows text with control
+/// characters in hexadecimal.
 pub(crate) fn summary(value: &[u8]) -> String {
     if printable(value).is_some() { preview(Some(value)) } else { hexadecimal_preview(value) }
 }
@@ -74,36 +80,41 @@ fn hexadecimal_preview(value: &[u8]) -> String {
 pub(crate) fn editable(value: Option<&[u8]>) -> Option<String> {
     let value = std::str::from_utf8(value.unwrap_or_default()).ok()?;
     let text = indented(value).unwrap_or_else(|| value.to_owned());
-    (text.len() <= SHOWN_BYTES_MAX).then_some(text)
+    if text.len() <= SHOWN_BYTES_MAX { Some(text) } else { None }
 }
 
-/// Returns the submitted value, compacted again if the old value was not pretty-printed.
+/// Returns the value to store for the `text` that the user has submitted in place of the `old`
+/// value. If the form pretty-printed the old JSON, the new one is compacted again, and an unchanged
+/// text yields exactly the old value.
 pub(crate) fn edited(text: &str, old: Option<&[u8]>) -> String {
     // Browsers submit line breaks as CRLF.
     let text = text.replace("\r\n", "\n");
     let old = std::str::from_utf8(old.unwrap_or_default()).unwrap_or_default();
     match indented(old) {
         Some(shown) if shown == text => old.to_owned(),
-        Some(shown) if shown != old && is_json(&text) => reformat(&text, false),
+        Some(shown) if shown != old && is_json(&text) => reformat(&text, JsonStyle::Compact),
         _ => text,
     }
 }
 
+/// Whether a text is a valid JSON object or array.
 fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Returns a preview of a value for a table row, with its control characters escaped. Binary data is
-/// shown in hexadecimal.
+/// Formats the first 160 characters of a value for a table row, with control characters escaped.
+/// Binary data is shown in hexadecimal, and a missing value as a dash.
 pub(crate) fn preview(value: Option<&[u8]>) -> String {
     const CHARS: usize = 160;
     let Some(value) = value else { return "–".to_owned() };
     let prefix = &value[..value.len().min(4 * CHARS)];
+
     // A prefix may end within a character.
     let is_cut = prefix.len() < value.len();
     if std::str::from_utf8(prefix).is_err_and(|error| error.error_len().is_some() || !is_cut) {
         return hexadecimal_preview(value);
     }
+
     let text = String::from_utf8_lossy(prefix);
     let mut start: String = text.chars().take(CHARS).collect();
     if start.len() < value.len() {
@@ -112,19 +123,26 @@ pub(crate) fn preview(value: Option<&[u8]>) -> String {
     failure::printable(&start)
 }
 
-/// Returns a key in the notation that key fields accept, shortened like a [`preview`].
+/// Formats a key in the notation that key fields accept, shortened like a [`preview`].
 pub(crate) fn key(key: Option<&[u8]>) -> String {
     preview(key.map(format_key).as_deref().map(str::as_bytes))
 }
 
 /// Pretty-prints JSON. Returns `None` for other text.
 fn indented(text: &str) -> Option<String> {
-    is_json(text).then(|| reformat(text, true))
+    if is_json(text) { Some(reformat(text, JsonStyle::Indented)) } else { None }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JsonStyle {
+    Indented,
+    Compact,
 }
 
 /// Pretty-prints or compacts JSON, preserving key order, numbers and strings. Pretty-printing stops
 /// once the output exceeds the display limit.
-fn reformat(json: &str, is_indented: bool) -> String {
+fn reformat(json: &str, style: JsonStyle) -> String {
+    let is_indented = style == JsonStyle::Indented;
     let mut out = String::with_capacity(json.len().min(SHOWN_BYTES_MAX));
     let mut depth = 0_usize;
     let mut in_string = false;
@@ -137,6 +155,7 @@ fn reformat(json: &str, is_indented: bool) -> String {
             out.extend(std::iter::repeat_n("  ", depth.min(40)));
         }
     };
+
     while let Some(char) = chars.next() {
         if in_string {
             out.push(char);
@@ -181,9 +200,9 @@ fn reformat(json: &str, is_indented: bool) -> String {
 /// A line of a diff.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// `add`, `del` or nothing.
+    /// The CSS class of the line: `add`, `del`, or empty if it is unchanged.
     pub(crate) class: &'static str,
-    /// The text, prefixed with its sign.
+    /// The text of the line, prefixed with `+`, `-` or a space.
     pub(crate) text: String,
 }
 

@@ -1,4 +1,7 @@
-//! Explains the clocks of a stream module's lanes, and what its timers are waiting for. Pure.
+//! Explains the clocks of a stream module's lanes, and what its timers are waiting for. Does no IO.
+//!
+//! Each lane has two clocks: the *watermark*, which follows the event times of its records, and the
+//! *processing time*, which follows the wall clock. A timer fires once its clock has passed it.
 
 use askama::Template;
 use logmill_model::Timestamp;
@@ -6,23 +9,27 @@ use logmill_wire::{DeploymentDescription, StreamLaneDescription};
 
 use crate::text;
 
-/// Lanes that are shown: stalled ones first, then those with the lowest watermark.
+/// The maximum number of lanes that are shown. Stalled lanes come first, and then those with the
+/// lowest watermark.
 const LANES_MAX: usize = 50;
-/// A processing time that is this close to the broker's clock has no lag: the two are not read at once.
+/// The difference from the broker's clock below which a processing time counts as current, in
+/// milliseconds. The two are not read at the same instant.
 const CURRENT_MS: u64 = 1000;
 
-/// The section of a deployment's page about its lanes. It is displayed as HTML.
+/// The section of a deployment's page that shows the clocks of its lanes. It renders itself as
+/// HTML.
 #[derive(Template)]
 #[template(path = "watermarks.html")]
 pub(crate) struct Watermarks {
     has_event_time: bool,
-    /// Empty without a grace period.
+    /// How far the watermark stays behind the event times, as text. Empty without a grace period.
     grace: String,
     rows: Vec<Row>,
     /// The number of lanes that are not shown.
     more: usize,
 }
 
+/// One lane's clocks, and its next timer on each of them.
 struct Row {
     lane: StreamLaneDescription,
     watermark: Cell,
@@ -31,14 +38,14 @@ struct Row {
     processing_timer: Cell,
 }
 
-/// A time, and its distance from the clock that matters for it.
+/// A table cell with a time, and a note on its distance from the clock that matters for it.
 struct Cell {
     time: String,
     note: String,
 }
 
 impl Watermarks {
-    /// Returns `None` unless the deployment is a stream module.
+    /// Builds the section, or returns `None` unless the deployment is a stream module.
     pub(crate) fn new(deployment: &DeploymentDescription, now: Timestamp) -> Option<Self> {
         let stream = deployment.settings.stream()?;
         let has_event_time = !stream.event_time.is_none();
@@ -57,8 +64,8 @@ impl Watermarks {
             }
         };
         let rows = lanes.into_iter().take(LANES_MAX).map(row).collect();
-        let grace = Some(stream.grace_ms).filter(|ms| *ms > 0);
-        let grace = grace.map(|ms| text::duration(&ms)).unwrap_or_default();
+        let grace =
+            if stream.grace_ms > 0 { text::duration(&stream.grace_ms) } else { String::new() };
         Some(Self { has_event_time, grace, rows, more })
     }
 }
@@ -80,6 +87,7 @@ impl Cell {
         }
     }
 
+    /// Describes a timer's due time, and how far its `clock` still has to advance.
     fn from_timer(due: Option<Timestamp>, clock: Option<Timestamp>) -> Self {
         let note = match (due, clock) {
             (None, _) => String::new(),

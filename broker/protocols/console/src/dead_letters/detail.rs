@@ -1,5 +1,8 @@
-//! The page for one dead letter: its lineage, a diff against its key's last good value, and
-//! actions.
+//! The page for one dead letter: why it failed, a diff against the last *good* record of its key,
+//! and the actions that edit, redrive or purge it.
+//!
+//! A good record is one that the deployment has processed successfully. The *source* of a dead
+//! letter is the record that failed.
 
 use askama::Template;
 use axum::extract::Path;
@@ -16,16 +19,17 @@ use logmill_wire::{
 use serde::Deserialize;
 
 use super::describe;
-use super::search::{Entry, mark};
+use super::search::{Entry, apply_action};
 use crate::broker::{Broker, BrokerExt, ErrorResponse, optional};
 use crate::layout::{Frame, Page, done, render};
 use crate::record::read_one;
 use crate::topics::earlier_of_key;
 use crate::{text, value};
 
-/// Maximum earlier records of the key to trace in search of a processed one.
+/// The maximum number of a key's earlier records that are traced to find a good one.
 const TRACED_MAX: usize = 5;
-/// Maximum later dead letters to search for an edited replacement.
+/// The maximum number of later dead letters that are searched for the edited one that replaces a
+/// purged one.
 const REPLACEMENTS_SEARCHED: usize = 1000;
 
 pub(super) fn routes() -> Router {
@@ -43,26 +47,28 @@ struct Show {
     offset: Offset,
     cause: DeadLetter,
     key: String,
-    /// The path of the timeline of its key.
+    /// The path of the timeline of the failed record's key, or `None` if it has no key.
     timeline: Option<String>,
     value: String,
+    /// The value as the edit form shows it, or `None` if it is binary or too large to edit.
     editable: Option<String>,
-    /// The HTTP calls that its record has made.
+    /// Descriptions of the HTTP calls that the failed record has made.
     calls: Vec<String>,
-    /// The failures before the last one, the newest first.
+    /// Descriptions of the failures before the last one, newest first.
     earlier: Vec<String>,
     /// Whether the dead letter is open, redriven or purged.
     status: DeadLetterStatus,
-    /// Whether its record is behind the watermark.
+    /// Whether the failed record's event time is behind the watermark.
     is_late: bool,
-    /// The last attempt after it was redriven.
+    /// The latest attempt since the dead letter was redriven, if there is one.
     outcome: Option<TracedAttempt>,
-    /// The offset of the edited one that replaces it.
+    /// The offset of the edited dead letter that replaces this one, if any.
     replaced_by: Option<Offset>,
-    /// The last record of the key that was handled, and how this one differs.
+    /// The last good record of the key, if one was found.
     good: Option<Good>,
 }
 
+/// The last good record of a key: its offset, and the diff from its value to the failed one.
 struct Good {
     offset: Offset,
     lines: Vec<value::Line>,
@@ -77,6 +83,7 @@ async fn show(
     let (read, cause) = read(&*broker, &deployment, partition, offset).await?;
     let ReadRecord { record, append_ts, .. } = read;
     let value = value::text(record.value.as_deref());
+
     let topic = describe_source(&*broker, &cause.source).await?;
     // The position of a record in a deleted topic means nothing in a later one of the same name.
     let is_recreated = topic.as_ref().is_some_and(|topic| cause.predates(topic.created_ts));
@@ -90,14 +97,17 @@ async fn show(
         offset,
         lines: value::difference(&value::text(good.value.as_deref()), &value),
     });
+
     let key = value::key(record.key.as_deref());
     let timeline = crate::timeline::path(source_key(&record, &cause));
     let editable = value::editable(record.value.as_deref());
+
     let to = Some(offset.next());
     let request = ops::DlqLs { name: deployment.name.clone(), partition, from: offset, to, max: 1 };
     let page = broker.call(request).await?;
     let status = page.dead_letters.first().map_or(DeadLetterStatus::Open, |summary| summary.status);
     let is_late = page.dead_letters.iter().any(|summary| deployment.is_late(summary));
+
     let frame = Frame::new(&*broker, "/dead-letters", format!("{name} failed on {key}"));
     let earlier = earlier_failures(&cause);
     let cause = cause.latest();
@@ -131,7 +141,8 @@ async fn show(
     })
 }
 
-/// The key of the failed record. That of an HTTP request has a host and a space before it.
+/// Returns the key of the failed record. The dead letter of an HTTP request has the host and a
+/// space before that key.
 fn source_key<'a>(record: &'a Record, cause: &DeadLetter) -> Option<&'a [u8]> {
     let key = record.key.as_deref()?;
     if cause.source.topic != HttpOutput::TOPIC {
@@ -140,7 +151,7 @@ fn source_key<'a>(record: &'a Record, cause: &DeadLetter) -> Option<&'a [u8]> {
     key.splitn(2, |byte| *byte == b' ').nth(1)
 }
 
-/// The failures before the last one as text, the newest first.
+/// Describes the failures of a dead letter before its last one, newest first.
 fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
     let Some((_, later)) = cause.history.split_last() else { return Vec::new() };
     let text = |at: &Timestamp, version: u32, reason: &str, detail: &str| {
@@ -154,8 +165,8 @@ fn earlier_failures(cause: &DeadLetter) -> Vec<String> {
         .collect()
 }
 
-/// Returns the last attempt after `after`, or `None` if the redrive is pending or the trace is
-/// unavailable.
+/// Returns the deployment's latest attempt at the record `source` after the time `after`. Returns
+/// `None` if the redrive is pending, or if the trace is unavailable.
 async fn outcome(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
@@ -169,7 +180,8 @@ async fn outcome(
     Ok(attempts.rfind(|attempt| attempt.deployment == deployment.name && attempt.ts > after))
 }
 
-/// The edited dead letter that replaces one, if it is among the next ones.
+/// Finds the offset of the edited dead letter that replaces the one at `offset`, among the next
+/// [`REPLACEMENTS_SEARCHED`] ones.
 async fn replacement(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
@@ -183,6 +195,8 @@ async fn replacement(
     Ok(found.map(|stored| stored.offset))
 }
 
+/// Reads a record of a deployment's dead-letter topic, and decodes its failure. Fails if it is not
+/// a dead letter.
 async fn read(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
@@ -195,7 +209,8 @@ async fn read(
     Ok((read, cause))
 }
 
-/// Returns `None` if the topic was deleted or access is denied.
+/// Describes the topic of a dead letter's source. Returns `None` if the topic was deleted or is
+/// internal, or if access is denied.
 async fn describe_source(
     broker: &dyn Broker,
     source: &RecordSource,
@@ -218,6 +233,7 @@ async fn last_good(
     let topic = topic.name;
     let found = earlier_of_key(broker, &topic, description, before, failed.key.as_ref()).await;
     let Some(offsets) = optional(found)? else { return Ok(None) };
+
     for offset in offsets.into_iter().take(TRACED_MAX) {
         let request = ops::Trace { topic: topic.clone(), partition, offset };
         let mut attempts = broker.call(request).await?.attempts.into_iter();
@@ -231,12 +247,14 @@ async fn last_good(
     Ok(None)
 }
 
+/// The form of an action on a dead letter. Only `edit` submits a new value.
 #[derive(Deserialize)]
 struct Change {
     #[serde(default)]
     value: String,
 }
 
+/// Redrives, purges or edits a dead letter. An edit appends a new dead letter, and redrives that.
 async fn change(
     Extension(broker): BrokerExt,
     Path((name, partition, offset, action)): Path<(String, u32, u64, String)>,
@@ -250,12 +268,14 @@ async fn change(
         let edit = DeadLetterEdit { name: deployment.name.clone(), partition, offset };
         offset = broker.edit(edit, value).await?;
     }
+
     let (dead_letter, _) = read(&*broker, &deployment, partition, offset).await?;
     let entry = Entry::from_record(partition, offset, &dead_letter.record);
     let entry = entry.ok_or_else(|| ErrorResponse::bad("this record is not a dead letter"))?;
     // Editing implies a redrive.
     let action = if action == "edit" { "redrive" } else { &action };
-    let text = mark(&*broker, &deployment.name, action, &[&entry]).await?;
+    let text = apply_action(&*broker, &deployment.name, action, &[&entry]).await?;
+
     // The outcome of a redrive appears on its page.
     let to = match action {
         "redrive" => format!("/dead-letters/{name}/{partition}/{offset}"),

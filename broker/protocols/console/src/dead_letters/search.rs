@@ -1,4 +1,7 @@
 //! Finds the open dead letters of a deployment, groups them by cause, and redrives or purges them.
+//!
+//! A dead letter is *open* until it is redriven or purged. The search goes backward from the end of
+//! each partition, and is limited, so it may miss the oldest ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,12 +16,14 @@ use logmill_wire::{
 use crate::broker::{Broker, ErrorResponse};
 use crate::{failure, text, value};
 
-/// Maximum open dead letters found, and offsets searched, per partition, newest first.
+/// The number of open dead letters after which the search of a partition stops.
 const FOUND_MAX: usize = 5000;
+/// The maximum number of offsets that are searched in each partition.
 const SEARCHED_MAX: u64 = 100_000;
+/// The number of offsets whose status one request fetches.
 const PAGE_MAX: u32 = 1000;
 
-/// An open dead letter.
+/// An open dead letter, with its key and a preview of its value formatted for display.
 pub(super) struct Entry {
     pub(super) partition: u32,
     pub(super) offset: Offset,
@@ -26,26 +31,27 @@ pub(super) struct Entry {
     pub(super) cause: DeadLetter,
     pub(super) key: String,
     pub(super) value: String,
-    /// Whether the search has found it behind the watermark.
+    /// Whether the failed record's event time is behind the watermark. Only the search sets this.
     pub(super) is_late: bool,
 }
 
 /// Dead letters with the same cause.
 pub(super) struct Group {
     pub(super) reason: String,
-    /// The [`failure::pattern`] of their details.
+    /// The [`failure::pattern`] that the error texts of the dead letters share.
     pub(super) detail: String,
-    /// The detail of the newest one.
+    /// The error text of the newest dead letter.
     pub(super) example: String,
-    /// Whether another detail differs from the example.
+    /// Whether any error text differs from `example`.
     pub(super) has_variants: bool,
     pub(super) count: u64,
-    /// The first version that failed with this cause, and when.
+    /// The version that failed first with this cause.
     pub(super) version: u32,
+    /// When the first failure with this cause happened.
     pub(super) since: Timestamp,
 }
 
-/// Returns the newest open dead letters of a deployment, the newest first.
+/// Finds the newest open dead letters of a deployment, newest first.
 pub(super) async fn find(
     broker: &dyn Broker,
     deployment: &DeploymentDescription,
@@ -54,11 +60,12 @@ pub(super) async fn find(
     if deployment.open_dead_letters == 0 {
         return Ok(found);
     }
+
     let topic = broker.call(ops::TopicDescribe { topic: deployment.dlq() }).await?;
     for PartitionDescription { partition, start, mut end, .. } in topic.partitions {
         let oldest = Offset(end.0.saturating_sub(SEARCHED_MAX)).max(start);
         let enough = deployment.open_dead_letters.min((found.len() + FOUND_MAX) as u64);
-        // The remaining open dead letters may be old.
+        // The search continues past closed dead letters, since the remaining open ones may be old.
         while end > oldest && (found.len() as u64) < enough {
             let from = Offset(end.0.saturating_sub(u64::from(PAGE_MAX))).max(oldest);
             found.extend(search(broker, deployment, partition, from..end).await?);
@@ -85,6 +92,7 @@ async fn search(
         page.dead_letters.retain(|summary| summary.status == DeadLetterStatus::Open);
         let open: BTreeMap<_, _> =
             page.dead_letters.iter().map(|open| (open.offset, open)).collect();
+
         let to = page.next.unwrap_or(range.end);
         let first = open.keys().next().copied().unwrap_or(to);
         let visit = |stored: &ReadRecord| {
@@ -119,9 +127,11 @@ pub(super) fn groups(entries: &[Entry]) -> Vec<Group> {
         group.count += 1;
         group.has_variants |= *detail != group.example;
         if *first_failed_ts < group.since {
-            (group.version, group.since) = (*version, *first_failed_ts);
+            group.version = *version;
+            group.since = *first_failed_ts;
         }
     }
+
     let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.count));
     groups
@@ -140,8 +150,9 @@ impl Entry {
     }
 }
 
-/// Redrives or purges dead letters, and returns a message describing the result.
-pub(super) async fn mark(
+/// Applies an `action`, either `redrive` or `purge`, to dead letters of the deployment `name`.
+/// Returns a message that describes the result.
+pub(super) async fn apply_action(
     broker: &dyn Broker,
     name: &DeploymentName,
     action: &str,
@@ -151,6 +162,7 @@ pub(super) async fn mark(
     for entry in entries {
         by_partition.entry(entry.partition).or_default().push(entry);
     }
+
     let mut all = DeadLettersMarked::default();
     for (partition, mut entries) in by_partition {
         // A lane accepts them in the order of its source.
@@ -186,6 +198,7 @@ pub(super) async fn mark(
             all.busy.extend(marked.busy);
         }
     }
+
     let done = text::counted(&all.marked, "dead letter");
     let mut text = match action {
         "purge" => format!("{done} purged."),
@@ -202,7 +215,8 @@ pub(super) async fn mark(
     Ok(text)
 }
 
-/// Adds to an error that earlier requests of the same action have succeeded.
+/// Prefixes an error with the number of dead letters that earlier requests of the same action have
+/// already handled, if any.
 fn with_progress(mut error: ErrorResponse, done: u64) -> ErrorResponse {
     if done > 0 {
         let done = text::counted(&done, "dead letter");

@@ -1,4 +1,5 @@
-//! The part of a module's state that a page shows: as a query, as a request and as a command.
+//! The part of a module's state that a page shows, in three forms: as a URL query, as a request to
+//! the broker, and as the equivalent CLI command.
 
 use logmill_model::{DeploymentName, format_key};
 use logmill_wire::{StateLane, StateRequest, StateValue};
@@ -7,22 +8,30 @@ use serde::Deserialize;
 use crate::broker::ErrorResponse;
 use crate::{form, text};
 
+/// The maximum number of values on one page.
 const VALUES_MAX: u32 = 100;
 
+/// The names and values of the fields of a URL query, or of the flags of a command.
 type Pairs = Vec<(&'static str, String)>;
 
-/// The query of the page.
+/// The URL query that selects the state on a page. An empty field is not set.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Selection {
+    /// A prefix that all listed keys must have.
     pub(super) prefix: String,
+    /// The key whose values are shown. If it is `None`, the page lists keys.
     key: Option<String>,
+    /// The name of the only entry of `key` to show.
     entry: Option<String>,
     topic: String,
     partition: String,
+    /// Whether to show a stream module's plain values, which belong to no record key, instead of
+    /// its entries.
     pub(super) unkeyed: bool,
     /// Whether to show long values in full.
     pub(super) complete: bool,
+    /// The continuation token of the previous page.
     after: Option<String>,
 }
 
@@ -41,12 +50,12 @@ impl Selection {
         })
     }
 
-    /// The query for all values of a key.
+    /// Returns the URL query of the page that shows all values of a key.
     pub(super) fn query_of_key(&self, key: &[u8]) -> String {
         text::query(&self.pairs_of_key(key))
     }
 
-    /// The query for one complete value.
+    /// Returns the URL query of the page that shows one value in full.
     pub(super) fn query_of_value(&self, found: &StateValue) -> String {
         let mut pairs = self.pairs_of_key(&found.key);
         pairs.extend(found.name.clone().map(|name| ("entry", name)));
@@ -71,7 +80,7 @@ fn key_pair(key: &[u8]) -> (&'static str, String) {
     ("key", format_key(key).into_owned())
 }
 
-/// The conditions that have the same name in a query and on the command line.
+/// Returns the conditions of a request that have the same name in a URL query and as a CLI flag.
 fn conditions(request: &StateRequest) -> Pairs {
     let prefix = request.prefix.as_deref().map(format_key);
     let mut pairs = Pairs::new();
@@ -82,7 +91,7 @@ fn conditions(request: &StateRequest) -> Pairs {
     pairs
 }
 
-/// The query for the page that continues a request.
+/// Returns the URL query of the page that continues a request at the token `after`.
 pub(super) fn query_after(request: &StateRequest, after: &str) -> String {
     let mut pairs = conditions(request);
     pairs.extend(request.key.as_deref().map(key_pair));
@@ -91,7 +100,7 @@ pub(super) fn query_after(request: &StateRequest, after: &str) -> String {
     text::query(&pairs)
 }
 
-/// The command that prints the same values.
+/// Builds the CLI command that prints the same values.
 pub(super) fn command(request: &StateRequest) -> String {
     let name = &request.name;
     let unkeyed = if request.unkeyed { " --unkeyed" } else { "" };

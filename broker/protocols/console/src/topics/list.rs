@@ -1,4 +1,8 @@
-//! Selects the records on a topic's page: the newest, or those from a position.
+//! Selects the records on a topic's page: the newest ones, those from a position, or those of the
+//! *corrected view*, which has the corrections of repairs applied.
+//!
+//! The log can only be read forward. So the newest records are found by *scanning* short ranges of
+//! offsets, from the end of a partition toward its start.
 
 use std::cmp::Reverse;
 
@@ -14,32 +18,37 @@ use serde::Deserialize;
 use crate::broker::{Broker, ErrorResponse};
 use crate::{form, value};
 
+/// The maximum number of records on one page.
 const RECORDS_SHOWN: usize = 50;
-/// Partitions that are read if none is chosen.
+/// The maximum number of partitions that are read if the user has chosen none.
 const PARTITIONS_READ: usize = 16;
-/// Maximum records searched for a key, in total and per read.
+/// The number of offsets after which a backward scan stops.
 const SEARCHED_MAX: u64 = 20_000;
+/// The maximum number of offsets in one range of a backward scan.
 const SEARCHED_AT_ONCE: u64 = 1000;
+/// The maximum number of offsets in the first range of a backward scan.
 const SEARCHED_FIRST: u64 = 10;
-/// Byte limits for a key search, and for listing a partition, which browsers poll every few
-/// seconds.
+/// The bytes after which a backward scan for the records of one key stops.
 const SEARCHED_BYTES_MAX: u64 = 16 << 20;
+/// The bytes after which a backward scan for a partition's newest records stops. It is low because
+/// browsers poll the page every few seconds.
 const LISTED_BYTES_MAX: u64 = 1 << 20;
+/// The size that one range of a backward scan aims for, in bytes.
 const SEARCHED_BYTES_AT_ONCE: u64 = 1 << 20;
 
-/// Which records to show.
+/// The URL query that selects the records on a topic's page. An empty field is not set.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(super) struct RecordQuery {
     pub(super) partition: String,
     pub(super) from: String,
-    /// Redirects to the search page.
+    /// A key to search for. If it is set, the page redirects to the search page.
     pub(super) key: String,
-    /// Only records before this offset.
+    /// The offset before which the newest records are listed, to page backward.
     before: String,
-    /// Not empty to show the corrected view.
+    /// Any non-empty text selects the corrected view.
     pub(super) corrected: String,
-    /// In the corrected view, only the records after the one with this offset or ID.
+    /// The offset or ID of the record after which the corrected view continues, to page forward.
     after: String,
 }
 
@@ -47,17 +56,17 @@ pub(super) struct RecordList {
     /// The heading of the list.
     pub(super) title: String,
     pub(super) rows: Vec<Row>,
-    /// Pagination links.
+    /// The links to further pages of records.
     pub(super) more: Vec<Link>,
 }
 
-/// A link to other records of the topic.
+/// A link to another page of the topic's records.
 pub(super) struct Link {
     pub(super) query: String,
     pub(super) text: String,
 }
 
-/// A record in a list, truncated to the displayed length.
+/// A record in a list, with its key and value shortened for display.
 pub(crate) struct Row {
     pub(crate) partition: u32,
     pub(crate) offset: Offset,
@@ -92,6 +101,7 @@ impl Row {
 }
 
 impl RecordQuery {
+    /// Reads the records that this query selects.
     pub(super) async fn find(
         &self,
         broker: &dyn Broker,
@@ -100,9 +110,12 @@ impl RecordQuery {
         let chosen = form::parse::<u32>("partition", &self.partition)?;
         let mut partitions = topic.partitions.clone();
         partitions.retain(|description| chosen.is_none_or(|one| one == description.partition));
-        if let (Some(chosen), true) = (chosen, partitions.is_empty()) {
+        if let Some(chosen) = chosen
+            && partitions.is_empty()
+        {
             return Err(ErrorResponse::bad(format!("partition {chosen} does not exist")));
         }
+
         let before = form::parse::<u64>("offset", &self.before)?.map(Offset);
         if !self.corrected.is_empty() {
             let from = form::position(&self.from)?.unwrap_or(StartPosition::Earliest);
@@ -116,6 +129,7 @@ impl RecordQuery {
     }
 }
 
+/// Lists the first records from a position, merged from several partitions by their append time.
 async fn from_position(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -139,19 +153,23 @@ async fn from_position(
         rows.extend(read.records.iter().map(|stored| Row::new(partition, stored)));
         reads.push((partition, read.next, read.end));
     }
+
     rows.sort_by_key(|row| (row.append_ts, row.partition, row.offset));
     let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
-    let next = reads.into_iter().filter_map(|(partition, next, end)| {
-        let left_out = left_out.iter().find(|row| row.partition == partition);
-        let next = left_out.map_or(next, |row| row.offset);
-        (next < end).then(|| (partition, format!("from={next}")))
-    });
-    let more = links(next.collect(), partitions.len(), "Next records");
+    let mut next_pages = Vec::new();
+    for (partition, read_end, end) in reads {
+        let first_left_out = left_out.iter().find(|row| row.partition == partition);
+        let next = first_left_out.map_or(read_end, |row| row.offset);
+        if next < end {
+            next_pages.push((partition, format!("from={next}")));
+        }
+    }
+    let more = links(next_pages, partitions.len(), "Next records");
     Ok(RecordList { title: format!("From {from}"), rows, more })
 }
 
-/// Lists the first records of the corrected view of each partition. They stay in that order, since a moved record keeps its
-/// offset.
+/// Lists the first records of the corrected view of each partition. They are not sorted, since the
+/// view's order is not that of offsets or times: a moved record keeps its offset.
 async fn find_corrected(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -159,8 +177,8 @@ async fn find_corrected(
     from: StartPosition,
     after: Option<Offset>,
 ) -> Result<RecordList, ErrorResponse> {
-    // Offsets are per partition.
-    let after = after.filter(|_| partitions.len() == 1);
+    // An offset is meaningful only within one partition.
+    let after = if partitions.len() == 1 { after } else { None };
     let shown = &partitions[..partitions.len().min(PARTITIONS_READ)];
     let rows_each = RECORDS_SHOWN.div_ceil(shown.len().max(1));
 
@@ -179,14 +197,17 @@ async fn find_corrected(
     Ok(RecordList { title: format!("Corrected view from {from}"), rows, more })
 }
 
+/// Lists the newest records, merged from several partitions by their append time. For a single
+/// partition, `before` limits them to lower offsets.
 async fn find_newest(
     broker: &dyn Broker,
     topic: &TopicName,
     partitions: &[PartitionDescription],
     before: Option<Offset>,
 ) -> Result<RecordList, ErrorResponse> {
-    // Offsets are per partition.
-    let before = before.filter(|_| partitions.len() == 1);
+    // An offset is meaningful only within one partition.
+    let before = if partitions.len() == 1 { before } else { None };
+
     let mut rows = Vec::new();
     let mut reads = Vec::new();
     for description in partitions.iter().take(PARTITIONS_READ) {
@@ -196,14 +217,19 @@ async fn find_newest(
         rows.extend(found);
         reads.push((description, from));
     }
+
     rows.sort_by_key(|row| Reverse((row.append_ts, row.partition, row.offset)));
     let left_out = rows.split_off(rows.len().min(RECORDS_SHOWN));
-    let earlier = reads.into_iter().filter_map(|(description, from)| {
-        let left_out = left_out.iter().find(|row| row.partition == description.partition);
-        let before = left_out.map_or(from, |row| row.offset.next());
-        (before > description.start).then(|| (description.partition, format!("before={before}")))
-    });
-    let more = links(earlier.collect(), partitions.len(), "Earlier records");
+    let mut earlier_pages = Vec::new();
+    for (description, scan_start) in reads {
+        let first_left_out = left_out.iter().find(|row| row.partition == description.partition);
+        let before = first_left_out.map_or(scan_start, |row| row.offset.next());
+        if before > description.start {
+            earlier_pages.push((description.partition, format!("before={before}")));
+        }
+    }
+    let more = links(earlier_pages, partitions.len(), "Earlier records");
+
     let title = match before {
         Some(before) => format!("Before {before}"),
         None => "Newest records".to_owned(),
@@ -211,17 +237,19 @@ async fn find_newest(
     Ok(RecordList { title, rows, more })
 }
 
-/// Builds one pagination link per partition, because only partitions are ordered.
-fn links(queries: Vec<(u32, String)>, partitions: usize, only: &str) -> Vec<Link> {
+/// Builds one pagination link for each partition in `queries`, because only a partition has an
+/// order. The text of a link is `label`, followed by its partition if the page covers several.
+fn links(queries: Vec<(u32, String)>, partitions: usize, label: &str) -> Vec<Link> {
     let link = |(partition, query)| {
         let place =
             if partitions == 1 { String::new() } else { format!(" in partition {partition}") };
-        Link { query: format!("partition={partition}&{query}"), text: format!("{only}{place}") }
+        Link { query: format!("partition={partition}&{query}"), text: format!("{label}{place}") }
     };
     queries.into_iter().map(link).collect()
 }
 
-/// The offsets of the newest records before an offset that have the same key.
+/// Returns the offsets of the newest records with this key before the offset `before`, newest
+/// first. The scan is limited, so it may miss old ones.
 pub(crate) async fn earlier_of_key(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -229,12 +257,17 @@ pub(crate) async fn earlier_of_key(
     before: Offset,
     key: Option<&Bytes>,
 ) -> Result<Vec<Offset>, ErrorResponse> {
-    let same = |stored: &ReadRecord| (stored.record.key.as_ref() == key).then_some(stored.offset);
-    Ok(newest(broker, topic, description, before, SEARCHED_BYTES_MAX, same).await?.0)
+    let with_key = |stored: &ReadRecord| {
+        if stored.record.key.as_ref() == key { Some(stored.offset) } else { None }
+    };
+    let (offsets, _) =
+        newest(broker, topic, description, before, SEARCHED_BYTES_MAX, with_key).await?;
+    Ok(offsets)
 }
 
-/// Scans backward from `before`, collecting the results of `take`. Also returns the offset before
-/// which the scan can continue.
+/// Scans a partition backward from the offset `before`, and collects up to [`RECORDS_SHOWN`]
+/// results of `take`, newest first. Stops after about `bytes_max` bytes. Also returns the offset
+/// before which a further scan can continue.
 async fn newest<T>(
     broker: &dyn Broker,
     topic: &TopicName,
@@ -258,18 +291,23 @@ async fn newest<T>(
         seen.offsets += from.distance_to(end);
         end = from;
     }
+
     rows.truncate(RECORDS_SHOWN);
-    let last = rows.last().filter(|_| rows.len() == RECORDS_SHOWN);
-    let end = last.map_or(end, |(offset, _)| *offset);
+    if rows.len() == RECORDS_SHOWN
+        && let Some((last_offset, _)) = rows.last()
+    {
+        end = *last_offset;
+    }
     Ok((rows.into_iter().map(|(_, row)| row).collect(), end))
 }
 
-/// The progress of a scan.
+/// The progress of a backward scan, which decides the size of its next range and when it stops.
 struct ScanProgress {
-    /// Scanned offsets, including those removed by compaction.
+    /// The number of offsets that were scanned, including those that compaction has removed.
     offsets: u64,
+    /// The uncompressed size of the scanned records, in bytes.
     bytes: u64,
-    /// Average stored size of a record, in bytes.
+    /// The average stored size of a record in the partition, in bytes.
     stored: u64,
 }
 
@@ -286,8 +324,9 @@ impl ScanProgress {
         self.offsets >= SEARCHED_MAX || self.bytes >= bytes_max
     }
 
-    /// Returns the size of the next read, about one response's worth. Starts small, because records
-    /// may be compressed.
+    /// Returns the number of offsets in the next range, which is about one response's worth. The
+    /// first range is small, because the stored size of compressed records says little about their
+    /// real size.
     fn next(&self) -> u64 {
         let (average, max) = match self.offsets {
             0 => (self.stored, SEARCHED_FIRST),

@@ -1,4 +1,5 @@
-//! The graph of topics and deployments, and the selection of a part of it. Pure.
+//! The graph of topics and deployments for the topology page, and the selection of a part of it.
+//! Does no IO.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,7 +8,7 @@ use logmill_wire::{DeploymentDescription, ProblemKind, TopicDescription};
 
 use crate::{History, overview, text};
 
-/// Longer names are shortened to fit a node.
+/// The maximum length of a node's label, in characters. Longer names are shortened.
 const LABEL_CHARS_MAX: usize = 22;
 
 /// Topics and deployments, with the flow of records between them.
@@ -17,16 +18,17 @@ pub(super) struct Graph {
     pub(super) edges: Vec<Edge>,
 }
 
+/// A topic or a deployment.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Node {
     pub(super) name: String,
-    /// `topic`, or the kind of a deployment.
+    /// `topic`, `dead-letter topic`, or the kind of a deployment.
     pub(super) kind: &'static str,
-    /// The path of its page.
+    /// The path of the node's own page.
     pub(super) link: String,
-    /// Its rate, with its size or lag.
+    /// A line of text with the node's rate, and its number of records or its lag.
     pub(super) figures: String,
-    /// Its most urgent problem.
+    /// The most urgent problem of a deployment, if it has any.
     pub(super) problem: Option<ProblemKind>,
 }
 
@@ -39,7 +41,8 @@ pub(super) struct Edge {
     pub(super) class: &'static str,
 }
 
-/// The node of a topic's alternate exchange, which may not exist.
+/// Returns the node of an exchange's alternate, which gets the records that match none of its
+/// bindings. Returns `None` if there is no alternate, or it has no node.
 fn alternate_node(
     exchange: &Exchange,
     index: impl Fn(&TopicName) -> Option<usize>,
@@ -48,7 +51,9 @@ fn alternate_node(
 }
 
 impl Graph {
-    /// Builds the graph. A topic that is not in `topics` is hidden from the visitor, and has no node.
+    /// Builds the graph. A topic that is not in `topics` is hidden from the user, and has no node.
+    /// Topics of timers and empty dead-letter topics are left out too, unless a deployment uses
+    /// them as a source, output or table.
     pub(super) fn new(
         topics: &[TopicDescription],
         deployments: &[DeploymentDescription],
@@ -59,6 +64,7 @@ impl Graph {
         let timers: BTreeSet<&TopicName> = specs().filter_map(|spec| spec.timers()).collect();
         let used = specs().flat_map(|spec| spec.sources_and_outputs().chain(spec.tables()));
         let used: BTreeSet<&TopicName> = used.collect();
+
         let mut graph = Self::default();
         let mut indexes = BTreeMap::new();
         for topic in topics {
@@ -70,6 +76,7 @@ impl Graph {
                 graph.nodes.push(Node::from_topic(topic, kind, history));
             }
         }
+
         let index = |topic: &TopicName| indexes.get(topic).copied();
         let mut edges = BTreeSet::new();
         for deployment in deployments {
@@ -83,22 +90,28 @@ impl Graph {
             edges.extend(spec.outputs().filter_map(index).map(writes("records")));
             edges.extend(spec.dlq().and_then(index).map(writes("dead-letters")));
         }
-        edges.extend(topics.iter().filter_map(|topic| {
-            let to = alternate_node(topic.exchange.as_ref()?, index)?;
-            Some(Edge { from: index(&topic.name)?, to, class: "records" })
-                .filter(|edge| edge.from != to)
-        }));
+        for topic in topics {
+            if let Some(exchange) = &topic.exchange
+                && let Some(to) = alternate_node(exchange, index)
+                && let Some(from) = index(&topic.name)
+                && from != to
+            {
+                edges.insert(Edge { from, to, class: "records" });
+            }
+        }
         graph.edges.extend(edges);
         graph
     }
 
-    /// The nodes at most `steps` edges away from `starts` in any direction, nearest first.
+    /// Returns the nodes that are at most `steps` edges away from `starts` in any direction,
+    /// nearest first.
     pub(super) fn neighborhood(&self, starts: &[usize], steps: usize) -> Vec<usize> {
         let mut neighbors = vec![Vec::new(); self.nodes.len()];
         for edge in &self.edges {
             neighbors[edge.from].push(edge.to);
             neighbors[edge.to].push(edge.from);
         }
+
         let mut seen: BTreeSet<usize> = starts.iter().copied().collect();
         let mut queue: VecDeque<(usize, usize)> = starts.iter().map(|&node| (node, 0)).collect();
         let mut found = Vec::new();
@@ -112,8 +125,8 @@ impl Graph {
         found
     }
 
-    /// All nodes: those with a problem and their surroundings, then each deployment with its topics,
-    /// then the rest.
+    /// Returns all nodes in the order of their importance: those with a problem and their
+    /// surroundings, then the other nodes with edges, then the rest.
     pub(super) fn by_importance(&self) -> Vec<usize> {
         let all = 0..self.nodes.len();
         let troubled = all.clone().filter(|&node| self.nodes[node].problem.is_some());
@@ -123,7 +136,8 @@ impl Graph {
         near.into_iter().chain(connected).chain(all).filter(|&node| seen.insert(node)).collect()
     }
 
-    /// The graph of the `kept` nodes. They stay in their order, so that the layout is stable.
+    /// Returns the graph of the `kept` nodes and the edges between them. The nodes stay in their
+    /// original order, so that the layout is stable.
     pub(super) fn subgraph(&self, kept: &[usize]) -> Self {
         let mut kept = kept.to_vec();
         kept.sort_unstable();
@@ -169,13 +183,13 @@ impl Node {
         }
     }
 
-    /// The CSS classes for its shape and color.
+    /// Returns the CSS classes for the node's shape and color.
     pub(super) fn class(&self) -> String {
         let shape = if self.kind.ends_with("topic") { "topic" } else { "deployment" };
         format!("{shape} {}", self.problem.as_ref().map_or("", overview::class))
     }
 
-    /// Its kind, and its problem if any.
+    /// Returns the node's kind as text, followed by its problem if it has one.
     pub(super) fn caption(&self) -> String {
         match self.problem {
             Some(problem) => format!("{} · {problem}", self.kind),
@@ -183,7 +197,8 @@ impl Node {
         }
     }
 
-    /// Its name, without the middle if it is too long. Names are ASCII.
+    /// Returns the node's name, with the middle left out if it is too long. Names are ASCII, so
+    /// slicing them is safe.
     pub(super) fn label(&self) -> String {
         let name = &self.name;
         if name.len() <= LABEL_CHARS_MAX {

@@ -1,22 +1,32 @@
-//! Lays out a directed graph in layers from left to right, after Sugiyama. Pure.
+//! Lays out a directed graph in *layers*, which are columns from left to right, by Sugiyama's
+//! method. Does no IO.
 //!
-//! Edges that close a cycle are reversed, each node gets the layer of its longest path, an edge gets
-//! a waypoint in each layer that it crosses, and each layer is sorted by its neighbors' positions.
+//! 1. Edges that close a cycle are *reversed*.
+//! 2. Each node gets the layer of its longest path.
+//! 3. An edge gets a *waypoint* in each layer that it crosses. Nodes and waypoints are both
+//!    *slots*.
+//! 4. Each layer is sorted by the positions of its slots' neighbors, in several *sweeps*.
+//!
 //! The result depends only on the structure of the graph, so nodes stay in place on a live page.
+//! All lengths are in pixels.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// The size of a node, in pixels.
+/// The width of a node, in pixels.
 pub(super) const NODE_WIDTH: i32 = 184;
+/// The height of a node, in pixels.
 pub(super) const NODE_HEIGHT: i32 = 62;
 /// The distance between the left sides of two layers.
 const LAYER_WIDTH: i32 = NODE_WIDTH + 48;
+/// The vertical space between two slots of a layer.
 const GAP: i32 = 16;
-/// Reversed edges attach this far below the others, so that the two never coincide.
+/// How far below the other edges a reversed edge attaches to its nodes, so that the two never
+/// coincide.
 const REVERSED_OFFSET: i32 = 14;
-/// Nodes without edges are arranged in a grid below the rest.
+/// The number of columns in the grid of nodes without edges, which is below the rest.
 const GRID_COLUMNS: i32 = 4;
+/// How often the layers are sorted from left to right and back.
 const SWEEPS: usize = 4;
 
 /// A position in pixels, from the top left.
@@ -37,15 +47,17 @@ pub(super) struct Layout {
     pub(super) height: i32,
 }
 
-/// A node, or a waypoint of an edge.
+/// A node or a waypoint of an edge, which occupies a position in one layer.
 #[derive(Default)]
 struct Slot {
     layer: usize,
+    /// The height of a node, or 0 for a waypoint.
     height: i32,
-    /// The vertical center.
+    /// The vertical position of the slot's center.
     y: i32,
-    /// The adjacent slots in the previous and in the next layer.
+    /// The indexes of the connected slots in the previous layer.
     before: Vec<usize>,
+    /// The indexes of the connected slots in the next layer.
     after: Vec<usize>,
 }
 
@@ -60,6 +72,8 @@ pub(super) fn lay_out(count: usize, edges: &[(usize, usize)]) -> Layout {
     let node = |layer| Slot { layer, height: NODE_HEIGHT, ..Slot::default() };
     let mut slots: Vec<Slot> = assign_layers(count, edges).into_iter().map(node).collect();
     let routes: Vec<_> = edges.iter().map(|&(from, to)| add_route(&mut slots, from, to)).collect();
+
+    // The connected components are stacked from top to bottom.
     let mut top = 0;
     let mut is_placed = vec![false; slots.len()];
     let mut isolated = Vec::new();
@@ -71,10 +85,12 @@ pub(super) fn lay_out(count: usize, edges: &[(usize, usize)]) -> Layout {
             top = place(&mut slots, layers, top) + 2 * GAP;
         }
     }
+
     for (index, node) in (0..).zip(isolated) {
         slots[node].layer = (index % GRID_COLUMNS) as usize;
         slots[node].y = top + index / GRID_COLUMNS * (NODE_HEIGHT + GAP) + NODE_HEIGHT / 2;
     }
+
     let corner = |slot: &Slot| Point { x: slot.x(), y: slot.y - NODE_HEIGHT / 2 };
     Layout {
         nodes: slots[..count].iter().map(corner).collect(),
@@ -84,7 +100,8 @@ pub(super) fn lay_out(count: usize, edges: &[(usize, usize)]) -> Layout {
     }
 }
 
-/// Sorts the nodes so that only edges that close a cycle point backward.
+/// Sorts the nodes so that only edges that close a cycle point backward. It is the reverse
+/// postorder of a depth-first search that starts at the nodes without incoming edges.
 fn topological_order(count: usize, edges: &[(usize, usize)]) -> Vec<usize> {
     let mut targets = vec![Vec::new(); count];
     for &(from, to) in edges {
@@ -92,6 +109,7 @@ fn topological_order(count: usize, edges: &[(usize, usize)]) -> Vec<usize> {
     }
     let has_source: BTreeSet<usize> = edges.iter().map(|&(_, to)| to).collect();
     let roots = (0..count).filter(|node| !has_source.contains(node));
+
     let mut is_seen = vec![false; count];
     let mut order = Vec::new();
     for root in roots.chain(0..count) {
@@ -121,21 +139,26 @@ fn assign_layers(count: usize, edges: &[(usize, usize)]) -> Vec<usize> {
     for (position, &node) in order.iter().enumerate() {
         rank[node] = position;
     }
+
     let mut later = vec![Vec::new(); count];
     for &(from, to) in edges {
         let (first, second) = if rank[from] < rank[to] { (from, to) } else { (to, from) };
         later[first].push(second);
     }
+
     let mut layers = vec![0_usize; count];
     for &node in &order {
         for &next in &later[node] {
             layers[next] = layers[next].max(layers[node] + 1);
         }
     }
-    // A source moves next to its first reader.
+
+    // A node without incoming edges moves next to its nearest successor.
     for &node in &order {
         let nearest = later[node].iter().map(|&next| layers[next]).min();
-        if let Some(nearest) = nearest.filter(|_| layers[node] == 0) {
+        if layers[node] == 0
+            && let Some(nearest) = nearest
+        {
             layers[node] = nearest - 1;
         }
     }
@@ -162,7 +185,8 @@ fn add_route(slots: &mut Vec<Slot>, from: usize, to: usize) -> Vec<usize> {
     route
 }
 
-/// Marks the slots that are connected to `start`, and returns them by layer.
+/// Returns the slots that are connected to `start`, by layer, and sets `is_placed` for each of
+/// them.
 fn component(slots: &[Slot], start: usize, is_placed: &mut [bool]) -> Vec<Vec<usize>> {
     let mut layers: Vec<Vec<usize>> = Vec::new();
     let mut stack = vec![start];
@@ -178,7 +202,8 @@ fn component(slots: &[Slot], start: usize, is_placed: &mut [bool]) -> Vec<Vec<us
     layers
 }
 
-/// Sets the vertical positions of a component that starts at `top`, and returns its bottom.
+/// Sets the vertical positions of one connected component so that it starts at `top`, and returns
+/// its bottom.
 fn place(slots: &mut [Slot], mut layers: Vec<Vec<usize>>, top: i32) -> i32 {
     for _ in 0..SWEEPS {
         for layer in &mut layers {
@@ -191,6 +216,7 @@ fn place(slots: &mut [Slot], mut layers: Vec<Vec<usize>>, top: i32) -> i32 {
     for layer in &mut layers {
         align(slots, layer, |slot| &slot.before);
     }
+
     let all = layers.concat();
     let highest = all.iter().map(|&index| slots[index].y - slots[index].height / 2).min();
     let shift = top - highest.unwrap_or(0);
@@ -200,7 +226,8 @@ fn place(slots: &mut [Slot], mut layers: Vec<Vec<usize>>, top: i32) -> i32 {
     all.iter().map(|&index| slots[index].y + slots[index].height / 2).max().unwrap_or(top)
 }
 
-/// Moves the slots of a layer toward the mean position of their `neighbors`, without overlaps.
+/// Moves the slots of a layer toward the mean position of their `neighbors` without overlaps, and
+/// sorts `layer` by the result.
 fn align(slots: &mut [Slot], layer: &mut [usize], neighbors: fn(&Slot) -> &[usize]) {
     let wanted = |&index: &usize| match neighbors(&slots[index]) {
         [] => (slots[index].y, index),
@@ -208,6 +235,7 @@ fn align(slots: &mut [Slot], layer: &mut [usize], neighbors: fn(&Slot) -> &[usiz
     };
     let mut targets: Vec<(i32, usize)> = layer.iter().map(wanted).collect();
     targets.sort_by_key(|&(y, _)| y);
+
     let mut free = i32::MIN;
     let mut excess = 0;
     for (position, &(y, index)) in targets.iter().enumerate() {
@@ -230,8 +258,12 @@ fn path(slots: &[Slot], route: &[usize]) -> String {
     let y = |slot: &Slot| slot.y + if is_reversed && slot.height > 0 { REVERSED_OFFSET } else { 0 };
     let mut text = String::new();
     for pair in route.windows(2) {
-        let (from, to) = (&slots[pair[0]], &slots[pair[1]]);
-        let (x0, y0, x1, y1) = (from.x() + exit, y(from), to.x() + entry, y(to));
+        let from = &slots[pair[0]];
+        let to = &slots[pair[1]];
+        let x0 = from.x() + exit;
+        let y0 = y(from);
+        let x1 = to.x() + entry;
+        let y1 = y(to);
         let middle = x0.midpoint(x1);
         let command = if text.is_empty() { 'M' } else { 'L' };
         // Writing to a string cannot fail.
