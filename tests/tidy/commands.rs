@@ -70,7 +70,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("broker/cli/src/commands/demo.rs", "module new"),
     ("broker/protocols/http/src/guard.rs", "serve"),
     ("broker/core/model/src/outgoing_webhook.rs", "module deploy"),
-    ("broker/service/src/caller.rs", "serve"),
+    ("broker/service/src/identity.rs", "serve"),
     ("broker/core/model/src/deployment/patch.rs", "module deploy"),
     ("broker/core/model/src/deployment/patch.rs", "webhook create"),
     ("broker/core/model/src/deployment/patch.rs", "queue create"),

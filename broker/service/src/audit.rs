@@ -11,10 +11,10 @@ use logmill_engine::{AuditRecord, Removal};
 use logmill_model::{CommitClass, DeploymentName, TopicName};
 use logmill_wire::{AuditEntry, ErrorCode};
 
-use crate::Result;
 use crate::peer::Peer;
 use crate::service::Service;
 use crate::shard::Shard;
+use crate::{Result, metrics};
 
 const DETAIL_BYTES_MAX: usize = 1024;
 /// Leaves room in the detail for two lists of names, and for the parameters.
@@ -118,6 +118,20 @@ fn list_names<'a>(key: &str, names: impl ExactSizeIterator<Item = &'a str>) -> O
         0 => Some(format!("{key}={list}")),
         more => Some(format!("{key}={list} more_{key}={more}")),
     }
+}
+
+/// Counts and audits a failed authentication. `principal` names the token whose secret the client
+/// has. `resource` names what the client only claims to have the secret of, if anything.
+pub(crate) fn deny_authentication(
+    peer: &Peer,
+    shard: &Arc<Shard>,
+    principal: &str,
+    resource: Option<String>,
+) {
+    const OPERATION: &str = "authenticate";
+    metrics::request(OPERATION, peer.protocol, ErrorCode::Unauthenticated.name());
+    let resource = resource.unwrap_or_else(|| "the broker".to_owned());
+    Audit::new(peer, shard, principal, OPERATION, resource).deny(ErrorCode::Unauthenticated);
 }
 
 #[cfg(test)]

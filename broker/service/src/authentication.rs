@@ -8,13 +8,13 @@ use logmill_model::{Right, Rights, Secret, TokenName, TopicName, WebhookScheme};
 use logmill_wire::{ErrorCode, Fault};
 use tokio::time::{Instant, sleep};
 
-use crate::audit::Audit;
+use crate::audit::deny_authentication;
 use crate::caller::Caller;
 use crate::credential::Credential;
 use crate::peer::Peer;
 use crate::shard::Shard;
 use crate::token::{TokenHash, hash_token};
-use crate::{Result, limits, metrics};
+use crate::{Result, limits};
 
 /// The principal of an audit entry for a request without valid credentials.
 pub(crate) const UNAUTHENTICATED: &str = "-";
@@ -31,8 +31,9 @@ impl AccessKey {
     /// # Errors
     /// Those of `verify`.
     pub fn verify<E>(self, verify: impl FnOnce(&Secret) -> Result<(), E>) -> Result<Caller, E> {
-        verify(&self.secret)
-            .inspect_err(|_| self.caller.peer().authentication_failed(self.caller.home()))?;
+        verify(&self.secret).inspect_err(|_| {
+            self.caller.identity().peer().authentication_failed(self.caller.identity().home())
+        })?;
         Ok(self.caller)
     }
 }
@@ -77,7 +78,7 @@ impl Peer {
                 let text = "unknown token: it is invalid, was revoked or has expired; ask the broker's operator for a new one";
                 let known = hash.and_then(|hash| shard.engine.tokens().identify(&hash));
                 let principal = known.as_ref().map_or(UNAUTHENTICATED, TokenName::as_str);
-                self.deny(shard, principal, None);
+                deny_authentication(self, shard, principal, None);
                 return Err(Fault::new(ErrorCode::Unauthenticated, text));
             }
             sleep(limits::TOKEN_WAIT / 10).await;
@@ -99,7 +100,12 @@ impl Peer {
         let Some((token, secret)) = shard.engine.tokens().access_key(id)? else {
             // The ID is not secret, so it does not identify the principal.
             let name = shard.engine.tokens().identify_access_key(id);
-            self.deny(shard, UNAUTHENTICATED, name.map(|name| format!("token {name}")));
+            deny_authentication(
+                self,
+                shard,
+                UNAUTHENTICATED,
+                name.map(|name| format!("token {name}")),
+            );
             return Err(Fault::new(ErrorCode::Unauthenticated, text));
         };
         Ok(AccessKey { caller: Caller::new(self, shard, Credential::Token(token)), secret })
@@ -116,7 +122,7 @@ impl Peer {
         verify: impl FnOnce(WebhookScheme, &Secret) -> Result<T, E>,
     ) -> Result<(Caller, T)> {
         let invalid = |resource: Option<String>, reason: &dyn Display| {
-            self.deny(shard, UNAUTHENTICATED, resource);
+            deny_authentication(self, shard, UNAUTHENTICATED, resource);
             Fault::new(ErrorCode::Unauthenticated, format!("invalid signature: {reason}"))
         };
         let verified = match shard.engine.topics().webhook(topic) {
@@ -153,7 +159,7 @@ impl Peer {
         if !shard.engine.topics().has_webhook_secret(topic) {
             return Ok(());
         }
-        self.deny(shard, UNAUTHENTICATED, Some(format!("topic {topic}")));
+        deny_authentication(self, shard, UNAUTHENTICATED, Some(format!("topic {topic}")));
         let text = format!(
             "missing signature: topic {topic} has a webhook secret; sign the request, send `Authorization: Bearer TOKEN`, or use `logmill produce`"
         );
@@ -162,14 +168,6 @@ impl Peer {
 
     /// Counts and audits a request without valid credentials.
     pub fn authentication_failed(&self, shard: &Arc<Shard>) {
-        self.deny(shard, UNAUTHENTICATED, None);
-    }
-
-    /// The same, for a client that has the secret of `principal`, or only claims to have that of `resource`.
-    pub(crate) fn deny(&self, shard: &Arc<Shard>, principal: &str, resource: Option<String>) {
-        const OPERATION: &str = "authenticate";
-        metrics::request(OPERATION, self.protocol, ErrorCode::Unauthenticated.name());
-        let resource = resource.unwrap_or_else(|| "the broker".to_owned());
-        Audit::new(self, shard, principal, OPERATION, resource).deny(ErrorCode::Unauthenticated);
+        deny_authentication(self, shard, UNAUTHENTICATED, None);
     }
 }

@@ -13,10 +13,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::audit::Audit;
-use crate::caller::{Caller, Context, Work};
-use crate::forwarding::calls::{ForwardedRequest, mismatch};
-use crate::operation::{Cost, Handler, Scope};
+use crate::caller::Caller;
+use crate::context::Context;
+use crate::forwarding::calls::Forwarder;
+use crate::forwarding::requests::{ForwardedRequest, mismatch};
+use crate::operation::{Cost, Handler, Scope, Work};
 use crate::permission::Permission;
+use crate::spread::Parts;
 use crate::{Result, limits};
 use erased::{AnyResponse, Properties, downcast};
 
@@ -27,51 +30,7 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden, other shard, not owner, unknown, or those of the operation.
     pub async fn call<O: Handler>(&self, operation: O) -> Result<O::Response> {
-        self.call_any(Box::new(operation)).await.map(downcast)
-    }
-
-    fn call_any(
-        &self,
-        operation: Box<dyn erased::Operation>,
-    ) -> BoxFuture<'_, Result<AnyResponse>> {
-        Box::pin(async move {
-            let Properties { name, returns_records, from_response, .. } = operation.properties();
-            if let Some(spread) = self.spread(&*operation) {
-                return from_response(spread.await?).ok_or_else(mismatch);
-            }
-            // This waits before an audited operation starts, since a disconnect does not cancel that.
-            if let Some((throttle, bytes)) = self.throttle().zip(operation.stored_bytes()) {
-                let ready = self.route(|_| true).ready_to_write().await;
-                ready.or_else(|fault| self.count(name, Err(fault)))?;
-                throttle.produce.charge(bytes);
-            }
-            // This waits before a slow operation takes one of the permits that all clients share.
-            if returns_records && self.throttle().is_some() {
-                let ready = self.route(|_| true).interruptible(self.ready_to_read()).await;
-                ready.or_else(|fault| self.count(name, Err(fault)))?;
-            }
-            let mut redirects = Vec::new();
-            for cx in self.contexts() {
-                match cx.start(operation.clone_box()).await {
-                    Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
-                    result => return self.count(name, result),
-                }
-            }
-            match operation.to_request().filter(|_| !self.is_pinned()) {
-                // The owner counts it.
-                Some(request) => {
-                    from_response(self.forward(request, redirects).await?).ok_or_else(mismatch)
-                }
-                None => self.count(name, Err(redirects.pop().unwrap_or_else(Fault::shutting_down))),
-            }
-        })
-    }
-
-    fn forward(&self, request: Request, redirects: Vec<Fault>) -> Work<Response> {
-        let caller = self.clone();
-        Box::pin(
-            async move { caller.follow(&ForwardedRequest::operation(request), redirects).await },
-        )
+        route(self, Box::new(operation)).await.map(downcast)
     }
 
     /// Runs a decoded control request.
@@ -81,8 +40,67 @@ impl Caller {
     pub fn dispatch(&self, request: Request) -> Work<Response> {
         let caller = self.clone();
         let (operation, to_response) = erased::from_request(request);
-        Box::pin(async move { caller.call_any(operation).await.map(to_response) })
+        Box::pin(async move { route(&caller, operation).await.map(to_response) })
     }
+}
+
+/// Runs an operation wherever its resource is: in all shards of a spread resource, in a local
+/// shard, or in the shard to which the local ones redirect it.
+fn route(
+    caller: &Caller,
+    operation: Box<dyn erased::Operation>,
+) -> BoxFuture<'_, Result<AnyResponse>> {
+    Box::pin(async move {
+        let identity = caller.identity();
+        let Properties { name, from_response, .. } = operation.properties();
+        if let Some(coordinated) = Parts::coordinate(caller, &*operation) {
+            return from_response(coordinated.await?).ok_or_else(mismatch);
+        }
+        if let Err(fault) = wait_for_quota(caller, &*operation).await {
+            return identity.count(name, Err(fault));
+        }
+
+        let mut redirects = Vec::new();
+        for shard in caller.local_shards() {
+            match Context::new(caller.clone(), shard).start(operation.clone_box()).await {
+                Err(fault) if fault.code == ErrorCode::OtherShard => redirects.push(fault),
+                result => return identity.count(name, result),
+            }
+        }
+
+        if !caller.is_pinned()
+            && let Some(request) = operation.to_request()
+        {
+            // The shard's owner counts the request.
+            let response = forward(caller.clone(), request, redirects).await?;
+            return from_response(response).ok_or_else(mismatch);
+        }
+        identity.count(name, Err(redirects.pop().unwrap_or_else(Fault::shutting_down)))
+    })
+}
+
+/// Waits until the token's quota allows an operation that stores or returns records, and charges
+/// the bytes that it stores.
+///
+/// This comes before the operation starts, since a disconnect cannot cancel an audited operation,
+/// and a slow one holds one of the permits that all clients share.
+async fn wait_for_quota(caller: &Caller, operation: &dyn erased::Operation) -> Result<()> {
+    let meter = caller.identity().meter();
+    let Some(throttle) = meter.throttle() else { return Ok(()) };
+    if let Some(bytes) = operation.stored_bytes() {
+        Context::in_any_shard(caller).ready_to_write().await?;
+        throttle.produce.charge(bytes);
+    }
+    if operation.properties().returns_records {
+        Context::in_any_shard(caller).interruptible(meter.ready_to_read()).await?;
+    }
+    Ok(())
+}
+
+/// Sends a request to the shard that the `redirects` of the local shards name.
+fn forward(caller: Caller, request: Request, redirects: Vec<Fault>) -> Work<Response> {
+    let call = ForwardedRequest::operation(request);
+    Box::pin(async move { Forwarder::new(&caller).follow(&call, redirects).await })
 }
 
 impl Context {
@@ -90,7 +108,9 @@ impl Context {
         let Properties { name, scope, cost, returns_records, resolved_detail, .. } =
             operation.properties();
         let permission = operation.permission();
-        if let Err(fault) = self.authorize(name, operation.effect(), &permission) {
+        if let Err(fault) =
+            self.identity().authorize(&self.shard, name, operation.effect(), &permission)
+        {
             return Box::pin(std::future::ready(Err(fault)));
         }
         let resource = permission.to_string();
@@ -99,7 +119,9 @@ impl Context {
         let has_resource = !matches!(permission, Permission::Authenticated);
         let is_throttled =
             !is_audited && matches!(permission, Permission::Topic(Right::Produce, _));
-        let audit = is_audited.then(|| (self.audit(name, resource.clone()), operation.detail()));
+        let audit = is_audited.then(|| {
+            (self.identity().audit(&self.shard, name, resource.clone()), operation.detail())
+        });
         self.removed = is_audited.then(Arc::default);
         let removed = self.removed.clone();
         let slow_requests = Arc::clone(&self.service().slow_requests);
@@ -110,13 +132,14 @@ impl Context {
             }
             let result = self.run_confirmed(operation, subject).await;
             // The token may have been revoked while the records were read.
-            let result = if returns_records { self.verify().and(result) } else { result };
+            let result =
+                if returns_records { self.identity().verify().and(result) } else { result };
             // The engine denies the settings that a request resolves to.
             if !is_audited
                 && has_resource
                 && let Err(fault) = &result
             {
-                self.audit_denial(name, &resource, fault);
+                self.identity().audit_denial(&self.shard, name, &resource, fault);
             }
             result
         });

@@ -9,15 +9,15 @@
 //! [`Origin`].
 
 pub(crate) mod calls;
-mod console;
+mod incoming;
+mod local;
 mod messages;
 mod peers;
-mod placement;
+pub(crate) mod placement;
 mod probes;
+pub(crate) mod requests;
 
-use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,18 +25,17 @@ use logmill_engine::BrokerView;
 use logmill_model::ShardId;
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::links::{InFlight, LinkStream, Links, Origin, Route, Tunnel};
 use crate::service::Service;
 use crate::shard::Shard;
 use crate::token::hash_token;
 use crate::{Result, limits, metrics};
 use messages::{Header, Purpose, Receipt};
-pub use placement::Resource;
+use placement::Resource;
 
 /// The wait before another attempt to reach a shard's owner.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -48,76 +47,6 @@ const DIRECT_HOPS_MAX: u8 = 3;
 /// The wait before each further hop, so that the brokers can learn of a name that was just created or deleted.
 const HOP_DELAY: Duration = Duration::from_millis(500);
 const HOPS_MAX: u8 = 10;
-
-/// Both directions of a stream between two brokers. Dropping it closes both.
-pub trait LinkStream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> LinkStream for T {}
-
-/// The result of [`Links::open`].
-pub type OpeningStream<'a> =
-    Pin<Box<dyn Future<Output = std::io::Result<Box<dyn LinkStream>>> + Send + 'a>>;
-
-/// What a link carries. Shards have links of their own, so that they never queue behind clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Traffic {
-    /// Tunnels and calls, whose receiver may stop reading for any time.
-    Clients,
-    /// The requests between shards, which are read at once.
-    Shards,
-}
-
-/// Mutually authenticated connections to the other brokers of a cluster.
-pub trait Links: Send + Sync {
-    /// Opens a stream to a broker, and connects to it first if necessary. Streams that are open or unread
-    /// never block another one, whatever their number.
-    fn open<'a>(&'a self, broker: &'a BrokerView, traffic: Traffic) -> OpeningStream<'a>;
-}
-
-/// A client's connection, as seen by the broker that accepted it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
-    /// The client's address.
-    pub address: SocketAddr,
-    /// Whether it connected to a loopback address.
-    pub is_loopback: bool,
-    /// Whether it uses TLS.
-    pub is_tls: bool,
-    /// How often the request has been forwarded.
-    pub hops: u8,
-}
-
-/// A stream that carries a client's HTTP request or TCP connection between two brokers.
-pub struct Tunnel {
-    /// The stream.
-    pub stream: Box<dyn LinkStream>,
-    /// The client.
-    pub origin: Origin,
-    /// Keep this until the response has been delivered.
-    pub in_flight: InFlight,
-}
-
-/// Delays the shutdown for a moment, so that a forwarded request can complete.
-pub struct InFlight(#[expect(dead_code, reason = "counted while it lives")] watch::Receiver<()>);
-
-/// The broker that serves a request.
-pub enum Route {
-    /// This broker, on this shard.
-    Local(Arc<Shard>),
-    /// Another broker, which waits for the request.
-    Remote(Tunnel),
-}
-
-/// The state of forwarding.
-#[derive(Default)]
-pub(crate) struct Forwarding {
-    links: OnceLock<Arc<dyn Links>>,
-    history: OnceLock<console::HistorySource>,
-    /// The listeners that serve incoming tunnels.
-    listeners: Mutex<Vec<(Protocol, mpsc::Sender<Tunnel>)>>,
-    /// Has a receiver for each request in flight.
-    in_flight: watch::Sender<()>,
-}
 
 /// The outcome of reaching a shard.
 enum Reached {
@@ -291,90 +220,12 @@ impl Service {
             tracing::warn!(broker = broker.id, address, %error, "cannot reach a broker to forward requests; if it is running, check that its UDP port is open to this machine");
         }
     }
-
-    /// Serves a stream that an authenticated broker has opened.
-    pub fn serve_link_stream(
-        self: Arc<Self>,
-        mut stream: Box<dyn LinkStream>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let in_flight = InFlight(self.forwarding.in_flight.subscribe());
-            let served = async {
-                let header = timeout(limits::HELLO_DEADLINE, messages::read(&mut stream)).await??;
-                let accepted = self.accept(header).await;
-                let receipt = accepted.as_ref().map(drop).map_err(|fault| fault.clone().into());
-                messages::write(&mut stream, &Receipt(receipt)).await?;
-                match accepted {
-                    Ok(Accepted::Tunnel(listener, origin)) => {
-                        listener.send(Tunnel { stream, origin, in_flight });
-                        Ok(())
-                    }
-                    Ok(Accepted::Call(caller)) => calls::serve(&caller, stream).await,
-                    Ok(Accepted::Peer(shard)) => {
-                        // Its sender repeats it, so it need not delay a shutdown.
-                        drop(in_flight);
-                        peers::serve(&shard, stream).await
-                    }
-                    Ok(Accepted::Probe) | Err(_) => Ok(()),
-                }
-            };
-            let served: std::io::Result<()> = served.await;
-            if let Err(error) = served {
-                tracing::debug!(%error, "a stream from another broker failed");
-            }
-        })
-    }
-
-    async fn accept(self: &Arc<Self>, header: Header) -> Result<Accepted> {
-        let Header { shard, protocol, purpose } = header;
-        let served_shard = || {
-            self.shard(shard).filter(|shard| !shard.is_stopping()).ok_or_else(|| {
-                let moving = || format!("shard {shard} is moving to another broker; try again");
-                Fault::new(ErrorCode::NotOwner, self.failure(Some(shard)).unwrap_or_else(moving))
-            })
-        };
-        match purpose {
-            Purpose::Call(client) => {
-                Ok(Accepted::Call(client.authenticate(self, protocol, served_shard()?).await?))
-            }
-            Purpose::Peer => Ok(Accepted::Peer(served_shard()?)),
-            Purpose::Probe { sender } => self.accept_probe(sender).map(|()| Accepted::Probe),
-            Purpose::Tunnel(origin) => {
-                let shard = served_shard()?;
-                let listener = self.forwarding.listener(protocol).ok_or_else(|| {
-                    let text =
-                        format!("the owner of shard {} serves no {protocol} clients", shard.id());
-                    Fault::bad_request(text)
-                })?;
-                let permit = listener.reserve_owned().await.map_err(|_| Fault::shutting_down())?;
-                Ok(Accepted::Tunnel(permit, origin))
-            }
-        }
-    }
-}
-
-impl Forwarding {
-    fn listener(&self, protocol: Protocol) -> Option<mpsc::Sender<Tunnel>> {
-        let listeners = self.listeners.lock();
-        listeners
-            .iter()
-            .find(|(served, _)| *served == protocol)
-            .map(|(_, listener)| listener.clone())
-    }
 }
 
 /// The reason that a request was not sent.
 enum Declined {
     Fault(Fault),
     Unreachable(Box<BrokerView>, std::io::Error),
-}
-
-/// A stream that this broker serves.
-enum Accepted {
-    Tunnel(mpsc::OwnedPermit<Tunnel>, Origin),
-    Call(crate::Caller),
-    Peer(Arc<Shard>),
-    Probe,
 }
 
 /// The shard that an error names as the owner of a resource.

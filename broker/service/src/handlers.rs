@@ -34,7 +34,7 @@ use logmill_model::{DeploymentName, Right};
 use logmill_wire::{DeploymentDescription, Mode};
 use serde_json::Value;
 
-use crate::caller::Context;
+use crate::context::Context;
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -57,7 +57,7 @@ where
 
 /// Describes all deployments, including those that the caller may not see. Run it in [`list`].
 async fn report_all(cx: &Context) -> Vec<DeploymentDescription> {
-    let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+    let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
     cx.engine().reports().report_all(&format).await
 }
 

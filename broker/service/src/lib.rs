@@ -14,13 +14,17 @@ mod authentication;
 mod batch_validator;
 mod batches;
 mod caller;
+mod console;
+mod context;
 mod credential;
 mod denials;
 mod dispatch;
 mod forwarding;
 mod handlers;
 mod handles;
+mod identity;
 pub mod limits;
+mod links;
 mod memory;
 pub mod metrics;
 mod operation;
@@ -40,22 +44,23 @@ mod transfer;
 pub use authentication::AccessKey;
 pub use batches::{Batches, Published, Stored};
 pub use caller::Caller;
-pub use forwarding::{
-    InFlight, LinkStream, Links, OpeningStream, Origin, Resource, Route, Traffic, Tunnel,
-    unknown_outcome,
-};
+pub use console::Console;
+pub use forwarding::placement::Resource;
+pub use forwarding::unknown_outcome;
 pub use handlers::queues::QueueStats;
 pub use handles::atomic::{AtomicCounts, AtomicWrite};
-pub use handles::group::{Group, GroupError};
-pub use handles::metadata::TopicPlacement;
-pub use handles::queue::Queue;
+pub use handles::group::{Group, GroupError, Groups};
+pub use handles::metadata::{Metadata, TopicPlacement};
+pub use handles::queue::{Queue, Queues};
 pub use handles::reader::{FetchFormat, Subscription, TopicReader};
 pub use handles::scan::Scan;
 pub use handles::session::QueueSession;
 pub use handles::times::{TimeLookup, TimeTarget};
 pub use handles::topology::Topology;
-pub use handles::transaction::Transaction;
+pub use handles::transaction::{Transaction, Transactions};
 pub use handles::writer::{Storing, TopicWriter, WriteOrder};
+pub use identity::Identity;
+pub use links::{InFlight, LinkStream, Links, OpeningStream, Origin, Route, Traffic, Tunnel};
 pub use logmill_engine::{
     Ack, ActiveProducer, Binding, BindingEnds, BrokerAddress, BrokerView, ClassicGroup, Command,
     CommittedOffset, Credit, DeclaredTopics, Endpoints, EssentialTasks, Isolation, Join, Joined,
@@ -74,6 +79,7 @@ pub use memory::{MemoryBudget, MemoryPermit};
 pub use operation::{Cost, Handler};
 pub use peer::Peer;
 pub use permission::Permission;
+pub use quota::Meter;
 pub use scram::{ScramExchange, ScramHash};
 pub use service::{NotReady, Service};
 pub use shard::{Phase, Shard};

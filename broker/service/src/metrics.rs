@@ -3,36 +3,25 @@
 //! registry. [`catalog`] lists them all.
 
 pub mod catalog;
+pub mod collect;
 mod groups;
-mod lags;
+pub(crate) mod lags;
 mod series;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use logmill_engine::{Budgets, Engine, Transactions, offload};
-use logmill_model::{BudgetKind, TopicName};
-use logmill_wire::{BudgetUsage, ErrorCode, Fault, Protocol, StreamKind};
+use logmill_wire::{ErrorCode, Protocol, StreamKind};
 use metrics::{Counter, Histogram, counter, gauge, histogram};
 
-use crate::caller::Caller;
-use crate::service::Service;
 use catalog::{
-    ABORTED_RANGES, ACK_SECONDS, ACKED_FRAMES, BUDGET_BYTES, BUDGET_USAGE, BUDGET_USED_BYTES,
-    CLEANER_BACKLOG, CLEANER_BYTES, CLEANER_FAILED, CLEANER_FILES, CLEANER_JOBS, CLEANER_RECLAIMED,
-    CLEANER_SEGMENTS, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL, CORRUPTIONS,
-    DEAD_BROKERS, DELAYED_DELIVERED, DISK_FREE_BYTES, DISK_LEVEL, DROPPED_SPANS, DUPLICATE_BATCHES,
-    DUPLICATE_RECORDS, ENTRIES, ENTRY_BYTES, FAULTS, FORWARDED, FORWARDED_RECORDS,
-    FORWARDING_FAILURES, FORWARDING_LAG, JOURNAL_BYTES, LAG_SECONDS, LANE_CALL_SECONDS,
-    LANE_RECORDS, LIVE_BROKERS, OPEN_DEAD_LETTERS, PUBLIC_LABELS, READY, RECEIVED_BYTES,
-    RECEIVED_FRAMES, RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS,
-    SYNCS, TASK_PANICS, TRANSACTION_AGE, TRANSACTIONAL_ID_BYTES, TRANSACTIONS, UNOWNED_SHARDS,
-    UNROUTED_RECORDS,
+    ACK_SECONDS, ACKED_FRAMES, CONNECTIONS, CONNECTIONS_REFUSED, CONNECTIONS_TOTAL,
+    DELAYED_DELIVERED, DROPPED_SPANS, DUPLICATE_BATCHES, DUPLICATE_RECORDS, FAULTS, FORWARDED,
+    FORWARDED_RECORDS, LAG_SECONDS, PUBLIC_LABELS, READY, RECEIVED_BYTES, RECEIVED_FRAMES,
+    RECEIVED_RECORDS, REQUESTS, SENT_BYTES, SENT_FRAMES, SENT_RECORDS, STREAMS, TASK_PANICS,
+    TRANSACTIONS, UNROUTED_RECORDS,
 };
-use groups::GroupLags;
 use series::Series;
-
-pub(crate) use lags::LagMeter;
 
 /// The buckets of all histograms. From 10 µs to 10 s: from a module's call to a slow disk.
 pub const SECONDS_BUCKETS: [f64; 18] = [
@@ -82,119 +71,9 @@ fn new_registry() -> Registry {
     Registry { series, batches: Protocol::ALL.map(BatchMetrics::register) }
 }
 
-/// Updates and renders all metrics in the Prometheus text format. Series with names need a `caller`
-/// that may monitor the broker. It responds even if the disk or the store does not.
-///
-/// # Errors
-/// Shutting down.
-pub async fn scrape(
-    service: Option<Arc<Service>>,
-    caller: Option<Caller>,
-) -> crate::Result<String> {
-    let scraping = async move {
-        let mut group_lags = Arc::<GroupLags>::default();
-        if let Some(service) = &service {
-            poll(service);
-            group_lags = service.lag_meter.update(service).await;
-        }
-        let text = render();
-        match caller {
-            Some(caller) => text + &group_lags.render(&caller),
-            None => without_names(&text),
-        }
-    };
-    offload(Box::pin(scraping)).await.ok_or_else(Fault::shutting_down)
-}
-
-/// Removes the series of deleted deployments.
-pub fn remove_deleted(service: &Service) {
-    let engines = service.engines();
-    REGISTRY.series.retain_deployments(|name| {
-        let name = name.parse();
-        name.is_ok_and(|name| engines.iter().any(|engine| engine.reports().exists(&name)))
-    });
-}
-
 /// Sets the readiness gauge.
 pub fn ready(is_ready: bool) {
     gauge!(READY).set(f64::from(u8::from(is_ready)));
-}
-
-/// Renders only the metrics that the console charts, in the Prometheus text format.
-pub fn charted(service: &Service) -> String {
-    let bytes: u64 = service.engines().iter().map(|engine| engine.log_stats().journal_bytes).sum();
-    let charted = [ACK_SECONDS, LANE_CALL_SECONDS, LANE_RECORDS, RECEIVED_RECORDS];
-    format!("{JOURNAL_BYTES} {bytes}\n") + &REGISTRY.series.render(|name| charted.contains(&name))
-}
-
-/// Returns each local topic with the sum of its end offsets, from which the console derives its rate.
-pub fn topic_ends(service: &Service) -> Vec<(TopicName, u64)> {
-    let mut ends =
-        Vec::from_iter(service.engines().iter().flat_map(|engine| engine.topics().ends()));
-    ends.sort();
-    let topics = ends.chunk_by(|one, other| one.0 == other.0);
-    topics.map(|parts| (parts[0].0.clone(), parts.iter().map(|(_, end)| end).sum())).collect()
-}
-
-/// Copies the logs' own counters, for all engines together, before the metrics are read.
-fn poll(service: &Service) {
-    let health = service.cluster.as_ref().map(|cluster| cluster.health()).unwrap_or_default();
-    gauge!(LIVE_BROKERS).set(service.brokers().len() as f64);
-    gauge!(DEAD_BROKERS).set(health.dead.len() as f64);
-    gauge!(UNOWNED_SHARDS).set(health.unowned.len() as f64);
-    let engines = service.engines();
-    let queues: Vec<_> = engines.iter().flat_map(|engine| engine.shards().queues()).collect();
-    gauge!(FORWARDING_LAG).set(queues.iter().map(|queue| queue.lag).sum::<u64>() as f64);
-    gauge!(FORWARDING_FAILURES)
-        .set(queues.iter().filter(|queue| queue.reason.is_some()).count() as f64);
-    let transactions = || engines.iter().map(Engine::transactions);
-    let ages =
-        transactions().filter_map(|shard| shard.oldest_open().first().map(|open| open.age_ms));
-    gauge!(TRANSACTION_AGE).set(ages.max().unwrap_or(0) as f64 / 1000.0);
-    gauge!(ABORTED_RANGES)
-        .set(transactions().map(Transactions::aborted_ranges).max().unwrap_or(0) as f64);
-    gauge!(TRANSACTIONAL_ID_BYTES)
-        .set(transactions().map(Transactions::id_bytes).sum::<usize>() as f64);
-    let stats: Vec<_> = engines.iter().map(Engine::log_stats).collect();
-    let cleaners: Vec<_> = engines.iter().map(|engine| *engine.watch_cleaner().borrow()).collect();
-    counter!(SYNCS).absolute(stats.iter().map(|log| log.syncs).sum());
-    counter!(ENTRIES).absolute(stats.iter().map(|log| log.entries).sum());
-    counter!(ENTRY_BYTES).absolute(stats.iter().map(|log| log.bytes).sum());
-    gauge!(JOURNAL_BYTES).set(stats.iter().map(|log| log.journal_bytes).sum::<u64>() as f64);
-    gauge!(CORRUPTIONS)
-        .set(engines.iter().map(|engine| engine.corrupt().len()).sum::<usize>() as f64);
-    counter!(CLEANER_JOBS).absolute(cleaners.iter().map(|cleaner| cleaner.jobs).sum());
-    counter!(CLEANER_FAILED).absolute(cleaners.iter().map(|cleaner| cleaner.failed_jobs).sum());
-    counter!(CLEANER_BYTES).absolute(cleaners.iter().map(|cleaner| cleaner.bytes).sum());
-    counter!(CLEANER_FILES).absolute(cleaners.iter().map(|cleaner| cleaner.files_removed).sum());
-    counter!(CLEANER_SEGMENTS).absolute(cleaners.iter().map(|cleaner| cleaner.segments).sum());
-    counter!(CLEANER_RECLAIMED)
-        .absolute(cleaners.iter().map(|cleaner| cleaner.reclaimed_bytes).sum());
-    gauge!(OPEN_DEAD_LETTERS)
-        .set(engines.iter().map(|engine| engine.dead_letters().count_open()).sum::<u64>() as f64);
-    gauge!(CLEANER_BACKLOG)
-        .set(cleaners.iter().map(|cleaner| cleaner.backlog_bytes).sum::<u64>() as f64);
-    if let Some(engine) = engines.first() {
-        poll_budgets(&engine.options().budgets);
-    }
-    for engine in engines {
-        // Unknown for a cluster's object store.
-        if let Some(free) = engine.disk_free_bytes() {
-            gauge!(DISK_FREE_BYTES).set(free as f64);
-        }
-        gauge!(DISK_LEVEL).set(f64::from(engine.space_level() as u8));
-    }
-}
-
-fn poll_budgets(budgets: &Budgets) {
-    for kind in BudgetKind::ALL {
-        let gauge = |name: &'static str| gauge!(name, "budget" => kind.as_str());
-        let (used_bytes, max_bytes) = budgets.total(kind);
-        gauge(BUDGET_BYTES).set(max_bytes as f64);
-        gauge(BUDGET_USED_BYTES).set(used_bytes as f64);
-        gauge(BUDGET_USAGE)
-            .set(budgets.usage(kind).iter().map(BudgetUsage::ratio).fold(0.0, f64::max));
-    }
 }
 
 /// Increments a gauge until dropped.

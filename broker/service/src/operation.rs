@@ -1,9 +1,10 @@
 //! What the service needs to know about an operation.
 
-use logmill_engine::Error;
-use logmill_wire::{Operation, Request, with_operation};
+use futures_util::future::BoxFuture;
+use logmill_engine::{Error, StateError};
+use logmill_wire::{Fault, Operation, Request, with_operation};
 
-use crate::caller::Context;
+use crate::context::Context;
 use crate::permission::Permission;
 
 /// The broker's side of an operation.
@@ -68,4 +69,32 @@ impl From<&Request> for Cost {
         }
         with_operation!(request, |operation| cost(operation))
     }
+}
+
+/// An operation in progress.
+pub(crate) type Work<T> = BoxFuture<'static, Result<T, Fault>>;
+
+/// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
+pub(crate) fn run_to_end<T, E>(
+    work: BoxFuture<'static, Result<T, E>>,
+) -> BoxFuture<'static, Result<T, E>>
+where
+    T: Send + 'static,
+    E: From<Fault> + Send + 'static,
+{
+    Box::pin(async move {
+        match tokio::spawn(work).await {
+            Ok(result) => result,
+            Err(_) => Err(Fault::from(StateError::Panicked("an operation panicked")).into()),
+        }
+    })
+}
+
+/// The fault of one shard, when others may have changed.
+pub(crate) fn after_change(mut fault: Fault, context: &str) -> Fault {
+    // This truncates the text.
+    fault.text = Fault::new(fault.code, format!("{context}: {}", fault.text)).text;
+    fault.no_side_effects = false;
+    fault.retryable = false;
+    fault
 }

@@ -18,7 +18,7 @@ pub struct Peer {
     pub protocol: Protocol,
     /// The remote address.
     pub address: SocketAddr,
-    /// The memory budget for requests. Protocols get it from [`Caller::requests`](crate::Caller::requests).
+    /// The memory budget for requests. Protocols get it from [`Identity::requests`](crate::Identity::requests).
     pub(crate) requests: MemoryBudget,
     /// The memory budget for unsent responses.
     pub responses: MemoryBudget,

@@ -5,7 +5,9 @@
 //!
 //! Only administrators see the paths of files and the URLs of buckets; see [`Error::redacted`].
 
-use logmill_engine::{BlockedBy, CatalogError, Error, RuntimeError, StateError, WaitReason};
+use logmill_engine::{
+    BlockedBy, CatalogError, Engine, Error, Principal, RuntimeError, StateError, WaitReason,
+};
 use logmill_model::{
     DeadLetterRoute, DeploymentKind, DeploymentName, DeploymentSpec, FailureReason, HttpGrants,
     OnFailure, RecordConditions, Right, WebhookSettings,
@@ -14,17 +16,30 @@ use logmill_wire::{
     BrokerStatus, DeploymentDescription, DeploymentStatus, LaneDescription, LaneState,
 };
 
-use crate::caller::Context;
 use crate::permission::Permission;
 
 /// Replaces a text that may quote a record, a setting or the response of a receiver.
 const HIDDEN: &str = "the details require the deploy right";
 
-impl Context {
+/// Decides what one principal may see of the resources in one shard.
+pub(crate) struct Redactor<'a> {
+    principal: &'a Principal,
+    engine: &'a Engine,
+}
+
+impl<'a> Redactor<'a> {
+    pub(crate) fn new(principal: &'a Principal, engine: &'a Engine) -> Self {
+        Self { principal, engine }
+    }
+
+    fn allows(&self, permission: Permission<'_>) -> bool {
+        permission.check(self.principal, self.engine).is_ok()
+    }
+
     /// Removes from a status what the right to monitor does not cover, unless the caller could get it with
     /// another request. Names, states and counts remain.
     pub(crate) fn redact_status(&self, status: &mut BrokerStatus) {
-        let principal = self.principal();
+        let principal = self.principal;
         if principal.is_administrator() {
             return;
         }
@@ -56,21 +71,16 @@ impl Context {
         }
     }
 
-    /// Whether the caller has any right on a deployment's name.
-    pub(crate) fn is_granted(&self, name: &DeploymentName) -> bool {
-        self.principal().is_granted(name)
-    }
-
     /// Whether an error must not name a deployment. The topics of a deleted one are unknown.
     pub(crate) fn hides(&self, name: &DeploymentName) -> bool {
-        !self.engine().reports().is_visible(self.principal(), name)
+        !self.engine.reports().is_visible(self.principal, name)
     }
 
     /// The text of a wait reason, or a replacement if it names a deployment or topic hidden from the caller.
     pub(crate) fn format_wait_reason(&self, reason: &WaitReason) -> String {
         let is_hidden = match reason.blocked_by() {
             Some(BlockedBy::Binding(binding)) => self.hides(binding),
-            Some(BlockedBy::Topic(topic)) => !self.principal().sees(topic),
+            Some(BlockedBy::Topic(topic)) => !self.principal.sees(topic),
             Some(BlockedBy::Writer(writer)) if self.hides(writer) => {
                 return "a deployment that writes a source, and that this token cannot access; ask an administrator".to_owned();
             }
@@ -84,13 +94,13 @@ impl Context {
 
     /// The text of a wait reason, with paths and URLs only for an administrator.
     pub(crate) fn format_locations(&self, reason: &WaitReason) -> String {
-        if self.principal().is_administrator() { reason.to_string() } else { reason.redacted() }
+        if self.principal.is_administrator() { reason.to_string() } else { reason.redacted() }
     }
 
     /// The message that replaces that of an error; None if it names no hidden topic or deployment.
     pub(crate) fn redacted_text(&self, error: &Error) -> Option<String> {
         match error {
-            Error::State(StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. }) => (!self.principal().sees(topic)).then(|| {
+            Error::State(StateError::TopicFull { topic, .. } | StateError::QueueFull { topic, .. }) => (!self.principal.sees(topic)).then(|| {
                 "topic full: the records are routed to a topic that is full; ask an administrator to raise its limit".to_owned()
             }),
             Error::Catalog(CatalogError::TopicInUse { topic, deployment }) => self.hides(deployment).then(|| {

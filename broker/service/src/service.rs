@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use crate::admission::Admission;
 use crate::batch_validator::BatchValidator;
 use crate::denials::DenialLimiter;
-use crate::forwarding::Forwarding;
+use crate::links::Forwarding;
 use crate::memory::Memory;
-use crate::metrics::LagMeter;
+use crate::metrics::lags::LagMeter;
 use crate::quota::Throttles;
 use crate::shard::{Phase, Shard};
 use crate::token::TokenHash;
@@ -76,6 +76,9 @@ pub struct Service {
 }
 
 impl Service {
+    /// The shard that stores the consumer groups.
+    pub const GROUPS_SHARD: ShardId = ShardId::CONTROLLER;
+
     /// Creates a service without shards or operator tokens. `request_bytes` is the memory for the
     /// requests of all clients.
     pub fn new(
@@ -137,6 +140,11 @@ impl Service {
     /// Whether this broker is part of a cluster.
     pub fn is_clustered(&self) -> bool {
         self.cluster.is_some()
+    }
+
+    /// This broker's ID in its cluster; None if it is standalone.
+    pub fn own_id(&self) -> Option<u32> {
+        self.brokers().iter().find(|broker| broker.is_self).map(|broker| broker.id)
     }
 
     /// The number of shards.

@@ -5,50 +5,23 @@
 
 mod definitions;
 mod lanes;
-mod producers;
 mod queues;
 mod replays;
 mod trace;
 
-use std::collections::BTreeSet;
-
-use futures_util::future::{BoxFuture, join_all};
-use logmill_engine::{Engine, Error, StateError};
+use futures_util::future::join_all;
 use logmill_model::internal::{ResourceName, shard_of_partition};
 use logmill_model::{DeploymentName, ShardId};
 use logmill_wire::{Control, Effect, Fault, Request, Response, ops};
 
 use crate::Result;
-use crate::caller::{Caller, Context, Work};
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::dispatch::erased;
-use crate::forwarding::calls::{ForwardedRequest, mismatch};
-use crate::operation::Scope;
+use crate::forwarding::calls::Forwarder;
+use crate::forwarding::requests::{ForwardedRequest, mismatch};
+use crate::operation::{Scope, Work, after_change, run_to_end};
 use crate::permission::Permission;
-
-/// Coordinates a change on its own task, so that a disconnect cannot stop it between two shards.
-pub(crate) fn run_to_end<T, E>(
-    work: BoxFuture<'static, Result<T, E>>,
-) -> BoxFuture<'static, Result<T, E>>
-where
-    T: Send + 'static,
-    E: From<Fault> + Send + 'static,
-{
-    Box::pin(async move {
-        match tokio::spawn(work).await {
-            Ok(result) => result,
-            Err(_) => Err(Fault::from(StateError::Panicked("an operation panicked")).into()),
-        }
-    })
-}
-
-/// The fault of one shard, when others may have changed.
-pub(crate) fn after_change(mut fault: Fault, context: &str) -> Fault {
-    // This truncates the text.
-    fault.text = Fault::new(fault.code, format!("{context}: {}", fault.text)).text;
-    fault.no_side_effects = false;
-    fault.retryable = false;
-    fault
-}
 
 /// The parts of a spread topic or deployment.
 pub(crate) struct Parts {
@@ -58,87 +31,79 @@ pub(crate) struct Parts {
     shards: Vec<ShardId>,
 }
 
-impl Caller {
+impl Parts {
     /// The parts of a resource that a shard of the caller knows.
-    fn all_parts(&self, name: &ResourceName) -> Option<Parts> {
-        let mut all = self.contexts().map(|cx| cx.engine().shards().of(name));
+    fn find(caller: &Caller, name: &ResourceName) -> Option<Self> {
+        let mut all = caller.local_shards().into_iter().map(|shard| shard.engine.shards().of(name));
         let shards = all.find(|shards| !shards.is_empty())?;
-        Some(Parts { caller: self.clone().for_part(), shards })
+        Some(Self { caller: caller.clone().for_part(), shards })
     }
 
-    /// Like [`all_parts`](Self::all_parts), if there are several.
-    pub(crate) fn parts(&self, name: &ResourceName) -> Option<Parts> {
-        self.all_parts(name).filter(|parts| parts.shards.len() > 1)
+    /// Like [`find`](Self::find), if there are several.
+    pub(crate) fn if_spread(caller: &Caller, name: &ResourceName) -> Option<Self> {
+        Self::find(caller, name).filter(|parts| parts.shards.len() > 1)
     }
 
     /// The parts of a deployment's dead-letter topic, which may be more than its own.
-    pub(crate) fn dead_letter_parts(&self, name: &DeploymentName) -> Option<Parts> {
-        let topic = self
+    pub(crate) fn for_dead_letters(caller: &Caller, name: &DeploymentName) -> Option<Self> {
+        let topic = caller
+            .identity()
             .home()
             .engine
             .shards()
             .with_definitions(|catalog| catalog.settings(name)?.dlq().cloned())?;
-        self.parts(&ResourceName::Topic(topic))
+        Self::if_spread(caller, &ResourceName::Topic(topic))
     }
 
     /// Coordinates an operation, if it needs that.
-    pub(crate) fn spread(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
-        if self.is_part() || self.peer().service.shard_count() == 1 {
+    pub(crate) fn coordinate(
+        caller: &Caller,
+        operation: &dyn erased::Operation,
+    ) -> Option<Work<Response>> {
+        if caller.is_part() || caller.identity().peer().service.shard_count() == 1 {
             return None;
         }
-        let work = self.coordinate(operation)?;
+        let request = operation.to_request()?;
+        let parts = Self::for_request(caller, &request, operation)?;
+        let work: Work<Response> = Box::pin(async move { parts.run(request).await });
         Some(if operation.effect() == Effect::Admin { run_to_end(work) } else { work })
     }
 
-    fn coordinate(&self, operation: &dyn erased::Operation) -> Option<Work<Response>> {
+    fn for_request(
+        caller: &Caller,
+        request: &Request,
+        operation: &dyn erased::Operation,
+    ) -> Option<Self> {
         use Request as R;
-        let request = operation.to_request()?;
         let subject = operation.permission().subject();
-        let parts = match &request {
+        match request {
             R::ReplayShow(ops::ReplayShow { replay, .. })
             | R::ReplayConfirm(ops::ReplayConfirm { replay, .. })
-            | R::ReplaySet(ops::ReplaySet { replay, .. }) => self.replay_parts(*replay),
+            | R::ReplaySet(ops::ReplaySet { replay, .. }) => Self::for_replay(caller, *replay),
             R::DlqLs(ops::DlqLs { name, .. })
             | R::DlqRedrive(ops::DlqRedrive { name, .. })
-            | R::DlqPurge(ops::DlqPurge { name, .. }) => self.dead_letter_parts(name),
+            | R::DlqPurge(ops::DlqPurge { name, .. }) => Self::for_dead_letters(caller, name),
             // These begin in the controller shard, and continue in those of the resource.
             R::TopicAlter(_)
             | R::TopicWebhook(_)
             | R::ReplayStart(_)
             | R::ModuleResume(ops::ModuleResume { skip_lost: true, .. }) => {
-                self.all_parts(&subject?)?.with_controller()
+                Self::find(caller, &subject?)?.with_controller()
             }
-            _ if operation.properties().scope == Scope::Owner => self.parts(&subject?),
+            _ if operation.properties().scope == Scope::Owner => Self::if_spread(caller, &subject?),
             _ => None,
-        }?;
-        Some(Box::pin(async move { parts.run(request).await }))
-    }
-}
-
-impl Context {
-    /// The shards that must apply a change of a resource.
-    pub(crate) fn affected_shards(&self, name: Option<&ResourceName>) -> BTreeSet<ShardId> {
-        let find = |name| {
-            self.engine().shards().with_definitions(|catalog| catalog.shards_affected_by(name))
-        };
-        name.map(find).unwrap_or_default()
-    }
-
-    /// Waits until these shards have applied all changes of the catalog so far.
-    pub(crate) async fn wait_for_replicas(
-        &self,
-        shards: BTreeSet<ShardId>,
-    ) -> std::result::Result<(), Error> {
-        let others = Vec::from_iter(shards.into_iter().filter(|shard| *shard != self.shard.id()));
-        if others.is_empty() {
-            return Ok(());
         }
-        let waiting = self.engine().shards().wait_for_replicas(&others);
-        self.shard.unless_stopping(waiting).await.map_err(|_| StateError::Unknown)?
     }
-}
 
-impl Parts {
+    /// The shards that have a part, beginning with the shard of partition 0.
+    pub(crate) fn into_shards(self) -> Vec<ShardId> {
+        self.shards
+    }
+
+    fn forwarder(&self) -> Forwarder<'_> {
+        Forwarder::new(&self.caller)
+    }
+
     /// Puts the controller shard first, also if it has no part. None if there is no other.
     fn with_controller(mut self) -> Option<Self> {
         self.shards.retain(|shard| *shard != ShardId::CONTROLLER);
@@ -154,17 +119,17 @@ impl Parts {
     /// Rejects a request that no shard gets to authorize. Only an authorized caller learns that the resource
     /// exists.
     fn reject(&self, operation: &'static str, permission: &Permission<'_>, fault: Fault) -> Fault {
-        let subject = permission.subject();
-        let has_part =
-            |engine: &Engine| subject.as_ref().is_some_and(|name| engine.shards().has_part(name));
-        let rejected =
-            self.caller.route(has_part).look_up(operation, permission, || Err::<(), _>(fault));
+        let cx = match permission.subject() {
+            Some(name) => Context::for_resource(&self.caller, || name),
+            None => Context::in_any_shard(&self.caller),
+        };
+        let rejected = cx.look_up(operation, permission, || Err::<(), _>(fault));
         rejected.err().unwrap_or_else(mismatch)
     }
 
     /// Runs a request on one shard.
     async fn send(&self, shard: ShardId, request: Request) -> Result<Response> {
-        self.caller.call_shard(shard, &ForwardedRequest::operation(request)).await
+        self.forwarder().call_shard(shard, &ForwardedRequest::operation(request)).await
     }
 
     /// Runs an operation on one shard.

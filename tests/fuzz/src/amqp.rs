@@ -24,9 +24,9 @@ pub fn amqp_connection(input: &[u8]) -> bool {
     let mut bytes = if input.starts_with(b"AMQP") { Vec::new() } else { OPENING.concat() };
     bytes.extend_from_slice(input);
     with_engine(async move |caller| {
-        let address = caller.peer().address;
+        let address = caller.identity().peer().address;
         let client = TcpClient {
-            service: Arc::clone(&caller.peer().service),
+            service: Arc::clone(&caller.identity().peer().service),
             stream: Box::new(tokio::io::join(Cursor::new(bytes), tokio::io::sink())),
             origin: Origin { address, is_loopback: true, is_tls: false, hops: 0 },
             visitor: Visitor::new(&Handshakes::default(), address),

@@ -37,7 +37,11 @@ pub fn kafka_batch(input: &[u8]) -> bool {
 /// Returns the body of the response; `None` if the request is malformed or has no response.
 async fn respond(caller: Caller, request: &[u8]) -> Option<Bytes> {
     let address = ("localhost".to_owned(), 9092);
-    let mut session = Session::new(caller.peer().clone(), Arc::clone(caller.home()), address);
+    let mut session = Session::new(
+        caller.identity().peer().clone(),
+        Arc::clone(caller.identity().home()),
+        address,
+    );
     let mut response = session.handle(Bytes::copy_from_slice(request)).await.ok()?.await?.bytes;
     assert_eq!(response.get_u32() as usize, response.len());
     assert_eq!(response.split_to(4), request[4..8]);

@@ -102,8 +102,8 @@ fn open_channel(channels: &mut BTreeMap<u16, Channel>, number: u16) -> Result<&m
 /// Waits until the broker must close a caller's connection.
 async fn forced(caller: Caller) -> Error {
     tokio::select! {
-        fault = caller.revoked() => Code::ConnectionForced.error(fault.text),
-        () = caller.home().stopping() => Error::moved(),
+        fault = caller.identity().revoked() => Code::ConnectionForced.error(fault.text),
+        () = caller.identity().home().stopping() => Error::moved(),
     }
 }
 

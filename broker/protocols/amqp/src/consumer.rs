@@ -82,7 +82,7 @@ impl ChannelSender {
     async fn reserve_memory(&self, records: &[(LeaseId, QueuedRecord)]) -> (usize, MemoryPermit) {
         let bytes: usize =
             records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
-        let mut permit = self.caller.peer().responses.permit();
+        let mut permit = self.caller.identity().peer().responses.permit();
         permit.grow(bytes, 0).await;
         (bytes, permit)
     }
@@ -295,7 +295,7 @@ pub(crate) async fn settle(
             true
         });
         if let Some(reason) = reason {
-            if Instant::now() >= deadline || caller.home().is_stopping() {
+            if Instant::now() >= deadline || caller.identity().home().is_stopping() {
                 let text = format!("cannot settle a delivery: {reason}");
                 return Err(Code::PreconditionFailed.error(text));
             }

@@ -136,11 +136,11 @@ async fn handle_frames(
         Ok(None) => return Ok(()),
         Err(error) => return Err(close(&mut frames, send_buffer, &error).await),
     };
-    if let Err(error) = admit(&visitor, &peer.service, caller.account()) {
+    if let Err(error) = admit(&visitor, &peer.service, caller.identity().account()) {
         return Err(close(&mut frames, send_buffer, &error).await);
     }
     if origin.hops > 0 {
-        send_buffer.push(frame::encode_account(caller.account()), None);
+        send_buffer.push(frame::encode_account(caller.identity().account()), None);
     }
     frames.bytes_max = negotiated.frame_bytes_max;
     send_buffer.set_heartbeat(negotiated.heartbeat.map(|interval| interval / 2));

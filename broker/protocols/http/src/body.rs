@@ -60,8 +60,8 @@ pub(super) async fn receive_signed<T, E: From<Failure>>(
     let (bytes, _unverified) =
         receive_within(body, max, budget, limits::AUTHENTICATION_DEADLINE).await?;
     let (caller, verified) = verify(&bytes)?;
-    visitor.admit(caller.account())?;
-    let mut permit = caller.requests().permit();
+    visitor.admit(caller.identity().account())?;
+    let mut permit = caller.identity().requests().permit();
     permit.grow(bytes.len(), 0).await;
     Ok((caller, verified, (bytes, permit)))
 }

@@ -60,7 +60,7 @@ impl Visitor {
         let text = "this path requires a token; send `Authorization: Bearer TOKEN` with the token from the broker's connection.json or from `logmill token create`";
         let caller = caller
             .map_err(|fault| if token.is_empty() { Fault::new(fault.code, text) } else { fault })?;
-        self.admit(caller.account())?;
+        self.admit(caller.identity().account())?;
         Ok(caller)
     }
 

@@ -119,9 +119,9 @@ impl Endpoint {
             let endpoint = Arc::clone(&self);
             let sample = move || {
                 let Some(started) = endpoint.started.get() else { return };
-                metrics::remove_deleted(&started.service);
-                let text = metrics::charted(&started.service);
-                let ends = metrics::topic_ends(&started.service);
+                metrics::collect::remove_deleted(&started.service);
+                let text = metrics::collect::charted(&started.service);
+                let ends = metrics::collect::topic_ends(&started.service);
                 let now = clock::now();
                 let mut shared = endpoint.history.lock();
                 let history = Arc::make_mut(&mut shared);

@@ -86,7 +86,7 @@ async fn render(
     let caller = authorize(&endpoint, request).await?;
     metrics::ready(ready(&endpoint).is_ok());
     let service = endpoint.started.get().map(|started| Arc::clone(&started.service));
-    Ok(metrics::scrape(service, caller).await?)
+    Ok(metrics::collect::scrape(service, caller).await?)
 }
 
 /// Returns the caller if it may read the series with names. It takes no connection slot, so that a
@@ -99,7 +99,7 @@ async fn authorize(endpoint: &Endpoint, request: Request) -> Result<Option<Calle
     let headers = request.into_parts().0.headers;
     if !headers.contains_key(AUTHORIZATION) {
         let anonymous = visitor.ok().and_then(|visitor| visitor.peer.anonymous(&shard));
-        return Ok(anonymous.filter(|caller| caller.principal().may_monitor()));
+        return Ok(anonymous.filter(|caller| caller.identity().principal().may_monitor()));
     }
     let visitor = visitor?;
     let token = visitor.bearer_token(&headers)?;

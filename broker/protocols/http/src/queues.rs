@@ -214,7 +214,7 @@ async fn open(
     if body.size_hint().exact() != Some(0) {
         return Err(Failure::bad("this request takes no body; put its parameters in the URL"));
     }
-    Ok(caller.queue(name, Some(Right::Consume))?)
+    Ok(caller.queues().open(name, Some(Right::Consume))?)
 }
 
 /// Parses a duration, in milliseconds.

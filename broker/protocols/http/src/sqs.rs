@@ -175,7 +175,7 @@ pub(super) async fn authenticate(
         }
         None => {
             let caller = visitor.sign_in(&head.headers).await?;
-            let received = receive(body, max, caller.requests()).await?;
+            let received = receive(body, max, caller.identity().requests()).await?;
             (caller, received)
         }
     };

@@ -105,7 +105,7 @@ impl Query {
         if let Some(wait) = self.wait {
             tokio::select! {
                 processed = caller.call(wait) => processed?,
-                fault = caller.revoked() => return Err(fault),
+                fault = caller.identity().revoked() => return Err(fault),
             }
         }
         caller.call(ops::StateRead(Box::new(self.request))).await

@@ -119,12 +119,14 @@ async fn serve_client(
     let Peer { service, responses: response_memory, .. } = session.peer.clone();
     let home = Arc::clone(&session.home);
     let caller = session.caller.subscribe();
-    if session.is_authenticated() && visitor.admit(&service, session.caller().account()).is_err() {
+    if session.is_authenticated()
+        && visitor.admit(&service, session.caller().identity().account()).is_err()
+    {
         // Anonymous clients have used their slots, but this one may have a token.
         session.caller.send_replace(None);
     }
     visitor.step(Box::pin(authenticate(&mut stream, &mut session))).await??;
-    visitor.admit(&service, session.caller().account())?;
+    visitor.admit(&service, session.caller().identity().account())?;
     let (reader, writer) = tokio::io::split(stream);
     let (frames, received) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
     let (responses, ready) = mpsc::channel(limits::KAFKA_REQUESTS_MAX);
@@ -180,8 +182,10 @@ async fn follow_token(mut caller: watch::Receiver<Option<Caller>>, visitor: &Vis
         let now = caller.borrow_and_update().clone();
         let ended = async {
             match &now {
-                Some(caller) => match visitor.admit(&caller.peer().service, caller.account()) {
-                    Ok(()) => Closed::Fault(caller.revoked().await),
+                Some(caller) => match visitor
+                    .admit(&caller.identity().peer().service, caller.identity().account())
+                {
+                    Ok(()) => Closed::Fault(caller.identity().revoked().await),
                     Err(error) => error.into(),
                 },
                 None => std::future::pending().await,
@@ -216,7 +220,7 @@ async fn read(
             let max = limits::KAFKA_REQUEST_BYTES_MAX;
             return Err(Closed::RequestTooLarge { length, max });
         }
-        let permit = caller.borrow().as_ref().map(|caller| caller.requests().permit());
+        let permit = caller.borrow().as_ref().map(|caller| caller.identity().requests().permit());
         let permit = permit.expect("an admitted client has authenticated");
         let Some(frame) = read_frame(&mut reader, length, permit).await? else {
             return Ok(());

@@ -153,7 +153,7 @@ impl Connection {
                 }
                 fault
             })?;
-        let admitted = self.visitor.admit(&self.peer.service, caller.account());
+        let admitted = self.visitor.admit(&self.peer.service, caller.identity().account());
         admitted.map_err(|error| Error::new(Code::ResourceExhausted, error.to_string()))?;
         Ok(caller.pinned(Arc::clone(&self.shard)))
     }
@@ -162,9 +162,11 @@ impl Connection {
         let (head, body) = request.into_parts();
         let caller = &self.authenticate(&head.headers).await?;
         let Shared { credits, waiting_bytes } = &self.shared;
-        let requests = Requests::new(body, caller.requests().clone(), Arc::clone(waiting_bytes));
+        let requests =
+            Requests::new(body, caller.identity().requests().clone(), Arc::clone(waiting_bytes));
         // Behind a proxy, concurrent calls of one connection may have different tokens.
-        let encoder = &Encoder { budget: caller.peer().responses.clone(), ..self.encoder.clone() };
+        let encoder =
+            &Encoder { budget: caller.identity().peer().responses.clone(), ..self.encoder.clone() };
         let path = head.uri.path();
         let method = path.strip_prefix("/google.pubsub.v1.").unwrap_or_default();
         let bytes_max = match method {

@@ -33,7 +33,7 @@ pub(crate) fn decode(request: Bytes, now: Timestamp) -> Result<(Name, Vec<Record
 /// Returns once all messages are durable. A large request takes several commits, in order, so after an error
 /// the first of its messages may be stored.
 pub(crate) async fn publish(caller: &Caller, request: Bytes) -> Result<api::PublishResponse> {
-    let (name, records) = decode(request, caller.home().now())?;
+    let (name, records) = decode(request, caller.identity().home().now())?;
     let writer = caller.writer(&name.to_topic())?;
     let topic = Topic::open(&caller.topology()?, &name, Right::Produce).await?.record;
     let mut rest = &records[..];

@@ -152,7 +152,7 @@ impl PullStream {
 
     /// Returns only with an error.
     async fn deliver(&self) -> Result<()> {
-        let shard = self.caller.home();
+        let shard = self.caller.identity().home();
         loop {
             // A message that is leased while the client does not read would only expire.
             drop(self.parts.reserve().await);

@@ -119,7 +119,7 @@ pub(crate) async fn settle(
     }
     for answers in leases.chunks(QueuePoll::ANSWERS_MAX) {
         let outcomes = settle_leases(&queue, answers, is_exactly_once).await?;
-        let now = caller.home().now();
+        let now = caller.identity().home().now();
         for ((lease, disposition), outcome) in answers.iter().zip(outcomes) {
             let (ids, until) = match (outcome, disposition) {
                 (SettleOutcome::Failed(reason), _) => {

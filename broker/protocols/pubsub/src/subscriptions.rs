@@ -46,7 +46,8 @@ impl Subscription {
         if settings::push_config(&subscription.settings).is_some() {
             return Err(Error::precondition(format!("{name} is a push subscription")));
         }
-        let mut queue = caller.queue(subscription.deployment.clone(), Some(Right::Consume))?;
+        let mut queue =
+            caller.queues().open(subscription.deployment.clone(), Some(Right::Consume))?;
         queue.key_runs = subscription.settings.enable_message_ordering;
         // Without a retry policy, a message that is nacked repeatedly would starve the others.
         queue.retries_last = subscription.settings.retry_policy.is_none();
@@ -90,7 +91,7 @@ async fn deploy(
         let target = Name::topic(&policy.dead_letter_topic)?;
         Topic::open(&caller.topology()?, &target, Right::Deploy).await?;
     }
-    caller.change(ops::ModuleDeploy(Box::new(request)).into(), Mode::Force).await?;
+    caller.metadata().change(ops::ModuleDeploy(Box::new(request)).into(), Mode::Force).await?;
     Ok(with_topic(settings, Some(topic)))
 }
 
@@ -207,7 +208,7 @@ pub(crate) async fn seek(caller: &Caller, request: api::SeekRequest) -> Result<a
         name: Subscription::open(&caller.topology()?, &name).await?.deployment,
         to: StartPosition::Time(
             Timestamp(to_ms("time", since_epoch, 0..=u64::MAX)?)
-                .min(caller.home().now().plus_ms(1)),
+                .min(caller.identity().home().now().plus_ms(1)),
         ),
         topic: None,
         partition: None,

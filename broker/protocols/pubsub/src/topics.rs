@@ -124,7 +124,7 @@ pub(crate) async fn update(
         }
         let gateway = Some(GatewayTopic::with_settings(&changed.name, &to_settings(&changed)?));
         let alter = ops::TopicAlter { change, gateway, ..ops::TopicAlter::new(name.to_topic()) };
-        caller.change(alter.into(), Mode::Force).await?;
+        caller.metadata().change(alter.into(), Mode::Force).await?;
         Ok(changed)
     };
     caller.retry_on_conflict(attempt).await

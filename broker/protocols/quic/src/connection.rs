@@ -152,7 +152,7 @@ fn close(connection: &Connection, fault: &Fault) {
 
 async fn serve_client(connection: &Connection, windows: &WindowBudget, client: Authenticated) {
     let Authenticated { client: name, caller, permit: _permit, mut writer } = client;
-    let shard = caller.home();
+    let shard = caller.identity().home();
     let _open = metrics::Open::connection();
     let (window, _memory) = windows.widen(connection);
     debug!(client = name, "client connected");
@@ -162,7 +162,7 @@ async fn serve_client(connection: &Connection, windows: &WindowBudget, client: A
         streams.spawn(writer.finish().in_current_span());
         tokio::select! {
             () = serve_streams(&caller, connection, window, &mut streams) => {}
-            fault = caller.revoked() => close(connection, &fault),
+            fault = caller.identity().revoked() => close(connection, &fault),
         }
     }
     let last_responses = async { while streams.join_next().await.is_some() {} };
@@ -189,7 +189,7 @@ async fn serve_streams(
     loop {
         tokio::select! {
             biased;
-            () = caller.home().stopping() => return,
+            () = caller.identity().home().stopping() => return,
             Some(result) = streams.join_next() => {
                 if let Err(error) = result {
                     error!(%error, "stream task failed");
@@ -213,7 +213,8 @@ async fn serve_streams(
 async fn serve_stream(client: Arc<Client>, send: SendStream, recv: RecvStream) {
     let mut reader = FrameReader::new(recv, logmill_wire::Accepts::OPENINGS);
     let writer = FrameWriter::new(send);
-    let opening = reader.next_within(&client.caller.peer().uploads, limits::LARGE_REQUEST_BYTES);
+    let opening =
+        reader.next_within(&client.caller.identity().peer().uploads, limits::LARGE_REQUEST_BYTES);
     let (kind, bytes, mut memory) = match opening.await {
         Ok(Some((Frame::Open(kind, bytes), memory))) => (kind, bytes, memory),
         Ok(_) => return,

@@ -86,15 +86,18 @@ async fn admit(
         let text = format!("the client name is too long; at most {max} bytes are allowed");
         return Err(Fault::bad_request(text));
     }
-    let permit = peer.service.admission.admit(caller.account())?;
+    let permit = peer.service.admission.admit(caller.identity().account())?;
     Ok((caller.pinned(shard), permit))
 }
 
 /// Builds the response to an accepted hello.
 pub(crate) fn welcome(caller: &Caller) -> Welcome {
-    let home = caller.home();
-    let token_name = caller.principal().token_name().cloned();
-    Welcome { token_name, ..build_welcome(&caller.peer().service, home.id(), home.epoch(), None) }
+    let home = caller.identity().home();
+    let token_name = caller.identity().principal().token_name().cloned();
+    Welcome {
+        token_name,
+        ..build_welcome(&caller.identity().peer().service, home.id(), home.epoch(), None)
+    }
 }
 
 /// Builds the response that redirects a client to the broker that owns its shard.

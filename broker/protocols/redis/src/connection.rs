@@ -164,7 +164,7 @@ impl Connection {
         self.commit_pipeline().await;
         self.session.output.flush().await;
         let queued_bytes = self.transaction.iter().flatten().map(|queued| queued.bytes).sum();
-        let budget = self.session.identity.as_ref().map(|(caller, _)| caller.requests());
+        let budget = self.session.identity.as_ref().map(|(caller, _)| caller.identity().requests());
         tokio::select! {
             biased;
             closed = interruption(&self.session) => Err(closed),
@@ -346,7 +346,7 @@ impl Connection {
 async fn interruption(session: &Session) -> Closed {
     let unauthorized = async {
         match &session.identity {
-            Some((caller, _)) => Closed::Interrupted(caller.revoked().await),
+            Some((caller, _)) => Closed::Interrupted(caller.identity().revoked().await),
             None => {
                 sleep_until(session.deadline).await;
                 AdmissionError::HandshakeTimeout.into()

@@ -53,7 +53,7 @@ impl Group {
         if !settings.is_some_and(|settings| is_group_of(&stream, &settings)) {
             return Ok(None);
         }
-        let queue = cx.caller.queue(name.queue(), Some(Right::Consume))?;
+        let queue = cx.caller.queues().open(name.queue(), Some(Right::Consume))?;
         Ok(Some(Self { stream, queue }))
     }
 

@@ -134,7 +134,7 @@ async fn create(
         };
         let patch = patch.annotated([(NAME_ANNOTATION.to_owned(), name.group.clone())].into());
         let deploy = ops::ModuleDeploy(Box::new(DeployRequest::queue(name.queue(), None, patch)));
-        caller.change(deploy.into(), Mode::default()).await?;
+        caller.metadata().change(deploy.into(), Mode::default()).await?;
         Ok(Reply::OK)
     };
     cx.caller.retry_on_conflict(attempt).await

@@ -62,7 +62,7 @@ pub(crate) async fn run(cx: &Context<'_>, command: KeyCommand) -> Result<Reply> 
             cx.caller.authorize("topic.delete", &Permission::AnyTopic(Right::Admin))?;
             for (key, stream) in list(cx).await? {
                 if stream.own_key().is_some()
-                    && cx.caller.principal().allows(Right::Admin, &stream.topic)
+                    && cx.caller.identity().principal().allows(Right::Admin, &stream.topic)
                 {
                     delete(cx, &key).await?;
                 }

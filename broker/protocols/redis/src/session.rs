@@ -54,12 +54,16 @@ pub(crate) struct Context<'a> {
 
 impl Context<'_> {
     pub(crate) fn now(&self) -> Timestamp {
-        self.caller.home().now()
+        self.caller.identity().home().now()
     }
 
     /// Waits until the token's quota and the memory allow a reply with entries.
     pub(crate) async fn ready_to_read(&mut self) -> Result<()> {
-        self.caller.home().unless_stopping(self.caller.ready_to_read()).await?;
+        self.caller
+            .identity()
+            .home()
+            .unless_stopping(self.caller.identity().meter().ready_to_read())
+            .await?;
         self.output.reserve().await;
         Ok(())
     }
@@ -73,7 +77,10 @@ impl Context<'_> {
 
     /// Like [`entry`](Self::entry), and counts it toward the token's quota.
     pub(crate) fn send_entry(&mut self, id: EntryId, record: &impl RecordView) -> Reply {
-        self.caller.record_sent(1, logmill_model::BatchBuilder::encoded_bytes(record));
+        self.caller
+            .identity()
+            .meter()
+            .record_sent(1, logmill_model::BatchBuilder::encoded_bytes(record));
         self.entry(id, record)
     }
 
@@ -116,7 +123,7 @@ impl Session {
     }
 
     fn admit(&self, caller: Caller) -> Result<(Caller, Topology)> {
-        let admitted = self.visitor.admit(&self.peer.service, caller.account());
+        let admitted = self.visitor.admit(&self.peer.service, caller.identity().account());
         admitted
             .map_err(|error| Error::new(format_args!("max number of clients reached: {error}")))?;
         let caller = caller.pinned(Arc::clone(&self.shard));

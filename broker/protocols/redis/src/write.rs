@@ -160,7 +160,7 @@ async fn prepare(
             if plans.iter().all(|plan| matches!(plan, Plan::Skip(_))) {
                 return Ok((plans, None));
             }
-            if !cx.caller.creates_topics() {
+            if !cx.caller.metadata().creates_topics() {
                 let text = "no such key, and this broker creates no topics on first use; create the stream with XGROUP CREATE and MKSTREAM";
                 return Err(Error::new(text).into());
             }

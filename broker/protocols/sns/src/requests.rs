@@ -53,7 +53,7 @@ impl<'a> Context<'a> {
     }
 
     fn now(&self) -> Timestamp {
-        self.client.caller.home().now()
+        self.client.caller.identity().home().now()
     }
 
     /// Takes the ARN of a topic from `parameter`. Fails if it is missing or invalid, or names another region than the

@@ -37,7 +37,7 @@ impl Client {
         name: DeploymentName,
         right: Option<Right>,
     ) -> Result<(Handle, Queue), Error> {
-        let handle = match self.caller.queue(name.clone(), right) {
+        let handle = match self.caller.queues().open(name.clone(), right) {
             Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
                 let text = format!("queue {name} does not exist; create it with CreateQueue");
                 return Err(Error::new(Kind::NoQueue, text));
@@ -62,7 +62,7 @@ impl Client {
     }
 
     pub(crate) fn now(&self) -> Timestamp {
-        self.caller.home().now()
+        self.caller.identity().home().now()
     }
 
     /// Returns the URL by which this client addresses `queue`.

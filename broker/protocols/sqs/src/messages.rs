@@ -116,7 +116,10 @@ impl NewMessage {
             headers.push(Header::new(TRACE, request_trace.clone()));
         }
         headers.extend(idempotency_key.map(|key| Header::new(Idempotency::HEADER, key)));
-        headers.push(Header::new(SENDER_HEADER, client.caller.principal().name().to_owned()));
+        headers.push(Header::new(
+            SENDER_HEADER,
+            client.caller.identity().principal().name().to_owned(),
+        ));
 
         let value = Some(self.message_body.into());
         let record =

@@ -86,7 +86,7 @@ impl Fixture {
         let producer = callers.pop().unwrap();
         let tenant = callers.pop().unwrap();
         let reader = tenant.reader(&topic()).unwrap();
-        let queue = tenant.queue("q".parse().unwrap(), None).unwrap();
+        let queue = tenant.queues().open("q".parse().unwrap(), None).unwrap();
         Self {
             store,
             operator,
@@ -152,7 +152,12 @@ async fn requests_share_a_commit_only_within_the_quota() {
     };
     let operator = &fixture.operator;
     let token = operator.call(token).await.unwrap().token;
-    let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+    let caller = operator
+        .identity()
+        .peer()
+        .authenticate(operator.identity().home(), None, &token)
+        .await
+        .unwrap();
     let writer = caller.writer(&topic()).unwrap();
     let batches = vec![Produce::new(0, batch(&["a"])); 30];
     assert!(writer.try_append_together(&batches).await.is_none());
@@ -203,7 +208,7 @@ async fn receive(session: &QueueSession, wait_ms: u64) -> Result<Polled, Fault> 
 
 /// Opens a session on a queue by its name.
 async fn open_session(caller: &Caller, queue: &str) -> Result<QueueSession, Fault> {
-    let queue = caller.queue(queue.parse().unwrap(), None)?;
+    let queue = caller.queues().open(queue.parse().unwrap(), None)?;
     Box::pin(queue.open_session(SessionRole::Consumer, None)).await
 }
 
@@ -299,7 +304,12 @@ async fn a_restricted_token_binds_its_own_topics_whatever_the_name_of_the_bindin
         owner: None,
     };
     let token = operator.call(create).await.unwrap().token;
-    let app = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+    let app = operator
+        .identity()
+        .peer()
+        .authenticate(operator.identity().home(), None, &token)
+        .await
+        .unwrap();
     let topology = app.topology().unwrap();
     let jobs = || QueueDeclaration::new("app.jobs".parse().unwrap());
     Box::pin(topology.declare_queue(jobs())).await.unwrap();
@@ -342,7 +352,7 @@ async fn a_group_cannot_commit_in_a_route_only_topic() {
     Box::pin(topology.declare_topic(ops::TopicCreate::new(events.clone(), 1, policy)))
         .await
         .unwrap();
-    let group = fixture.tenant.group("group.commit", "g".parse().unwrap()).unwrap();
+    let group = fixture.tenant.groups().open("group.commit", "g".parse().unwrap()).unwrap();
     assert_eq!(group.committable_partitions(&topic()).unwrap(), 1);
     assert_eq!(error_code(group.committable_partitions(&events)), Some(ErrorCode::BadRequest));
 }

@@ -1,30 +1,82 @@
-//! Requests that look up definitions, decide, and then make one change.
+//! Optimistic concurrency for requests that look up definitions, decide, and then make one change.
 //!
-//! The caller of an attempt notes what its lookups return, and **its change commits only if that is still current**.
-//! Otherwise the request starts again. Concurrent requests of all protocols thus equal some serial order, without a lock.
+//! Between such a request's lookups and its change, another request may change the *catalog*, which
+//! holds the definitions of topics and deployments. So each run of the request, called an *attempt*,
+//! records what its lookups return, and **its change commits only if those results are still
+//! current**. Otherwise the change fails with a *conflict*, and the request starts again. Concurrent
+//! requests of all protocols thus equal some serial order, without a lock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use logmill_engine::{CatalogError, Observed};
-use logmill_model::{DeploymentName, ShardId};
-use logmill_wire::{Change, ErrorCode, Fault, Mode};
+use logmill_wire::{ErrorCode, Fault};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Caller, Context};
-use crate::Result;
-use crate::forwarding::calls::ForwardedRequest;
-
-/// Each conflict means that another change has committed, so this many concurrent requests for one resource all succeed.
+/// The most attempts at one request. Each conflict means that another change has committed, so this
+/// many concurrent requests for one resource all succeed.
 const ATTEMPTS_MAX: u32 = 64;
-/// How much each conflict adds to the longest pause before the next attempt.
+/// How much each conflict adds to the upper bound of the random pause before the next attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(8);
 
-/// One run of a request.
+/// A shared handle to the state of one attempt. The default belongs to no attempt, and records
+/// nothing.
+#[derive(Clone, Default)]
+pub(crate) struct Attempt(Option<Arc<Mutex<AttemptState>>>);
+
 #[derive(Default)]
-pub(crate) struct Attempt {
+struct AttemptState {
+    /// The results of the attempt's lookups so far.
     observed: Vec<Observed>,
+    /// Whether the attempt's change has failed with a conflict.
     has_conflict: bool,
+}
+
+impl Attempt {
+    /// Records the result of a lookup. Outside an attempt, `found` is not called.
+    pub(crate) fn observe(&self, found: impl FnOnce() -> Observed) {
+        if let Some(state) = &self.0 {
+            let found = found();
+            state.lock().observed.push(found);
+        }
+    }
+
+    /// The results of the lookups so far, which are the precondition of the attempt's change.
+    pub(crate) fn observed(&self) -> Vec<Observed> {
+        match &self.0 {
+            Some(state) => state.lock().observed.clone(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Records whether the attempt's change failed with a conflict, and returns the fault for the
+    /// client.
+    pub(crate) fn note_failure(&self, error: ChangeError) -> Fault {
+        if let Some(state) = &self.0 {
+            state.lock().has_conflict = matches!(error, ChangeError::Conflict);
+        }
+        error.into()
+    }
+}
+
+/// Runs `request` with a new attempt until one ends without a conflict, at most [`ATTEMPTS_MAX`]
+/// times. Returns the output of the last run.
+pub(super) async fn repeat_while_conflicting<F: Future>(
+    request: impl Fn(Attempt) -> F,
+) -> F::Output {
+    let mut attempts = 0;
+    loop {
+        let state = Arc::<Mutex<AttemptState>>::default();
+        let output = Box::pin(request(Attempt(Some(Arc::clone(&state))))).await;
+        attempts += 1;
+        if !state.lock().has_conflict || attempts == ATTEMPTS_MAX {
+            return output;
+        }
+
+        let jitter = f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX);
+        tokio::time::sleep((BACKOFF_STEP * attempts).mul_f64(jitter)).await;
+    }
 }
 
 /// The reason that a change of the catalog failed.
@@ -69,82 +121,4 @@ pub(crate) enum ChangeOutcome {
     Applied,
     /// A lookup on which the change was based is outdated, so nothing was changed.
     Conflict,
-}
-
-impl Caller {
-    /// Runs a request again, up to a limit, while other changes invalidate its lookups of topics, queues and
-    /// bindings. It must use the caller that it is given, make at most one change, with [`change`](Self::change) or a
-    /// [`Topology`](crate::Topology), and have no effect before that.
-    pub async fn retry_on_conflict<F: Future>(&self, request: impl Fn(Self) -> F) -> F::Output {
-        // Other shards may lag.
-        let controller = self.peer().service.shard(ShardId::CONTROLLER);
-        let caller = controller.map_or_else(|| self.clone(), |shard| self.clone().pinned(shard));
-        let mut attempts = 0;
-        loop {
-            let attempt = Arc::default();
-            let output = Box::pin(request(caller.clone().for_attempt(Arc::clone(&attempt)))).await;
-            attempts += 1;
-            if !attempt.lock().has_conflict || attempts == ATTEMPTS_MAX {
-                return output;
-            }
-            let jitter = f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX);
-            tokio::time::sleep((BACKOFF_STEP * attempts).mul_f64(jitter)).await;
-        }
-    }
-
-    /// Makes a change, whichever broker owns the controller shard.
-    ///
-    /// # Errors
-    /// Those of the operation with the same effect; overloaded if a lookup of this attempt is outdated.
-    pub async fn change(&self, change: Change, mode: Mode) -> Result<()> {
-        let call = ForwardedRequest::change(change, mode, self.observed());
-        let error = match Box::pin(self.call_shard(ShardId::CONTROLLER, &call)).await {
-            Ok(ChangeOutcome::Applied) => return Ok(()),
-            Ok(ChangeOutcome::Conflict) => ChangeError::Conflict,
-            Err(fault) => ChangeError::Failed(fault),
-        };
-        Err(self.note_failure(error))
-    }
-
-    pub(crate) async fn change_here(
-        &self,
-        change: Change,
-        mode: Mode,
-        observed: Vec<Observed>,
-    ) -> Result<ChangeOutcome> {
-        match self.topology()?.apply_if_current(vec![change.into()], mode, observed).await {
-            Ok(_) => Ok(ChangeOutcome::Applied),
-            Err(ChangeError::Conflict) => Ok(ChangeOutcome::Conflict),
-            Err(ChangeError::Failed(fault)) => Err(fault),
-        }
-    }
-
-    /// Notes the result of a lookup, if this is the caller of an attempt.
-    pub(crate) fn observe(&self, found: impl FnOnce() -> Observed) {
-        if let Some(attempt) = self.attempt() {
-            let found = found();
-            attempt.lock().observed.push(found);
-        }
-    }
-
-    pub(crate) fn observed(&self) -> Vec<Observed> {
-        self.attempt().map(|attempt| attempt.lock().observed.clone()).unwrap_or_default()
-    }
-
-    /// Notes whether the attempt's change failed with a conflict, and returns the fault for the client.
-    pub(crate) fn note_failure(&self, error: ChangeError) -> Fault {
-        if let Some(attempt) = self.attempt() {
-            attempt.lock().has_conflict = matches!(error, ChangeError::Conflict);
-        }
-        error.into()
-    }
-}
-
-impl Context {
-    /// Call it before the lookup, so that a change in between is a conflict.
-    pub(crate) fn observe_deployment(&self, name: &DeploymentName) {
-        self.caller.observe(|| {
-            self.engine().shards().with_definitions(|catalog| Observed::deployment(catalog, name))
-        });
-    }
 }

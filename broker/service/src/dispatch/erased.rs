@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use logmill_engine::Error;
 use logmill_wire::{Effect, Request, Response, with_operation};
 
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 

@@ -18,7 +18,8 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::caller::{Caller, Context};
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::operation::Handler;
 use crate::{Permission, Phase, Service, Shard, hash_token};
 
@@ -57,7 +58,12 @@ impl Fixture {
             owner: None,
         };
         let token = self.operator.call(create).await.unwrap().token;
-        self.operator.peer().authenticate(self.operator.home(), None, &token).await.unwrap()
+        self.operator
+            .identity()
+            .peer()
+            .authenticate(self.operator.identity().home(), None, &token)
+            .await
+            .unwrap()
     }
 }
 
@@ -124,12 +130,12 @@ async fn traces_and_decisions_count_against_the_read_quota() {
     let fixture = Fixture::start().await;
     let topic: TopicName = "t".parse().unwrap();
     let name: DeploymentName = "q".parse().unwrap();
-    Box::pin(process_a_record(&fixture.operator.home().engine, &topic, &name)).await;
+    Box::pin(process_a_record(&fixture.operator.identity().home().engine, &topic, &name)).await;
 
     let tenant = fixture.tenant("traces", NonZeroU64::new(1)).await;
     let trace = ops::Trace { topic, partition: 0, offset: Offset::ZERO };
     assert_eq!(tenant.call(trace.clone()).await.unwrap().attempts.len(), 1);
-    assert!(tenant.throttle().unwrap().consume.blocked_until().is_some());
+    assert!(tenant.identity().meter().throttle().unwrap().consume.blocked_until().is_some());
     assert!(timeout(WAIT, tenant.call(trace)).await.is_err());
 
     let tenant = fixture.tenant("decisions", NonZeroU64::new(1)).await;
@@ -143,6 +149,6 @@ async fn traces_and_decisions_count_against_the_read_quota() {
         shard: None,
     });
     assert_eq!(tenant.call(list.clone()).await.unwrap().decisions.len(), 1);
-    assert!(tenant.throttle().unwrap().consume.blocked_until().is_some());
+    assert!(tenant.identity().meter().throttle().unwrap().consume.blocked_until().is_some());
     assert!(timeout(WAIT, tenant.call(list)).await.is_err());
 }

@@ -11,8 +11,8 @@ use logmill_wire::{ErrorCode, Fault, Message, Protocol};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use super::{Origin, Traffic};
 use crate::credential::Proof;
+use crate::links::{Origin, Traffic};
 
 /// The first message of a stream.
 #[derive(Serialize, Deserialize)]

@@ -10,10 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
+use super::Reached;
 use super::messages::{self, Purpose, SentFault};
-use super::placement::remote_owner;
-use super::{LinkStream, Reached, Resource};
-use crate::{Result, Service, Shard, limits};
+use super::placement::{Resource, remote_owner};
+use crate::links::LinkStream;
+use crate::service::Service;
+use crate::shard::Shard;
+use crate::{Result, limits};
 use logmill_wire::Protocol;
 
 #[derive(Serialize, Deserialize)]

@@ -13,9 +13,10 @@ use logmill_model::ShardId;
 use logmill_wire::{ErrorCode, Fault, Protocol};
 use tokio::time::timeout;
 
-use super::Links;
 use super::messages::{self, Header, Purpose, Receipt};
-use crate::{Result, Service};
+use crate::Result;
+use crate::links::Links;
+use crate::service::Service;
 
 /// The time for a peer to respond, including the handshake of a new link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,16 +14,15 @@ use logmill_wire::{
 use serde_json::json;
 
 use crate::audit::removal_detail;
-use crate::caller::Context;
 use crate::caller::attempts::ChangeError;
+use crate::context::Context;
 use crate::handlers::broker::new_token;
 use crate::handlers::deployments::{condition_parameters, webhook_detail};
 use crate::handlers::parameters;
 use crate::handlers::schedules::cron_detail;
 use crate::handlers::topics::label_names;
-use crate::operation::{Cost, Handler, Scope};
+use crate::operation::{Cost, Handler, Scope, after_change, run_to_end};
 use crate::permission::Permission;
-use crate::spread::{after_change, run_to_end};
 
 impl Handler for ops::CatalogApply {
     const SCOPE: Scope = Scope::Controller;
@@ -90,9 +89,10 @@ impl Context {
             for (index, command) in (0..).zip(changes) {
                 let (name, permission, detail) = cx.describe(command);
                 let effect = if is_dry_run { Effect::Read } else { Effect::Admin };
-                cx.authorize(name, effect, &permission)
+                cx.identity()
+                    .authorize(&cx.shard, name, effect, &permission)
                     .map_err(|fault| fault.at_record(Some(index)))?;
-                let mut audit = cx.audit(name, permission.to_string());
+                let mut audit = cx.identity().audit(&cx.shard, name, permission.to_string());
                 audit.prepend_detail(&detail);
                 audits.push(audit);
                 subjects.extend(

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Result, list, parameters};
 use crate::authentication::UNAUTHENTICATED;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 use crate::scram::scram_verifiers;
@@ -26,9 +26,9 @@ impl Handler for ops::Status {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let mut status = list(cx, |cx| async move {
-            let format = |reason: &WaitReason| cx.format_locations(reason);
+            let format = |reason: &WaitReason| cx.redactor().format_locations(reason);
             let mut status = cx.engine().status_with(&format).await;
-            cx.redact_status(&mut status);
+            cx.redactor().redact_status(&mut status);
             status
         })
         .await?;

@@ -7,7 +7,7 @@ use logmill_wire::{DeadLetterEdit, Mode, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
 

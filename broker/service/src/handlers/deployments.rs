@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
@@ -149,7 +149,7 @@ impl Handler for ops::ModuleDescribe {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
         cx.engine().reports().report(&self.name, &format).await
     }
 }

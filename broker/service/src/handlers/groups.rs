@@ -8,7 +8,7 @@ use logmill_wire::{Mode, TopicPartition, ops};
 use serde_json::json;
 
 use super::{Result, parameters};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 

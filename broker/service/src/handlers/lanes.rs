@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::Result;
 use super::queues::{poll, wait_for_response_memory};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::Handler;
 use crate::permission::Permission;
 

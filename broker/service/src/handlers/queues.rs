@@ -12,18 +12,19 @@ use logmill_wire::{
 use serde_json::json;
 
 use super::{Result, list, parameters, report_all};
-use crate::caller::{Caller, Context};
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
 /// Settles leases and leases new records, within the caller's quota.
 pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
     if poll.answers.is_empty() {
-        cx.caller.ready_to_read().await;
+        cx.identity().meter().ready_to_read().await;
     }
     skip_leasing_over_quota(&cx.caller, &mut poll);
     poll.worker.get_or_insert_with(|| default_worker(&cx.caller));
-    let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+    let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
     let polled = cx.engine().queues().poll(cx.principal(), poll, &format).await?;
     record_sent(&cx.caller, &polled);
     Ok(polled)
@@ -31,7 +32,7 @@ pub(crate) async fn poll(cx: &Context, mut poll: QueuePoll) -> Result<Polled> {
 
 /// The name of a worker that gives none.
 pub(crate) fn default_worker(caller: &Caller) -> String {
-    let peer = caller.peer();
+    let peer = caller.identity().peer();
     format!("{}://{}", peer.protocol, peer.address)
 }
 
@@ -39,14 +40,18 @@ pub(crate) fn default_worker(caller: &Caller) -> String {
 pub(crate) fn record_sent(caller: &Caller, polled: &Polled) {
     let bytes =
         polled.records.iter().map(|(_, queued)| BatchBuilder::encoded_bytes(&queued.record)).sum();
-    caller.record_sent(polled.records.len(), bytes);
+    caller.identity().meter().record_sent(polled.records.len(), bytes);
 }
 
 /// Makes a poll with answers lease nothing while the caller's quota is used up. Delaying the
 /// acknowledgments would let their leases expire.
 pub(crate) fn skip_leasing_over_quota(caller: &Caller, poll: &mut QueuePoll) {
     if !poll.answers.is_empty()
-        && caller.throttle().is_some_and(|throttle| throttle.consume.blocked_until().is_some())
+        && caller
+            .identity()
+            .meter()
+            .throttle()
+            .is_some_and(|throttle| throttle.consume.blocked_until().is_some())
     {
         poll.max = 0;
     }
@@ -54,7 +59,7 @@ pub(crate) fn skip_leasing_over_quota(caller: &Caller, poll: &mut QueuePoll) {
 
 /// Waits until leased records would fit into the memory for responses. It holds none of that.
 pub(crate) async fn wait_for_response_memory(caller: &Caller) {
-    caller.peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
+    caller.identity().peer().responses.permit().grow(QueuePoll::BYTES_MAX as usize, 0).await;
 }
 
 impl Handler for ops::QueuePoll {
@@ -159,7 +164,7 @@ impl Handler for ops::QueueRelease {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
         cx.engine().queues().release(&self, &format).await
     }
 }
@@ -194,7 +199,7 @@ fn may_have_other_readers(cx: &Context, queue: &DeploymentName, topic: &TopicNam
 }
 
 /// Skips all records that a queue has in one shard, including leased ones, and cancels the delayed ones.
-/// [`Caller::purge_queue`](crate::Caller::purge_queue) covers all shards.
+/// [`Queues::purge`](crate::Queues::purge) covers all shards.
 #[derive(Debug, Clone)]
 pub struct QueuePurge {
     /// The queue.

@@ -6,7 +6,7 @@ use logmill_wire::{ReplayBaseline, ReplayDescription, ReplayMode, TracedVerdict,
 use serde_json::json;
 
 use super::{Result, parameters, redact_topic};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;
 
@@ -20,23 +20,26 @@ impl Handler for ops::Trace {
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
         let shows = |topic: Option<&TopicName>| cx.principal().sees_source(topic);
-        let quota = cx.caller.scan_quota();
+        let quota = cx.identity().meter().scan_quota();
         let search =
             cx.engine().traces().trace(&self.topic, self.partition, self.offset, shows, &quota);
         let mut trace = Box::pin(search).await?;
         let sees = |topic: &TopicName| cx.principal().sees(topic);
         // The chain ends at a hidden link; skipping it would join records that are not adjacent.
-        let visible = trace.sources.iter().take_while(|source| cx.is_granted(&source.deployment));
+        let visible =
+            trace.sources.iter().take_while(|source| cx.principal().is_granted(&source.deployment));
         let visible = visible.count();
         trace.sources.truncate(visible);
-        trace.copies.retain(|copy| sees(&copy.topic) && cx.is_granted(&copy.deployment));
-        trace.attempts.retain(|attempt| cx.is_granted(&attempt.deployment));
+        trace
+            .copies
+            .retain(|copy| sees(&copy.topic) && cx.principal().is_granted(&copy.deployment));
+        trace.attempts.retain(|attempt| cx.principal().is_granted(&attempt.deployment));
         // A dropped copy reveals its binding, and that the destination has the idempotency key.
         trace.attempts.retain(|attempt| {
             attempt.verdict != TracedVerdict::Duplicate
                 || attempt.outputs.iter().all(|output| output.topic.as_ref().is_none_or(sees))
         });
-        trace.waiting.retain(|waiting| cx.is_granted(&waiting.deployment));
+        trace.waiting.retain(|waiting| cx.principal().is_granted(&waiting.deployment));
         for attempt in &mut trace.attempts {
             attempt.outputs.retain(|output| output.topic.as_ref().is_none_or(sees));
             // A URL may hold credentials.
@@ -60,7 +63,7 @@ impl Handler for ops::TraceOf {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        Ok(cx.engine().traces().decisions(&self.0, &cx.caller.scan_quota()).await?)
+        Ok(cx.engine().traces().decisions(&self.0, &cx.identity().meter().scan_quota()).await?)
     }
 }
 
@@ -116,7 +119,7 @@ impl Handler for ops::ReplayStages {
 fn add_wait_reason(cx: &Context, replay: &mut ReplayDescription) {
     if replay.state.is_working() {
         let reason = cx.engine().replays().wait_reason(replay.replay);
-        replay.reason = reason.map(|reason| cx.format_wait_reason(&reason));
+        replay.reason = reason.map(|reason| cx.redactor().format_wait_reason(&reason));
     }
 }
 

@@ -4,7 +4,7 @@ use logmill_model::{BatchBuilder, DeploymentName, Right};
 use logmill_wire::{CronEntry, Mode, ScheduleDescription, ScheduleRequest, ops};
 
 use super::Result;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Handler, Scope};
 use crate::permission::Permission;
 
@@ -14,7 +14,7 @@ impl Handler for ops::ScheduleCreate {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.caller.record_received(1, BatchBuilder::encoded_bytes(&self.0.record));
+        cx.identity().meter().record_received(1, BatchBuilder::encoded_bytes(&self.0.record));
         cx.engine().schedules().create(*self.0).await
     }
 }
@@ -33,7 +33,7 @@ impl Handler for QueueSchedule {
     }
 
     async fn run(self, cx: &Context) -> Result<Self::Response> {
-        cx.caller.record_received(1, BatchBuilder::encoded_bytes(&self.request.record));
+        cx.identity().meter().record_received(1, BatchBuilder::encoded_bytes(&self.request.record));
         cx.engine().schedules().create_for_queue(*self.request, self.queue).await
     }
 }

@@ -5,7 +5,7 @@ use logmill_model::DeploymentName;
 use logmill_wire::ops;
 
 use super::Result;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
 

@@ -5,7 +5,7 @@ use logmill_model::Right;
 use logmill_wire::{TimelineKind, TimelinePage, ops};
 
 use super::Result;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::metrics;
 use crate::operation::{Cost, Handler};
 use crate::permission::Permission;
@@ -23,7 +23,7 @@ impl Handler for ops::Timeline {
             Permission::Topic(Right::Consume, topic).check(cx.principal(), cx.engine())?;
         }
         let allows = |part: TimelinePart<'_>| is_allowed(cx, part);
-        let quota = cx.caller.scan_quota();
+        let quota = cx.identity().meter().scan_quota();
         let search = Box::pin(cx.engine().traces().timeline(&self.0, &allows, &quota));
         let page =
             cx.shard.unless_stopping(search).await.map_err(|_| StateError::ShuttingDown)??;
@@ -36,7 +36,7 @@ fn is_allowed(cx: &Context, part: TimelinePart<'_>) -> bool {
     match part {
         TimelinePart::Records(topic) => cx.allows(Permission::Topic(Right::Consume, topic)),
         TimelinePart::Positions(topic) => cx.principal().sees_source(topic),
-        TimelinePart::Attempts(name) => cx.is_granted(name),
+        TimelinePart::Attempts(name) => cx.principal().is_granted(name),
         TimelinePart::Failures(name) => cx.allows(Permission::History(name)),
         TimelinePart::Urls(name) => cx.allows(Permission::Deployment(name)),
         TimelinePart::State(name) => cx.allows(Permission::State(name)),
@@ -53,5 +53,5 @@ fn record_sent(cx: &Context, page: &TimelinePage) {
             bytes += value.as_ref().map_or(0, |value| value.data.0.len());
         }
     }
-    metrics::sent(cx.caller.peer().protocol, records, bytes);
+    metrics::sent(cx.identity().peer().protocol, records, bytes);
 }

@@ -5,7 +5,7 @@ use logmill_wire::{Mode, ops};
 use serde_json::json;
 
 use super::{Result, list, parameters};
-use crate::caller::Context;
+use crate::context::Context;
 use crate::handlers::confirmed_parameter;
 use crate::operation::{Cost, Handler, Scope};
 use crate::permission::Permission;

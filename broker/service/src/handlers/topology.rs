@@ -6,7 +6,7 @@ use logmill_engine::OwnerConnection;
 use logmill_model::{DeploymentName, Offset, Right};
 
 use super::Result;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::operation::Handler;
 use crate::permission::Permission;
 

@@ -10,7 +10,7 @@ use super::queue::Queue;
 use super::writer::{Storing, TopicWriter};
 use crate::Result;
 use crate::batches::Batches;
-use crate::caller::Context;
+use crate::context::Context;
 
 /// Changes that take effect together or not at all. Each needs the rights that it would need alone.
 #[derive(Default)]

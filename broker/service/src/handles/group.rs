@@ -6,7 +6,8 @@ use logmill_model::{GroupName, ProducerIdentity, Right, TopicName};
 use logmill_wire::{Fault, GroupState, TopicPartition};
 
 use crate::Result;
-use crate::caller::{Caller, Context};
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::handles::transaction::Transaction;
 use crate::permission::Permission;
 
@@ -26,14 +27,28 @@ pub enum GroupError {
     Fault(Fault),
 }
 
+/// Opens, describes and lists consumer groups for one client.
+#[derive(Clone, Copy)]
+pub struct Groups<'a> {
+    caller: &'a Caller,
+}
+
 impl Caller {
+    /// The consumer groups, as this client may see them.
+    pub fn groups(&self) -> Groups<'_> {
+        Groups { caller: self }
+    }
+}
+
+impl Groups<'_> {
     /// Opens a group as a member. `operation` names the request in metrics and denials.
     ///
     /// # Errors
     /// Forbidden; other shard if this broker is not the coordinator.
-    pub fn group(&self, operation: &'static str, name: GroupName) -> Result<Group> {
+    pub fn open(self, operation: &'static str, name: GroupName) -> Result<Group> {
         Ok(Group {
-            cx: self.coordinator()?.open(operation, &Permission::Member(&name, Vec::new()))?,
+            cx: Context::in_coordinator(self.caller)?
+                .open(operation, &Permission::Member(&name, Vec::new()))?,
             operation,
             name,
         })
@@ -42,9 +57,10 @@ impl Caller {
     /// Describes a group; None if it has no members, and nothing is stored for it.
     ///
     /// # Errors
-    /// As [`group`](Self::group).
-    pub async fn describe_group(&self, name: &GroupName) -> Result<Option<ClassicGroup>> {
-        let cx = self.coordinator()?.open("group.describe", &Permission::Group(name))?;
+    /// As [`open`](Self::open).
+    pub async fn describe(self, name: &GroupName) -> Result<Option<ClassicGroup>> {
+        let cx = Context::in_coordinator(self.caller)?
+            .open("group.describe", &Permission::Group(name))?;
         let group = cx
             .engine()
             .groups()
@@ -57,8 +73,9 @@ impl Caller {
     ///
     /// # Errors
     /// Forbidden without any right to consume.
-    pub async fn groups(&self) -> Result<Vec<(GroupName, ClassicGroup)>> {
-        let cx = self.route(|_| true).open("group.ls", &Permission::AnyTopic(Right::Consume))?;
+    pub async fn list(self) -> Result<Vec<(GroupName, ClassicGroup)>> {
+        let cx = Context::in_any_shard(self.caller)
+            .open("group.ls", &Permission::AnyTopic(Right::Consume))?;
         let mut names = cx.engine().groups().names();
         names.retain(|name| {
             cx.engine().require_controller().is_ok() && cx.allows(Permission::Group(name))
@@ -67,12 +84,6 @@ impl Caller {
             (name.clone(), cx.engine().groups().describe_classic(&name).unwrap_or_else(empty))
         };
         cx.confirmed(Ok(names.into_iter().map(describe).collect())).await
-    }
-
-    pub(super) fn coordinator(&self) -> Result<Context> {
-        let cx = self.route(|_| true);
-        cx.engine().require_controller()?;
-        Ok(cx)
     }
 }
 
@@ -88,20 +99,14 @@ fn empty() -> ClassicGroup {
 impl Group {
     /// Joins, and waits until the next generation has formed. What a member stores counts against the quota for consuming.
     pub async fn join(&self, join: Join) -> Result<Joined, GroupError> {
-        if let Some(throttle) = self.cx.caller.throttle() {
+        if let Some(throttle) = self.cx.identity().meter().throttle() {
             Box::pin(self.cx.interruptible(throttle.consume.ready()))
                 .await
                 .map_err(GroupError::Fault)?;
         }
         let joined = self.confirmed(self.cx.engine().groups().join(&self.name, join).await).await?;
-        self.charge(joined.stored_bytes);
+        self.cx.identity().meter().charge_read(joined.stored_bytes);
         Ok(joined)
-    }
-
-    fn charge(&self, bytes: usize) {
-        if let Some(throttle) = self.cx.caller.throttle() {
-            throttle.consume.charge(bytes);
-        }
     }
 
     /// Returns a member's assignment. The leader passes those of all members.
@@ -111,7 +116,10 @@ impl Group {
         generation: i32,
         assignments: Vec<(String, Bytes)>,
     ) -> Result<Bytes, GroupError> {
-        self.charge(assignments.iter().map(|(_, assignment)| assignment.len()).sum());
+        self.cx
+            .identity()
+            .meter()
+            .charge_read(assignments.iter().map(|(_, assignment)| assignment.len()).sum());
         let assignment = self.cx.engine().groups().sync(
             self.cx.principal(),
             &self.name,
@@ -241,7 +249,12 @@ impl Group {
             Error::Member(error) => GroupError::Member(error),
             error => {
                 let fault = error.into();
-                self.cx.audit_denial(self.operation, &Permission::Group(&self.name), &fault);
+                self.cx.identity().audit_denial(
+                    &self.cx.shard,
+                    self.operation,
+                    &Permission::Group(&self.name),
+                    &fault,
+                );
                 GroupError::Fault(fault)
             }
         })

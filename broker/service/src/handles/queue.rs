@@ -10,14 +10,17 @@ use logmill_wire::{
     ScheduleDescription, ScheduleRequest, SettleOutcome, ops,
 };
 
-use crate::caller::{Caller, Context};
-use crate::forwarding::calls::ForwardedRequest;
+use crate::caller::Caller;
+use crate::context::Context;
+use crate::forwarding::calls::Forwarder;
+use crate::forwarding::requests::ForwardedRequest;
 use crate::handlers::queues::{
     QueuePurge, QueueRedrive, QueueStats, poll, wait_for_response_memory,
 };
 use crate::handlers::schedules::QueueSchedule;
+use crate::operation::run_to_end;
 use crate::permission::Permission;
-use crate::spread::{Parts, run_to_end};
+use crate::spread::Parts;
 use crate::{Result, metrics};
 
 /// A queue.
@@ -38,12 +41,25 @@ pub struct Queue {
     pub retries_last: bool,
 }
 
+/// Opens, purges and lists queues for one client.
+#[derive(Clone, Copy)]
+pub struct Queues<'a> {
+    caller: &'a Caller,
+}
+
 impl Caller {
+    /// The queues, as this client may see them.
+    pub fn queues(&self) -> Queues<'_> {
+        Queues { caller: self }
+    }
+}
+
+impl Queues<'_> {
     /// Opens a queue on which it has this right, or any right for None.
     ///
     /// # Errors
     /// Forbidden, unknown deployment, other shard.
-    pub fn queue(&self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
+    pub fn open(self, name: DeploymentName, right: Option<Right>) -> Result<Queue> {
         self.open_queue(name, right, Right::Consume)
     }
 
@@ -51,18 +67,18 @@ impl Caller {
     /// request requires next.
     ///
     /// # Errors
-    /// As [`queue`](Self::queue).
-    pub fn queue_for(&self, name: DeploymentName, needed: Right) -> Result<Queue> {
+    /// As [`open`](Self::open).
+    pub fn open_for(self, name: DeploymentName, needed: Right) -> Result<Queue> {
         self.open_queue(name, None, needed)
     }
 
     fn open_queue(
-        &self,
+        self,
         name: DeploymentName,
         right: Option<Right>,
         needed: Right,
     ) -> Result<Queue> {
-        let cx = self.route_to(|| ResourceName::Deployment(name.clone()));
+        let cx = Context::for_resource(self.caller, || ResourceName::Deployment(name.clone()));
         cx.observe_deployment(&name);
         let right = right.or_else(|| any_right(&cx, &name)).unwrap_or(needed);
         let settings = cx.look_up("queue.open", &Permission::LocalQueue(right, &name), || {
@@ -83,10 +99,10 @@ impl Caller {
     ///
     /// # Errors
     /// Forbidden, unknown deployment; bad request if other readers would lose delayed records.
-    pub async fn purge_queue(&self, name: DeploymentName) -> Result<()> {
-        match self.parts(&ResourceName::Deployment(name.clone())) {
+    pub async fn purge(self, name: DeploymentName) -> Result<()> {
+        match Parts::if_spread(self.caller, &ResourceName::Deployment(name.clone())) {
             Some(parts) => run_to_end(Box::pin(async move { parts.purge(name).await })).await,
-            None => self.call(QueuePurge { name }).await,
+            None => self.caller.call(QueuePurge { name }).await,
         }
     }
 
@@ -94,8 +110,9 @@ impl Caller {
     ///
     /// # Errors
     /// Forbidden; not owner or unknown, if the controller shard is unavailable.
-    pub async fn forget_deduplication_ids(&self, name: DeploymentName) -> Result<()> {
-        self.call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::note_purge(name))
+    pub async fn forget_deduplication_ids(self, name: DeploymentName) -> Result<()> {
+        Forwarder::new(self.caller)
+            .call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::note_purge(name))
             .await
     }
 
@@ -103,21 +120,22 @@ impl Caller {
     ///
     /// # Errors
     /// Not owner or unknown, if the controller shard is unavailable.
-    pub async fn queues(&self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
-        let queues = self
+    pub async fn list(self) -> Result<BTreeMap<DeploymentName, DeploymentSpec>> {
+        let queues = Forwarder::new(self.caller)
             .call_shard(logmill_model::ShardId::CONTROLLER, &ForwardedRequest::queues())
             .await?;
         Ok(queues.into_iter().collect())
     }
 
-    /// Like [`queues`](Self::queues), for the shards of this broker.
-    pub fn local_queues(&self) -> Vec<(DeploymentName, DeploymentSpec)> {
+    /// Like [`list`](Self::list), for the shards of this broker.
+    pub fn list_local(self) -> Vec<(DeploymentName, DeploymentSpec)> {
         let mut queues = BTreeMap::new();
-        for cx in self.contexts() {
+        for shard in self.caller.local_shards() {
+            let cx = Context::new(self.caller.clone(), shard);
             let all = cx.engine().queues().list().into_iter();
             queues.extend(all.filter(|(name, _)| any_right(&cx, name).is_some()));
         }
-        metrics::request("queue.ls", self.peer().protocol, "ok");
+        metrics::request("queue.ls", self.caller.identity().peer().protocol, "ok");
         queues.into_iter().collect()
     }
 }
@@ -125,7 +143,7 @@ impl Caller {
 /// A deployment of another kind counts as a missing queue. Only a caller that may see it learns its kind.
 fn open_fault(cx: &Context, error: Error) -> Fault {
     match error {
-        Error::Catalog(CatalogError::NotAQueue { name, .. }) if cx.hides(&name) => {
+        Error::Catalog(CatalogError::NotAQueue { name, .. }) if cx.redactor().hides(&name) => {
             cx.fault(Error::Catalog(CatalogError::UnknownDeployment(name)))
         }
         Error::Catalog(CatalogError::NotAQueue { .. }) => {
@@ -254,7 +272,7 @@ impl Queue {
     /// As [`lease_table`](Self::lease_table).
     pub async fn change_leases(&self, change: LeaseChange) -> Result<Vec<bool>> {
         let cx = self.consumer()?;
-        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
         let queues = cx.engine().queues();
         cx.confirmed_write(queues.change_leases(cx.principal(), &self.name, change, &format).await)
             .await
@@ -278,7 +296,7 @@ impl Queue {
                 self.name
             )));
         }
-        let parts = self.cx.caller.dead_letter_parts(&name);
+        let parts = Parts::for_dead_letters(&self.cx.caller, &name);
         let redrive = ops::DlqRedrive {
             name,
             partition,
@@ -355,7 +373,7 @@ impl Queue {
     }
 
     fn parts(&self) -> Option<Parts> {
-        self.cx.caller.parts(&ResourceName::Deployment(self.name.clone()))
+        Parts::if_spread(&self.cx.caller, &ResourceName::Deployment(self.name.clone()))
     }
 
     pub(super) fn consumer(&self) -> Result<Context> {

@@ -1,8 +1,6 @@
 //! Reads records.
 
-use logmill_engine::{
-    ActiveProducer, Chunk, Extent, Isolation, PartitionChunk, ScanQuota, Subscribe,
-};
+use logmill_engine::{ActiveProducer, Chunk, Extent, Isolation, PartitionChunk, Subscribe};
 use logmill_model::internal::ResourceName;
 use logmill_model::limits::SHARED_BATCH_BYTES_MAX;
 use logmill_model::{
@@ -11,11 +9,12 @@ use logmill_model::{
 use logmill_wire::{CorrectedRead, CorrectedSnapshot, ErrorCode, Fault};
 use tokio::sync::watch;
 
-use crate::caller::{Caller, Context};
+use crate::Result;
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::permission::Permission;
-use crate::{Result, metrics};
 
-/// Reads one topic. Report the records that reach the client with [`Caller::record_sent`].
+/// Reads one topic. Report the records that reach the client with [`Meter::record_sent`](crate::Meter::record_sent).
 pub struct TopicReader {
     pub(super) cx: Context,
     pub(super) topic: TopicName,
@@ -38,37 +37,11 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn reader(&self, topic: &TopicName) -> Result<TopicReader> {
-        let cx = self.route_to(|| ResourceName::Topic(topic.clone()));
+        let cx = Context::for_resource(self, || ResourceName::Topic(topic.clone()));
         Ok(TopicReader {
             cx: cx.open("fetch", &Permission::Topic(Right::Consume, topic))?,
             topic: topic.clone(),
         })
-    }
-
-    /// Waits until the token's quota allows reading. Call it before reserving memory.
-    pub async fn ready_to_read(&self) {
-        if let Some(throttle) = self.throttle() {
-            throttle.consume.ready().await;
-        }
-    }
-
-    /// The token's quota for a request that scans records: a page scans about one second's worth.
-    pub(crate) fn scan_quota(&self) -> ScanQuota {
-        let rate = self.principal().quotas.bytes_per_second;
-        let caller = self.clone();
-        ScanQuota::new(rate.map_or(usize::MAX, |rate| rate.get() as usize), move |bytes| {
-            if let Some(throttle) = caller.throttle() {
-                throttle.consume.charge(bytes);
-            }
-        })
-    }
-
-    /// Counts records in the metrics and against the token's quota.
-    pub fn record_sent(&self, records: usize, bytes: usize) {
-        metrics::sent(self.peer().protocol, records, bytes);
-        if let Some(throttle) = self.throttle() {
-            throttle.consume.charge(bytes);
-        }
     }
 }
 
@@ -185,7 +158,7 @@ impl TopicReader {
             .topics()
             .read_partition(&self.topic, partition, from, bytes_max, isolation)
             .await;
-        cx.verify()?;
+        cx.identity().verify()?;
         // The name may have become that of a timers topic since the reader was opened.
         cx.engine().topics().authorize_read(cx.principal(), [&self.topic])?;
         cx.confirmed(chunk).await
@@ -198,13 +171,13 @@ impl TopicReader {
     /// Unknown topic or partition, other shard, invalid expression or cursor; unauthenticated.
     pub async fn search(&self, search: &Search) -> Result<SearchPage> {
         let caller = self.caller();
-        self.wait(caller.ready_to_read()).await?;
+        self.wait(caller.identity().meter().ready_to_read()).await?;
         // A batch as it is stored, and decompressed.
-        let mut memory = caller.peer().responses.permit();
+        let mut memory = caller.identity().peer().responses.permit();
         memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
-        let quota = caller.scan_quota();
+        let quota = caller.identity().meter().scan_quota();
         let page = self.cx.engine().topics().search(&self.topic, search, &quota).await;
-        self.cx.verify()?;
+        self.cx.identity().verify()?;
         self.cx.engine().topics().authorize_read(self.cx.principal(), [&self.topic])?;
         self.cx.confirmed(page).await
     }
@@ -242,7 +215,12 @@ impl TopicReader {
             && let Err(error) = self.cx.principal().authorize_filter(name)
         {
             let fault = Fault::from(error);
-            self.cx.audit_denial("fetch", &Permission::Deployment(name), &fault);
+            self.cx.identity().audit_denial(
+                &self.cx.shard,
+                "fetch",
+                &Permission::Deployment(name),
+                &fault,
+            );
             return Err(fault);
         }
         self.partitions().await?;
@@ -295,9 +273,9 @@ impl Subscription {
     /// # Errors
     /// As [`TopicReader::read`]; filter failed.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Chunk> {
-        self.cx.caller.ready_to_read().await;
+        self.cx.identity().meter().ready_to_read().await;
         let chunk = self.inner.next(bytes_max).await;
-        self.cx.verify()?;
+        self.cx.identity().verify()?;
         chunk.map_err(|error| self.cx.fault(error))
     }
 }

@@ -43,7 +43,7 @@ impl Scan {
         memory: &mut MemoryPermit,
         mut take: impl FnMut(Offset, Timestamp, Record) -> Result<usize, Fault>,
     ) -> Result<(), Fault> {
-        reader.wait(reader.caller().ready_to_read()).await?;
+        reader.wait(reader.caller().identity().meter().ready_to_read()).await?;
         loop {
             let left = HTTP_RESPONSE_BYTES_MAX.saturating_sub(self.bytes);
             // Keep the read small if few records are needed.
@@ -62,6 +62,8 @@ impl Scan {
                 self.take(envelope.base_offset, envelope.append_ts, &stored.batch, &mut take)?;
                 reader
                     .caller()
+                    .identity()
+                    .meter()
                     .record_sent(self.records - before.records, self.bytes - before.bytes);
                 if self.is_full() {
                     return Ok(());

@@ -8,7 +8,7 @@ use logmill_wire::{Disposition, Fault, LeaseId, SettleOutcome};
 
 use super::queue::Queue;
 use crate::Result;
-use crate::caller::Context;
+use crate::context::Context;
 use crate::handlers::queues::{default_worker, record_sent, wait_for_response_memory};
 
 /// A consumer of a queue, whose leases have no timeout. Dropping it closes it: each unsettled record
@@ -52,7 +52,7 @@ impl QueueSession {
     pub async fn receive(&self, credit: Credit, wait_ms: u64) -> Result<Polled> {
         let cx = self.queue.consumer()?;
         wait_for_response_memory(&cx.caller).await;
-        cx.caller.ready_to_read().await;
+        cx.identity().meter().ready_to_read().await;
         let receive = Box::pin(self.session.receive(cx.principal(), credit, wait_ms));
         match cx.interruptible(receive).await? {
             // The commit of the lease has confirmed ownership. A cancellation during a further wait
@@ -71,7 +71,7 @@ impl QueueSession {
     /// Forbidden, unknown deployment; bad request for [`Disposition::Extend`].
     pub async fn settle(&self, answers: Vec<(LeaseId, Disposition)>) -> Result<Vec<SettleOutcome>> {
         let cx = self.queue.consumer()?;
-        let format = |reason: &WaitReason| cx.format_wait_reason(reason);
+        let format = |reason: &WaitReason| cx.redactor().format_wait_reason(reason);
         let outcomes = self.session.settle(answers, &format).await;
         cx.confirmed(outcomes).await
     }

@@ -79,13 +79,16 @@ impl TopicReader {
                 time.and_then(|time| Some((index.first(range, time)?, time)))
             };
             let Some((from, time)) = next else { return Ok(None) };
-            let is_ready = self.wait(timeout_at(until, caller.ready_to_read())).await?.is_ok();
+            let is_ready = self
+                .wait(timeout_at(until, caller.identity().meter().ready_to_read()))
+                .await?
+                .is_ok();
             if !is_ready || Instant::now() >= until {
                 let text = "the timestamps of the partition are still being indexed; try again";
                 return Err(Fault::new(ErrorCode::Unavailable, text));
             }
             // A batch as it is stored, and decompressed.
-            let mut memory = caller.peer().responses.permit();
+            let mut memory = caller.identity().peer().responses.permit();
             memory.grow_for_read(2 * SHARED_BATCH_BYTES_MAX).await;
             let chunk = match self.read(partition, from, READ_BYTES).await {
                 Err(fault) if fault.code == ErrorCode::OffsetOutOfRange => {
@@ -102,9 +105,7 @@ impl TopicReader {
                 scan(&chunk, from, end, time, uses_append_time)
             });
             let scanned = scanned.await.map_err(|_| Fault::shutting_down())??;
-            if let Some(throttle) = caller.throttle() {
-                throttle.consume.charge(scanned.bytes);
-            }
+            caller.identity().meter().charge_read(scanned.bytes);
             index.lock().set(from..scanned.next, scanned.highest);
             if scanned.found.is_some() {
                 return Ok(scanned.found);

@@ -16,8 +16,9 @@ use logmill_wire::{ErrorCode, Fault, Mode};
 
 use super::queue::any_right;
 use super::session::QueueSession;
+use crate::caller::Caller;
 use crate::caller::attempts::ChangeError;
-use crate::caller::{Caller, Context};
+use crate::context::Context;
 use crate::handlers::topology::{LazyConnection, QueueAdvance, QueueSkipReady};
 use crate::permission::Permission;
 use crate::token::random_token;
@@ -43,7 +44,7 @@ impl Caller {
     /// # Errors
     /// Not owner, if this broker does not serve shard 0.
     pub fn topology(&self) -> Result<Topology> {
-        let shard = self.peer().service.shard(ShardId::CONTROLLER).ok_or_else(|| {
+        let shard = self.identity().peer().service.shard(ShardId::CONTROLLER).ok_or_else(|| {
             Fault::new(ErrorCode::NotOwner, "this broker does not own shard 0; try again")
         })?;
         let caller = self.clone().pinned(Arc::clone(&shard));
@@ -173,7 +174,7 @@ impl Topology {
         role: SessionRole,
     ) -> Result<QueueSession> {
         self.queue(&name).await?;
-        let queue = self.cx.caller.queue(name, Some(Right::Consume))?;
+        let queue = self.cx.caller.queues().open(name, Some(Right::Consume))?;
         Box::pin(queue.open_session(role, self.connection.get())).await
     }
 
@@ -197,22 +198,22 @@ impl Topology {
     ) -> Result<Arc<TopicRecord>> {
         let find = || {
             let found = self.cx.engine().topics().record(name);
-            self.cx.caller.observe(|| Observed::topic(name, found.as_deref().ok()));
+            self.cx.caller.attempt().observe(|| Observed::topic(name, found.as_deref().ok()));
             found
         };
         self.find("topic.open", &Permission::Find(needed, name), find).await
     }
 
-    /// Whether the topic `existing` already [acts as the exchange](Caller::acts_as_exchange) for which the
+    /// Whether the topic `existing` already [acts as the exchange](crate::Metadata::acts_as_exchange) for which the
     /// caller would create the topic `new`. The caller needs no right on `existing`, so the result is `false`
     /// unless it may create `new`.
     #[must_use]
     pub fn would_hide(&self, new: &TopicName, existing: &TopicName) -> bool {
         self.cx.principal().require(Right::Deploy, [new]).is_ok()
-            && self.cx.caller.acts_as_exchange(existing, None)
+            && self.cx.caller.metadata().acts_as_exchange(existing, None)
     }
 
-    /// Checks that shard 0 can determine whether a topic exists. [`Caller::topic`] also reports an unknown
+    /// Checks that shard 0 can determine whether a topic exists. [`Metadata::topic`](crate::Metadata::topic) also reports an unknown
     /// topic if it cannot, so call this before discarding records for a missing one.
     ///
     /// # Errors
@@ -353,7 +354,7 @@ impl Topology {
     /// endpoints. Call it before listing them. A whole list is no precondition, since unrelated requests would conflict.
     pub fn observe_subscriptions(&self, topic: &TopicName, endpoints: Endpoints) {
         let shards = self.cx.engine().shards();
-        self.cx.caller.observe(|| {
+        self.cx.caller.attempt().observe(|| {
             shards.with_definitions(|catalog| Observed::subscriptions(catalog, topic, endpoints))
         });
     }
@@ -460,7 +461,7 @@ impl Topology {
     ) -> Result<T> {
         self.cx.caller.authorize(operation, permission)?;
         let found = self.cx.confirmed(find()).await;
-        self.cx.caller.count(operation, found)
+        self.cx.identity().count(operation, found)
     }
 
     /// Makes several changes in one commit. Each needs the right of the method with the same effect.
@@ -469,9 +470,9 @@ impl Topology {
     /// Those of the first command that is rejected; none is applied then. Overloaded if a lookup of this
     /// [attempt](Caller::retry_on_conflict) is outdated.
     pub async fn apply(&self, commands: Vec<Command>, mode: Mode) -> Result<Vec<Outcome>> {
-        let caller = &self.cx.caller;
-        let applied = self.apply_if_current(commands, mode, caller.observed()).await;
-        applied.map_err(|error| caller.note_failure(error))
+        let attempt = self.cx.caller.attempt();
+        let applied = self.apply_if_current(commands, mode, attempt.observed()).await;
+        applied.map_err(|error| attempt.note_failure(error))
     }
 
     /// Like [`apply`](Self::apply), but only if the `observed` lookups would still have the same results.
@@ -502,12 +503,16 @@ impl Topology {
                     Ok(()) => ChangeError::Conflict,
                     Err(fault) => ChangeError::Failed(fault),
                 };
-                metrics::request(operation, self.cx.caller.peer().protocol, error.code().name());
+                metrics::request(
+                    operation,
+                    self.cx.identity().peer().protocol,
+                    error.code().name(),
+                );
                 return Err(error);
             }
         };
         let confirmed = self.cx.confirmed_write(applied).await;
-        Ok(self.cx.caller.count(operation, confirmed)?)
+        Ok(self.cx.identity().count(operation, confirmed)?)
     }
 
     async fn change(&self, command: Command) -> Result<Outcome> {

@@ -5,7 +5,8 @@ use logmill_model::{ProducerIdentity, Right, TopicName, TransactionalId};
 use logmill_wire::TopicPartition;
 
 use crate::Result;
-use crate::caller::{Caller, Context};
+use crate::caller::Caller;
+use crate::context::Context;
 use crate::permission::Permission;
 
 /// A transactional ID, for one request.
@@ -17,14 +18,28 @@ pub struct Transaction {
     pub(super) id: TransactionalId,
 }
 
+/// Opens and lists transactional IDs for one client.
+#[derive(Clone, Copy)]
+pub struct Transactions<'a> {
+    caller: &'a Caller,
+}
+
 impl Caller {
+    /// The transactional IDs, as this client may see them.
+    pub fn transactions(&self) -> Transactions<'_> {
+        Transactions { caller: self }
+    }
+}
+
+impl Transactions<'_> {
     /// Opens a transactional ID. `operation` names the request in metrics and denials.
     ///
     /// # Errors
     /// Forbidden; other shard if this broker is not the coordinator.
-    pub fn transaction(&self, operation: &'static str, id: TransactionalId) -> Result<Transaction> {
+    pub fn open(self, operation: &'static str, id: TransactionalId) -> Result<Transaction> {
         Ok(Transaction {
-            cx: self.coordinator()?.open(operation, &Permission::Transaction(&id))?,
+            cx: Context::in_coordinator(self.caller)?
+                .open(operation, &Permission::Transaction(&id))?,
             id,
         })
     }
@@ -34,11 +49,12 @@ impl Caller {
     ///
     /// # Errors
     /// Unauthenticated, corrupt.
-    pub async fn transactions<T>(
-        &self,
+    pub async fn list<T>(
+        self,
         describe: impl Fn(&TransactionalId, &TransactionRecord, u64) -> Option<T>,
     ) -> Result<Vec<T>> {
-        let cx = self.route(|_| true).open("transaction.ls", &Permission::Authenticated)?;
+        let cx = Context::in_any_shard(self.caller)
+            .open("transaction.ls", &Permission::Authenticated)?;
         let transactions = cx.engine().transactions();
         let principal = cx.principal();
         // An ID without topics may belong to any tenant.

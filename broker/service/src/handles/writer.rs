@@ -35,8 +35,10 @@ use tokio::time::timeout;
 
 use super::reader::TopicReader;
 use crate::batches::{BatchLayout, Batches, Published, SentBatches, Stored};
-use crate::caller::{Caller, Context};
-use crate::forwarding::calls::ForwardedRequest;
+use crate::caller::Caller;
+use crate::context::Context;
+use crate::forwarding::calls::Forwarder;
+use crate::forwarding::requests::ForwardedRequest;
 use crate::permission::Permission;
 use crate::{Result, limits, metrics};
 
@@ -116,9 +118,9 @@ impl Caller {
     /// # Errors
     /// Unauthenticated, forbidden. A missing topic is reported when the handle is used.
     pub fn writer(&self, topic: &TopicName) -> Result<TopicWriter> {
-        let cx = self.route_to(|| ResourceName::Topic(topic.clone()));
-        let is_reply =
-            self.peer().protocol == Protocol::Amqp && PrivateName::parse(topic.as_str()).is_some();
+        let cx = Context::for_resource(self, || ResourceName::Topic(topic.clone()));
+        let is_reply = self.identity().peer().protocol == Protocol::Amqp
+            && PrivateName::parse(topic.as_str()).is_some();
         let permission = if is_reply {
             Permission::AnyTopic(Right::Produce)
         } else {
@@ -126,30 +128,13 @@ impl Caller {
         };
         Ok(TopicWriter { cx: cx.open("produce", &permission)?, topic: topic.clone(), queue: None })
     }
-
-    pub(crate) fn record_received(&self, records: u32, bytes: usize) {
-        metrics::received(self.peer().protocol, records, bytes);
-        if let Some(throttle) = self.throttle() {
-            throttle.produce.charge(bytes);
-        }
-    }
-}
-
-impl Context {
-    /// Waits until the token's quota allows producing. Fails if the token is no longer valid by then.
-    pub(crate) async fn ready_to_write(&self) -> Result<()> {
-        match self.caller.throttle() {
-            Some(throttle) => Box::pin(self.interruptible(throttle.produce.ready())).await,
-            None => self.verify(),
-        }
-    }
 }
 
 impl PendingWrite {
     /// Waits as [`wait`](Self::wait) does, and counts the acks in the metrics.
     async fn acknowledge(mut self) -> Result<Acknowledged> {
         let acknowledged = self.wait().await?;
-        let protocol = self.cx.caller.peer().protocol;
+        let protocol = self.cx.identity().peer().protocol;
         metrics::acked(protocol, acknowledged.acks.len(), self.received.elapsed());
         Ok(acknowledged)
     }
@@ -197,7 +182,7 @@ impl PendingWrite {
         let Self { cx, topic, .. } = self;
         let principal = cx.principal().name();
         let key =
-            (principal.to_owned(), cx.caller.peer().protocol, "transaction.produce".to_owned());
+            (principal.to_owned(), cx.identity().peer().protocol, "transaction.produce".to_owned());
         if let Some(omitted) = cx.service().denials.admit_at(key, cx.shard.now()) {
             tracing::warn!(%topic, principal, %reason, omitted, "rejected a transactional batch");
         }
@@ -285,11 +270,14 @@ impl TopicWriter {
         &self,
         batches: &[Produce],
     ) -> Option<impl Future<Output = Result<Vec<Ack>>> + Send + use<>> {
-        self.cx.verify().ok()?;
+        self.cx.identity().verify().ok()?;
         let cx = self.cx.for_partition(&self.topic, batches.first()?.partition);
         let bytes = batches.iter().map(|produce| produce.batch.bytes().len()).sum();
-        let is_throttled =
-            cx.caller.throttle().is_some_and(|throttle| !throttle.produce.allows(bytes));
+        let is_throttled = cx
+            .identity()
+            .meter()
+            .throttle()
+            .is_some_and(|throttle| !throttle.produce.allows(bytes));
         if is_throttled || self.queue.is_some() {
             return None;
         }
@@ -418,7 +406,7 @@ impl TopicWriter {
     /// Counts received batches in the metrics, and charges them to the token's quota.
     fn charge(&self, batches: &[Produce]) {
         for Produce { batch, .. } in batches {
-            self.cx.caller.record_received(batch.record_count(), batch.bytes().len());
+            self.cx.identity().meter().record_received(batch.record_count(), batch.bytes().len());
         }
     }
 
@@ -456,7 +444,9 @@ impl TopicWriter {
         let remote = match self.record() {
             Some(_) => cx.remote_shard(topic, partition),
             // An AMQP client cannot be redirected to the broker that has the topic.
-            None => cx.caller.place(topic).map(|placement| placement.shard_of(partition)),
+            None => {
+                cx.caller.metadata().place(topic).map(|placement| placement.shard_of(partition))
+            }
         };
         remote.unwrap_or_else(|| cx.shard.id())
     }
@@ -475,8 +465,8 @@ impl TopicWriter {
         let batch_count = request.batches.len();
         let call = ForwardedRequest::publish(self.topic.clone(), SentBatches::from(request));
         Box::pin(async move {
-            let published = caller.call_shard(shard, &call).await?;
-            metrics::acked(caller.peer().protocol, batch_count, received.elapsed());
+            let published = Forwarder::new(&caller).call_shard(shard, &call).await?;
+            metrics::acked(caller.identity().peer().protocol, batch_count, received.elapsed());
             Ok(published)
         })
     }
@@ -566,7 +556,7 @@ impl TopicWriter {
         mut discards: Vec<Discard>,
     ) -> Result<Vec<u64>> {
         let Self { cx, topic, .. } = self;
-        cx.verify()?;
+        cx.identity().verify()?;
         let topics = cx.engine().topics();
         if !cx.principal().allows(Right::Consume, topic) {
             let unacknowledged = topics.first_unacknowledged(topic, partition);
@@ -599,8 +589,7 @@ impl TopicWriter {
         if shard == self.cx.shard.id() {
             return self.read_here(partition, offset).await;
         }
-        self.cx
-            .caller
+        Forwarder::new(&self.cx.caller)
             .call_shard(shard, &ForwardedRequest::original(self.topic.clone(), partition, offset))
             .await
     }

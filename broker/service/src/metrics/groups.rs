@@ -1,13 +1,14 @@
 //! The lag of consumer groups.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use logmill_engine::Lookup;
+use logmill_engine::{Lookup, Principal};
 use logmill_model::{GroupName, ResourceKind, Right, ShardId, TopicName};
 
 use super::catalog::{GROUP_LAG, Metric};
 use super::{catalog, series};
-use crate::{Caller, Service};
+use crate::shard::Shard;
 
 /// The lag of each group in each of its topics, in records. It bypasses the registry, which would
 /// keep the series of deleted groups forever.
@@ -16,9 +17,12 @@ pub(super) struct GroupLags(BTreeMap<(GroupName, TopicName), u64>);
 
 impl GroupLags {
     /// The result is empty unless this broker has the controller shard.
-    pub(super) async fn measure(service: &Service, lookup: Lookup) -> Self {
+    pub(super) async fn measure(shards: &[Arc<Shard>], lookup: Lookup) -> Self {
         let mut lags = Self::default();
-        let Some(coordinator) = service.shard(ShardId::CONTROLLER) else { return lags };
+        let Some(coordinator) = shards.iter().find(|shard| shard.id() == ShardId::CONTROLLER)
+        else {
+            return lags;
+        };
         let groups = coordinator.engine.groups();
         for name in groups.names() {
             // Fails if the group was deleted concurrently, or the shard has stopped.
@@ -32,12 +36,12 @@ impl GroupLags {
     }
 
     /// Renders the groups that the caller may use, in Prometheus's text format.
-    pub(super) fn render(&self, caller: &Caller) -> String {
+    pub(super) fn render(&self, principal: &Principal) -> String {
         let Metric { name: metric, kind, help, .. } =
             catalog::find(GROUP_LAG).expect("the catalog defines the name");
         let mut text = format!("# HELP {metric} {help}\n# TYPE {metric} {}\n", kind.as_str());
         for ((group, topic), lag) in &self.0 {
-            if caller.principal().allows_name(Right::Consume, ResourceKind::Group, group.as_str()) {
+            if principal.allows_name(Right::Consume, ResourceKind::Group, group.as_str()) {
                 let group = series::escape(group.as_str());
                 text += &format!("{metric}{{group=\"{group}\",topic=\"{topic}\"}} {lag}\n");
             }

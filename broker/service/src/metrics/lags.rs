@@ -19,7 +19,7 @@ use super::catalog::{
     LAG_RECORDS, LAG_SECONDS, PARKED, RUNS, TIMER_LAG, WAITING_REQUESTS, WATERMARK_LAG,
 };
 use super::groups::GroupLags;
-use crate::Service;
+use crate::shard::Shard;
 
 /// How long after its start a measurement is still worth waiting for.
 const GRACE: Duration = Duration::from_millis(250);
@@ -37,15 +37,15 @@ struct Measurement {
 
 impl LagMeter {
     /// Sets the gauges of deployments, and returns the lag of groups.
-    pub(super) async fn update(&self, service: &Arc<Service>) -> Arc<GroupLags> {
-        let Measurement { started, mut result } = self.join_or_start(service);
+    pub(super) async fn update(&self, shards: Vec<Arc<Shard>>) -> Arc<GroupLags> {
+        let Measurement { started, mut result } = self.join_or_start(&shards);
         match timeout_at(started + GRACE, result.changed()).await {
             Ok(Ok(())) => Arc::clone(&result.borrow()),
-            _ => Arc::new(measure(service, Lookup::Memory).await),
+            _ => Arc::new(measure(&shards, Lookup::Memory).await),
         }
     }
 
-    fn join_or_start(&self, service: &Arc<Service>) -> Measurement {
+    fn join_or_start(&self, shards: &[Arc<Shard>]) -> Measurement {
         let mut latest = self.0.lock();
         if let Some(running) =
             latest.as_ref().filter(|latest| matches!(latest.result.has_changed(), Ok(false)))
@@ -53,9 +53,9 @@ impl LagMeter {
             return running.clone();
         }
         let (sender, result) = watch::channel(Arc::default());
-        let service = Arc::clone(service);
+        let shards = shards.to_vec();
         spawn_logged("measurement of lag", async move {
-            let measuring = async move { measure(&service, Lookup::Storage).await };
+            let measuring = async move { measure(&shards, Lookup::Storage).await };
             if let Some(group_lags) = offload(Box::pin(measuring)).await {
                 sender.send_replace(Arc::new(group_lags));
             }
@@ -65,16 +65,16 @@ impl LagMeter {
 }
 
 /// Sets the gauges of deployments, and returns the lag of groups. It omits shards that stop meanwhile.
-async fn measure(service: &Service, lookup: Lookup) -> GroupLags {
+async fn measure(shards: &[Arc<Shard>], lookup: Lookup) -> GroupLags {
     let mut lags = BTreeMap::<DeploymentName, Lag>::new();
-    for shard in service.local_shards() {
+    for shard in shards {
         let parts = shard.unless_stopping(shard.engine.reports().lags(lookup)).await;
         for part in parts.unwrap_or_default() {
             lags.entry(part.name.clone()).and_modify(|lag| lag.merge(&part)).or_insert(part);
         }
     }
     set_gauges(lags);
-    GroupLags::measure(service, lookup).await
+    GroupLags::measure(shards, lookup).await
 }
 
 fn set_gauges(lags: BTreeMap<DeploymentName, Lag>) {

@@ -7,7 +7,7 @@ use logmill_wire::{
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::mismatch;
+use crate::forwarding::requests::mismatch;
 
 impl Parts {
     pub(super) async fn describe_topic(&self, topic: TopicName) -> Result<TopicDescription> {

@@ -10,7 +10,7 @@ use logmill_wire::{
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::{Call, ForwardedRequest};
+use crate::forwarding::requests::{Call, ForwardedRequest};
 
 /// A page of state with this many bytes gets no values of a further shard.
 const PAGE_BYTES: usize = 1 << 20;
@@ -84,7 +84,7 @@ impl Parts {
     pub(super) async fn check_all<R>(&self, call: &Call<R>) -> Result<()> {
         let mut impacts = Vec::new();
         for shard in &self.shards {
-            match self.caller.call_shard(*shard, call).await {
+            match self.forwarder().call_shard(*shard, call).await {
                 Ok(_) => {}
                 Err(fault) if fault.code == ErrorCode::ConfirmationRequired => {
                     for mut impact in fault.impacts {
@@ -135,7 +135,7 @@ impl Parts {
     pub(super) async fn call_all<R>(&self, call: &Call<R>) -> Result<Vec<R>> {
         let mut calls = Vec::new();
         for shard in &self.shards {
-            calls.push(self.caller.call_shard(*shard, call));
+            calls.push(self.forwarder().call_shard(*shard, call));
         }
         try_join_all(calls).await
     }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Parts;
 use crate::Result;
-use crate::forwarding::calls::ForwardedRequest;
+use crate::forwarding::requests::ForwardedRequest;
 use crate::handlers::queues::{
     QueueStats, skip_leasing_over_quota, to_reply, wait_for_response_memory,
 };
@@ -137,7 +137,12 @@ impl Parts {
             watches.push(self.watch(*shard, &poll.queue, Duration::ZERO));
         }
         loop {
-            let next = self.caller.home().unless_stopping(timeout_at(until, watches.next())).await;
+            let next = self
+                .caller
+                .identity()
+                .home()
+                .unless_stopping(timeout_at(until, watches.next()))
+                .await;
             let Ok(Ok(Some((shard, woken)))) = next else { return Ok(Polled::default()) };
             let polled = match woken {
                 Ok(()) => self.poll_shard(shard, poll.clone(), OWNER_WAIT).await,
@@ -160,7 +165,7 @@ impl Parts {
         delay: Duration,
     ) -> (ShardId, Result<()>) {
         sleep(delay).await;
-        (shard, self.caller.call_shard(shard, &ForwardedRequest::watch(queue.clone())).await)
+        (shard, self.forwarder().call_shard(shard, &ForwardedRequest::watch(queue.clone())).await)
     }
 
     /// Polls a shard whose owner accepts that within `wait`. It does not wait for records.
@@ -169,7 +174,7 @@ impl Parts {
             wait_for_response_memory(&self.caller).await;
         }
         let call = ForwardedRequest::poll(QueuePoll { wait_ms: 0, ..poll });
-        self.caller.call_shard_within(shard, &call, wait).await
+        self.forwarder().call_shard_within(shard, &call, wait).await
     }
 
     pub(super) async fn pending(&self, request: ops::QueuePending) -> Result<ops::PendingPage> {
@@ -237,7 +242,7 @@ impl Parts {
     pub(crate) async fn purge(&self, queue: DeploymentName) -> Result<()> {
         for shard in &self.shards {
             let purged =
-                self.caller.call_shard(*shard, &ForwardedRequest::purge(queue.clone())).await;
+                self.forwarder().call_shard(*shard, &ForwardedRequest::purge(queue.clone())).await;
             if let Err(mut fault) = purged {
                 if *shard != self.shards[0] {
                     fault.text = format!("done only in the shards before {shard}: {}", fault.text);
@@ -255,6 +260,6 @@ impl Parts {
         redrive: ops::DlqRedrive,
     ) -> Result<DeadLettersMarked> {
         let shard = self.shard_of(redrive.partition);
-        self.caller.call_shard(shard, &ForwardedRequest::redrive(redrive)).await
+        self.forwarder().call_shard(shard, &ForwardedRequest::redrive(redrive)).await
     }
 }

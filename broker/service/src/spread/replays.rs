@@ -7,22 +7,22 @@ use logmill_wire::{
     ops,
 };
 
-use super::{Parts, after_change};
+use super::Parts;
 use crate::Result;
 use crate::caller::Caller;
-use crate::forwarding::calls::mismatch;
+use crate::forwarding::requests::mismatch;
+use crate::operation::after_change;
 use crate::permission::Permission;
 
-impl Caller {
-    /// The parts of a replay, if it is spread and a shard that the caller reaches has one of them.
-    pub(super) fn replay_parts(&self, id: ReplayId) -> Option<Parts> {
-        let mut all = self.contexts().map(|cx| cx.engine().replays().shards_of(id));
-        let shards = all.find(|shards| !shards.is_empty())?;
-        Some(Parts { caller: self.clone().for_part(), shards })
-    }
-}
-
 impl Parts {
+    /// The parts of a replay, if it is spread and a shard that the caller reaches has one of them.
+    pub(super) fn for_replay(caller: &Caller, id: ReplayId) -> Option<Self> {
+        let mut all =
+            caller.local_shards().into_iter().map(|shard| shard.engine.replays().shards_of(id));
+        let shards = all.find(|shards| !shards.is_empty())?;
+        Some(Self { caller: caller.clone().for_part(), shards })
+    }
+
     /// Runs an operation on all shards, and returns the responses of those that have a part which it applies
     /// to. Fails if none has.
     async fn existing<O: Control>(&self, operation: O) -> Result<Vec<O::Response>> {
@@ -102,8 +102,8 @@ impl Parts {
 
     pub(super) async fn set_replay(&self, set: ops::ReplaySet) -> Result<ReplayDescription> {
         let replay = set.replay;
-        let is_repair = self.caller.contexts().any(|cx| {
-            let part = cx.engine().replays().describe(replay, false);
+        let is_repair = self.caller.local_shards().iter().any(|shard| {
+            let part = shard.engine.replays().describe(replay, false);
             part.is_ok_and(|part| part.mode == ReplayMode::Repair)
         });
         if is_repair && set.state.has_ended() {

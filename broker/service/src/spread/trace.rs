@@ -7,27 +7,27 @@ use logmill_model::internal::ResourceName;
 use logmill_model::{Offset, Search, SearchCursor, SearchPage, Timestamp, TopicName};
 use logmill_wire::{DecisionQuery, DecisionsPage, Fault, ops};
 
-use super::{Parts, Work};
+use super::Parts;
 use crate::Result;
 use crate::caller::Caller;
-use crate::forwarding::calls::ForwardedRequest;
+use crate::forwarding::requests::ForwardedRequest;
+use crate::operation::Work;
 
 /// The low bits of a position among decisions are an offset; the others select the shard.
 const OFFSET_BITS: u32 = 47;
 
-impl Caller {
+impl Parts {
     /// Searches all shards of a topic, if it is spread.
-    pub(crate) fn search_parts(
-        &self,
+    pub(crate) fn search(
+        caller: &Caller,
         topic: &TopicName,
         search: &Search,
     ) -> Option<Work<SearchPage>> {
-        if self.is_part() {
+        if caller.is_part() {
             return None;
         }
-        let parts = self
-            .all_parts(&ResourceName::Topic(topic.clone()))
-            .filter(|parts| parts.shards != [self.home().id()])?;
+        let parts = Self::find(caller, &ResourceName::Topic(topic.clone()))
+            .filter(|parts| parts.shards != [caller.identity().home().id()])?;
         let shards = search
             .partition
             .map_or_else(|| parts.shards.clone(), |only| vec![parts.shard_of(only)]);
@@ -35,14 +35,12 @@ impl Caller {
         Some(Box::pin(async move {
             let mut calls = Vec::new();
             for shard in &shards {
-                calls.push(parts.caller.call_shard(*shard, &call));
+                calls.push(parts.forwarder().call_shard(*shard, &call));
             }
             try_join_all(calls).await.map(merge_pages)
         }))
     }
-}
 
-impl Parts {
     /// A page of the decisions of one shard after another.
     pub(super) async fn decisions(&self, mut query: DecisionQuery) -> Result<DecisionsPage> {
         if let Some(shard) = query.shard {

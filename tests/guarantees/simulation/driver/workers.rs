@@ -21,7 +21,7 @@ use crate::violation::{Checked, ensure};
 
 impl Driver {
     pub(super) fn queue(&self, name: &str) -> Checked<Queue> {
-        Ok(self.broker.caller.queue(parsed(name), Some(Right::Consume))?)
+        Ok(self.broker.caller.queues().open(parsed(name), Some(Right::Consume))?)
     }
 
     pub(super) async fn receive(

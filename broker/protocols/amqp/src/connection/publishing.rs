@@ -273,7 +273,7 @@ impl Connection {
         let publisher = Publisher {
             user: &self.negotiated.user,
             reply_queue: channel.replies.as_ref().map(|(_, queue)| queue.as_str()),
-            now: self.caller.home().now(),
+            now: self.caller.identity().home().now(),
         };
         let properties = header.map(|(_, properties)| properties).unwrap_or_default();
         let message = Message { exchange, routing_key, properties, body: body.into() };
@@ -338,7 +338,7 @@ impl Connection {
         if bytes == 0 {
             return Ok(());
         }
-        let mut memory = held.unwrap_or_else(|| self.caller.requests().permit());
+        let mut memory = held.unwrap_or_else(|| self.caller.identity().requests().permit());
         memory.shrink(bytes);
         // Declaring one more byte as missing lets the budget evict the permit.
         if !memory.try_grow(bytes, 1) {
@@ -363,7 +363,7 @@ impl Connection {
         }
         // Twice the size, because the records are kept besides their encoding in case the commit must be
         // retried.
-        let mut memory = self.caller.requests().permit();
+        let mut memory = self.caller.identity().requests().permit();
         if !memory.try_grow(2 * bytes, 0) {
             self.confirm_pending().await;
             memory.grow(2 * bytes, 0).await;
@@ -489,7 +489,8 @@ impl Connection {
                 Err(fault) => fault,
             };
             let can_nack = members.iter().all(|at| messages[*at].tag.is_some());
-            let may_wait = !self.send_buffer.is_closed() && !self.caller.home().is_stopping();
+            let may_wait =
+                !self.send_buffer.is_closed() && !self.caller.identity().home().is_stopping();
             match choose_recovery(&fault, members.len(), can_nack, Instant::now() >= deadline) {
                 // Every message starts with this outcome.
                 Recovery::Unroutable => {}
@@ -503,7 +504,7 @@ impl Connection {
                     }
                     tokio::select! {
                         () = sleep(retry_delay(began.elapsed())) => {}
-                        () = self.caller.home().stopping() => {}
+                        () = self.caller.identity().home().stopping() => {}
                     }
                     parts.push((start, end));
                 }

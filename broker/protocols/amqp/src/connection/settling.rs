@@ -93,7 +93,7 @@ impl Connection {
     /// Requeues the unacknowledged messages of a closed channel, so that the client's next method finds them.
     /// If that fails, they are requeued shortly afterward, when their sessions close.
     pub(super) async fn requeue_all(&mut self, sender: &ChannelSender) {
-        let mut may_requeue = !self.caller.home().is_stopping();
+        let mut may_requeue = !self.caller.identity().home().is_stopping();
         loop {
             let mut leases = Vec::new();
             sender

@@ -16,9 +16,10 @@ pub(crate) struct Destination {
 impl VirtualHost {
     /// The topic with the plain name `name`, if it exists and the caller has a right on it.
     fn plain_topic(&self, name: &str) -> Result<Option<TopicName>> {
-        let visible = self.plain_name(name).filter(|topic| self.caller.principal().sees(topic));
+        let visible =
+            self.plain_name(name).filter(|topic| self.caller.identity().principal().sees(topic));
         let Some(topic) = visible else { return Ok(None) };
-        Ok(unless_missing(self.caller.topic(&topic))?.is_some().then_some(topic))
+        Ok(unless_missing(self.caller.metadata().topic(&topic))?.is_some().then_some(topic))
     }
 
     /// Where a message is produced to; None if it is unroutable. Only the default exchange uses the key.
@@ -50,14 +51,14 @@ impl VirtualHost {
             let Some(record) = writer.record() else { return self.unroutable(&named) };
             return Ok(Some(Destination { writer, partitions: record.partitions }));
         }
-        let found = self.caller.queue(self.queue_name(name), Some(Right::Produce));
+        let found = self.caller.queues().open(self.queue_name(name), Some(Right::Produce));
         let queue = found.as_ref().ok().map(|queue| queue.name.clone());
         let topic = match found {
             Ok(queue) => queue.settings.on.first().cloned(),
             // A topic that exists only for a missing queue is no destination.
-            Err(fault) if fault.code == ErrorCode::UnknownDeployment => {
-                self.plain_topic(name)?.filter(|topic| self.caller.acts_as_exchange(topic, None))
-            }
+            Err(fault) if fault.code == ErrorCode::UnknownDeployment => self
+                .plain_topic(name)?
+                .filter(|topic| self.caller.metadata().acts_as_exchange(topic, None)),
             Err(fault) => return Err(fault.into()),
         };
         let Some(topic) = topic else { return self.unroutable(&named) };
@@ -77,7 +78,7 @@ impl VirtualHost {
     ) -> Result<Option<Destination>> {
         let partitions = match writer.record() {
             Some(record) => record.partitions,
-            None => match unless_missing(self.caller.topic(topic))? {
+            None => match unless_missing(self.caller.metadata().topic(topic))? {
                 Some(placement) => placement.partitions,
                 None => return self.unroutable(topic),
             },
@@ -195,7 +196,7 @@ mod tests {
 
         send_buffer.close();
         let mut received: Vec<u8> = Vec::new();
-        send_buffer.write_to(&mut received, &caller.peer().responses).await.unwrap();
+        send_buffer.write_to(&mut received, &caller.identity().peer().responses).await.unwrap();
         let mut responses = Frames::new(received.as_slice(), 4096);
         let mut is_confirmed = false;
         while let Some((_, payload)) = responses.next().await.unwrap() {
@@ -232,7 +233,12 @@ mod tests {
             owner: None,
         };
         let token = operator.call(create).await.unwrap().token;
-        let caller = operator.peer().authenticate(operator.home(), None, &token).await.unwrap();
+        let caller = operator
+            .identity()
+            .peer()
+            .authenticate(operator.identity().home(), None, &token)
+            .await
+            .unwrap();
         let host = VirtualHost::open(caller, "/".to_owned()).unwrap();
         // The token can be revoked between the opening of a writer and these lookups.
         let topic: TopicName = "t".parse().unwrap();

@@ -43,13 +43,14 @@ impl VirtualHost {
         if let Some(kind) = ForeignName::predeclared_type(name) {
             return Ok(Some(FoundExchange { topic: own, kind, declared: None }));
         }
-        let native =
-            self.plain_name(name).filter(|topic| self.caller.acts_as_exchange(topic, Some(&own)));
+        let native = self
+            .plain_name(name)
+            .filter(|topic| self.caller.metadata().acts_as_exchange(topic, Some(&own)));
         let topic = native.unwrap_or(own);
-        if !self.caller.principal().sees(&topic) {
+        if !self.caller.identity().principal().sees(&topic) {
             return Ok(None);
         }
-        Ok(unless_missing(self.caller.topic_exchange(&topic))?.map(|declared| {
+        Ok(unless_missing(self.caller.metadata().topic_exchange(&topic))?.map(|declared| {
             let kind = declared.as_ref().map(|exchange| exchange.kind).unwrap_or_default();
             FoundExchange { topic, kind, declared }
         }))
@@ -66,7 +67,7 @@ impl VirtualHost {
     pub(super) fn exchange_ref(&self, name: &str, rights: &[Right]) -> Result<ExchangeRef> {
         let exchange = ExchangeRef::new(&self.namespace, name);
         let is_allowed = |topic: &TopicName| {
-            rights.iter().all(|right| self.caller.principal().allows(*right, topic))
+            rights.iter().all(|right| self.caller.identity().principal().allows(*right, topic))
         };
         if exchange.candidates().all(|topic| is_allowed(&topic)) {
             return Ok(exchange);

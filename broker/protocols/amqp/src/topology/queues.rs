@@ -47,7 +47,11 @@ impl VirtualHost {
     /// Whether this names a private queue on which the caller has no right.
     fn is_foreign(&self, name: &str) -> bool {
         PrivateName::parse(name).is_some()
-            && !self.caller.principal().sees(&ForeignName::Queue(name).topic(&self.namespace))
+            && !self
+                .caller
+                .identity()
+                .principal()
+                .sees(&ForeignName::Queue(name).topic(&self.namespace))
     }
 
     fn locked(&self, name: &str) -> Error {

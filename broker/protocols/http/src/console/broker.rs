@@ -38,9 +38,9 @@ impl Broker for ConsoleBroker {
     }
 
     fn broadcast(&self, request: Request) -> BoxFuture<'_, Result<Vec<Response>, ErrorResponse>> {
-        Box::pin(
-            async move { self.caller.broadcast(request, &self.missing).await.map_err(rejection) },
-        )
+        Box::pin(async move {
+            self.caller.console().broadcast(request, &self.missing).await.map_err(rejection)
+        })
     }
 
     fn has_groups(&self) -> bool {
@@ -52,7 +52,7 @@ impl Broker for ConsoleBroker {
     }
 
     fn id(&self) -> Option<u32> {
-        self.caller.peer().service.own_id()
+        self.caller.identity().peer().service.own_id()
     }
 
     fn read<'a>(
@@ -63,7 +63,7 @@ impl Broker for ConsoleBroker {
         max: usize,
     ) -> BoxFuture<'a, Result<ReadRecords, ErrorResponse>> {
         Box::pin(async move {
-            self.caller.read_records(topic, partition, from, max).await.map_err(rejection)
+            self.caller.console().read_records(topic, partition, from, max).await.map_err(rejection)
         })
     }
 
@@ -76,7 +76,11 @@ impl Broker for ConsoleBroker {
         max: usize,
     ) -> BoxFuture<'a, Result<CorrectedPage, ErrorResponse>> {
         Box::pin(async move {
-            self.caller.read_corrected(topic, partition, from, after, max).await.map_err(rejection)
+            self.caller
+                .console()
+                .read_corrected(topic, partition, from, after, max)
+                .await
+                .map_err(rejection)
         })
     }
 
@@ -85,7 +89,9 @@ impl Broker for ConsoleBroker {
         topic: &'a TopicName,
         search: &'a Search,
     ) -> BoxFuture<'a, Result<SearchPage, ErrorResponse>> {
-        Box::pin(async move { self.caller.search_topic(topic, search).await.map_err(rejection) })
+        Box::pin(async move {
+            self.caller.console().search_topic(topic, search).await.map_err(rejection)
+        })
     }
 
     fn produce<'a>(
@@ -93,7 +99,9 @@ impl Broker for ConsoleBroker {
         topic: &'a TopicName,
         record: Record,
     ) -> BoxFuture<'a, Result<RecordSource, ErrorResponse>> {
-        Box::pin(async move { self.caller.produce_record(topic, record).await.map_err(rejection) })
+        Box::pin(async move {
+            self.caller.console().produce_record(topic, record).await.map_err(rejection)
+        })
     }
 
     fn edit(
@@ -101,7 +109,9 @@ impl Broker for ConsoleBroker {
         edit: DeadLetterEdit,
         value: Bytes,
     ) -> BoxFuture<'_, Result<Offset, ErrorResponse>> {
-        Box::pin(async move { self.caller.edit_dead_letter(edit, value).await.map_err(rejection) })
+        Box::pin(async move {
+            self.caller.console().edit_dead_letter(edit, value).await.map_err(rejection)
+        })
     }
 
     fn warnings(&self) -> Vec<Event> {
@@ -110,8 +120,11 @@ impl Broker for ConsoleBroker {
 
     fn history<'a>(&'a self, chart: Option<&'a DeploymentName>) -> BoxFuture<'a, History> {
         Box::pin(async move {
-            let others =
-                self.caller.remote_histories(chart, &self.missing, History::from_bytes).await;
+            let others = self
+                .caller
+                .console()
+                .remote_histories(chart, &self.missing, History::from_bytes)
+                .await;
             let mut all = self.history.excerpt(chart);
             for other in others {
                 all.merge(other);
@@ -121,7 +134,7 @@ impl Broker for ConsoleBroker {
     }
 
     fn now(&self) -> Timestamp {
-        self.caller.home().now()
+        self.caller.identity().home().now()
     }
 
     fn visitor(&self) -> &Visitor {

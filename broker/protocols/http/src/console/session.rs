@@ -58,10 +58,10 @@ pub(super) async fn require(
         Err(_) => return Redirect::to("/sign-in").into_response(),
     };
     let person = Person {
-        name: client.principal().name().to_owned(),
+        name: client.identity().principal().name().to_owned(),
         is_read_only: headers.contains_key(READ_ONLY),
         has_session: token.is_some(),
-        is_administrator: client.principal().is_administrator(),
+        is_administrator: client.identity().principal().is_administrator(),
         notice: Notice::from_headers(headers),
     };
     let has_notice = person.notice.is_some();

@@ -60,13 +60,12 @@ pub(super) async fn produce(
         let value_bytes_max =
             definition.map_or(VALUE_BYTES_MAX, |topic| topic.policy.value_bytes_max());
         let max = Form::from_headers(&head.headers).bytes_max(value_bytes_max);
-        let received =
-            receive(body, max, caller.requests()).await.map_err(|failure| {
-                match failure.status() == StatusCode::PAYLOAD_TOO_LARGE {
-                    true => failure.with_hint("it follows from the topic's max-record-size"),
-                    false => failure,
-                }
-            })?;
+        let received = receive(body, max, caller.identity().requests()).await.map_err(
+            |failure| match failure.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                true => failure.with_hint("it follows from the topic's max-record-size"),
+                false => failure,
+            },
+        )?;
         (caller, None, received)
     };
     let shard = visitor.shard(Some(&topic))?;

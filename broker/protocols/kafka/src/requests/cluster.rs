@@ -51,7 +51,7 @@ pub(super) fn topic_id(place: &TopicPlacement) -> u128 {
 
 /// The topics that a client may describe. Others count as unknown, so that IDs reveal nothing.
 pub(super) fn topics_by_id(caller: &Caller) -> BTreeMap<u128, (TopicName, TopicPlacement)> {
-    caller.topics().into_iter().map(|topic| (topic_id(&topic.1), topic)).collect()
+    caller.metadata().topics().into_iter().map(|topic| (topic_id(&topic.1), topic)).collect()
 }
 
 pub(crate) async fn metadata(
@@ -64,7 +64,7 @@ pub(crate) async fn metadata(
             session.peer.authentication_failed(&session.home);
             Vec::new()
         }
-        None => session.caller().topics().into_iter().map(Lookup::found).collect(),
+        None => session.caller().metadata().topics().into_iter().map(Lookup::found).collect(),
         // Before version 4, missing topics are always created.
         Some(topics) => look_up(session, version, topics, version < 4 || request.creates).await,
     };
@@ -80,7 +80,7 @@ pub(crate) async fn metadata(
         };
         let operations = match (&caller, &name) {
             (Some(caller), Some(name)) if request.topic_operations && error == NONE => {
-                acls::topic_operations(caller.principal(), name)
+                acls::topic_operations(caller.identity().principal(), name)
             }
             _ => NO_OPERATIONS,
         };
@@ -97,7 +97,7 @@ pub(crate) async fn metadata(
         throttle_ms: 0,
         controller: owner(&nodes, session.peer.service.shard_for(&Resource::Controller)),
         brokers: nodes.into_iter().map(node).collect(),
-        cluster: caller.as_ref().map(Caller::cluster_id),
+        cluster: caller.as_ref().map(|caller| caller.metadata().cluster_id()),
         topics,
         operations: cluster_operations(session, request.cluster_operations),
     }
@@ -105,7 +105,7 @@ pub(crate) async fn metadata(
 
 fn cluster_operations(session: &Session, is_requested: bool) -> i32 {
     if is_requested && session.is_authenticated() {
-        acls::cluster_operations(session.caller().principal())
+        acls::cluster_operations(session.caller().identity().principal())
     } else {
         NO_OPERATIONS
     }
@@ -163,7 +163,7 @@ async fn locate(
         session.peer.authentication_failed(&session.home);
         return Err(TOPIC_AUTHORIZATION_FAILED);
     }
-    let place = session.caller().find_topic(&topic, creates, until).await;
+    let place = session.caller().metadata().find_topic(&topic, creates, until).await;
     place.map_err(|fault| if fault.retryable { LEADER_NOT_AVAILABLE } else { error::code(fault) })
 }
 
@@ -246,7 +246,7 @@ pub(crate) async fn describe_cluster(
         rack: None,
     };
     DescribeClusterResponse {
-        cluster: session.caller().cluster_id(),
+        cluster: session.caller().metadata().cluster_id(),
         controller: owner(&nodes, session.peer.service.shard_for(&Resource::Controller)),
         brokers: nodes.into_iter().map(node).collect(),
         operations: cluster_operations(session, request.operations),

@@ -146,8 +146,8 @@ fn broker_name(topic_config: &str) -> Option<&'static str> {
 /// The settings of this broker, and the defaults of new topics.
 fn broker_configs(session: &Session) -> Vec<Config> {
     let source = |is_default: bool| if is_default { FROM_DEFAULT } else { FROM_BROKER };
-    let partitions = session.caller().default_partitions();
-    let creates_topics = session.caller().creates_topics();
+    let partitions = session.caller().metadata().default_partitions();
+    let creates_topics = session.caller().metadata().creates_topics();
     let mut configs = vec![
         ("auto.create.topics.enable", creates_topics.to_string(), source(creates_topics)),
         ("num.partitions", partitions.to_string(), source(partitions == 1)),
@@ -261,7 +261,7 @@ pub(crate) async fn describe_configs(
 }
 
 fn settings(caller: &Caller, topic: &TopicName) -> Result<(TopicPolicy, KafkaSettings), ApiError> {
-    caller.topic_settings(topic).map_err(reject(INVALID_REQUEST))
+    caller.metadata().topic_settings(topic).map_err(reject(INVALID_REQUEST))
 }
 
 fn describe(session: &Session, resource: ConfigResource) -> DescribedResource {
@@ -359,7 +359,7 @@ async fn alter(
     let policy = apply_configs(base, &mut kafka_settings, configs)?;
     let change = policy_change(before, policy, is_named);
     let alter = ops::TopicAlter { change, kafka_settings, ..ops::TopicAlter::new(topic) };
-    caller.change(alter.into(), mode(is_dry_run)).await.map_err(reject(INVALID_CONFIG))
+    caller.metadata().change(alter.into(), mode(is_dry_run)).await.map_err(reject(INVALID_CONFIG))
 }
 
 /// Returns only what a request names or affects, because setting its retention makes a topic independent of its queue.

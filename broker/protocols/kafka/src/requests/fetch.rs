@@ -159,7 +159,10 @@ pub(crate) async fn fetch(
     let shorter = session.backlog.wait_max(wanted.iter().map(|one| one.key), now);
     let until = now + shorter.filter(|_| bytes_min <= 1).map_or(wait, |shorter| shorter.min(wait));
     // A throttled fetch returns no records, so that the client does not time out.
-    let is_ready = timeout_at(now + wait.max(GATHER_WAIT), caller.ready_to_read()).await.is_ok();
+    let is_ready =
+        timeout_at(now + wait.max(GATHER_WAIT), caller.identity().meter().ready_to_read())
+            .await
+            .is_ok();
     let bytes_max = if is_ready { bytes_max } else { 0 };
     let (served, tally) = loop {
         // Subscribe before reading, so that no record is missed.
@@ -191,7 +194,7 @@ pub(crate) async fn fetch(
             sleep_until(until.min(Instant::now() + GATHER_WAIT)).await;
         }
     };
-    caller.record_sent(tally.records, tally.sent);
+    caller.identity().meter().record_sent(tally.records, tally.sent);
     let mut responses = Vec::new();
     let now = Instant::now();
     for (one, (response, has_more)) in wanted.iter().zip(served) {

@@ -29,7 +29,7 @@ pub(super) fn open_group(
     operation: &'static str,
     name: &str,
 ) -> Result<Group, i16> {
-    session.caller().group(operation, parse_group(name)?).map_err(error::group_code)
+    session.caller().groups().open(operation, parse_group(name)?).map_err(error::group_code)
 }
 
 /// Maps a member's error to its code. A static member learns that it was fenced; otherwise it and its
@@ -60,7 +60,7 @@ pub(crate) async fn join_group(
     }
     let session_time = duration(request.session_ms);
     let join = Join {
-        principal: session.caller().principal().clone(),
+        principal: session.caller().identity().principal().clone(),
         member: request.member.clone(),
         instance: request.instance.clone(),
         client: session.client.clone(),
@@ -208,7 +208,7 @@ pub(crate) async fn list_groups(
     _: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    let groups = match session.caller().groups().await {
+    let groups = match session.caller().groups().list().await {
         Ok(groups) => groups.into_iter().map(|(name, group)| ListedGroup {
             group: name.to_string(),
             protocol_type: group.protocol_type,
@@ -243,9 +243,10 @@ pub(crate) async fn describe_groups(
     // Deduplicate: a repeated name would multiply the member metadata.
     let mut seen = HashSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
-        let found =
-            async { caller.describe_group(&parse_group(name)?).await.map_err(error::group_code) }
-                .await;
+        let found = async {
+            caller.groups().describe(&parse_group(name)?).await.map_err(error::group_code)
+        }
+        .await;
         let is_reported = request.operations && found.is_ok();
         let base = DescribedGroup {
             group: name.clone(),

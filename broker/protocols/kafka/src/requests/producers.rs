@@ -160,7 +160,7 @@ pub(crate) async fn list_transactions(
             state: state.to_owned(),
         })
     };
-    let (error, transactions) = match session.caller().transactions(select).await {
+    let (error, transactions) = match session.caller().transactions().list(select).await {
         Ok(transactions) => (NONE, transactions),
         Err(fault) => (error::group_code(fault), Vec::new()),
     };

@@ -99,7 +99,7 @@ async fn step(session: &mut Session, message: &[u8]) -> Result<String, SaslError
 fn set_caller(session: &Session, caller: Caller) -> Result<(), SaslError> {
     if session.has_token {
         let previous = session.caller();
-        let (from, to) = (previous.principal(), caller.principal());
+        let (from, to) = (previous.identity().principal(), caller.identity().principal());
         // A named token may have the same name as the operator.
         if discriminant(from) != discriminant(to) || from.name() != to.name() {
             session.peer.authentication_failed(&session.home);

@@ -74,7 +74,7 @@ pub(crate) async fn create_topics(
         for topic in &mut topics {
             if topic.error == NONE
                 && let Ok(name) = parse_topic(&topic.name)
-                && let Ok(place) = session.caller().find_topic(&name, false, until).await
+                && let Ok(place) = session.caller().metadata().find_topic(&name, false, until).await
             {
                 topic.id = topic_id(&place);
             }
@@ -121,7 +121,7 @@ fn partition_count(session: &Session, topic: &CreateTopic) -> Result<u32, ApiErr
             return fail(error::INVALID_REPLICATION_FACTOR, text);
         }
         return check_count(match topic.partitions {
-            -1 => session.caller().default_partitions(),
+            -1 => session.caller().metadata().default_partitions(),
             partitions => index(partitions),
         });
     }
@@ -171,6 +171,7 @@ async fn create(
         ops::TopicCreate { kafka_settings, ..ops::TopicCreate::new(name, partitions, policy) };
     session
         .caller()
+        .metadata()
         .change(create.into(), mode(is_dry_run))
         .await
         .map_err(reject(INVALID_PARTITIONS))?;
@@ -209,11 +210,11 @@ pub(crate) async fn delete_topics(
 
 /// Deletes a topic, which must have this ID unless that is 0.
 async fn delete(caller: Caller, topic: &TopicName, id: u128) -> Result<(), ApiError> {
-    if id != 0 && !caller.topic(topic).is_ok_and(|place| topic_id(&place) == id) {
+    if id != 0 && !caller.metadata().topic(topic).is_ok_and(|place| topic_id(&place) == id) {
         return Err(unknown_id());
     }
     let delete = ops::TopicDelete { topic: topic.clone(), owner: None };
-    caller.change(delete.into(), Mode::Force).await.map_err(reject(INVALID_REQUEST))
+    caller.metadata().change(delete.into(), Mode::Force).await.map_err(reject(INVALID_REQUEST))
 }
 
 fn unknown_id() -> ApiError {
@@ -227,7 +228,7 @@ fn trimmable_topic(session: &Session, name: &str) -> Result<TopicName, i16> {
     caller
         .authorize("topic.trim", &Permission::Topic(Right::Admin, &topic))
         .map_err(error::code)?;
-    let (policy, _) = caller.topic_settings(&topic).map_err(error::code)?;
+    let (policy, _) = caller.metadata().topic_settings(&topic).map_err(error::code)?;
     if allows_deletion(&policy) { Ok(topic) } else { Err(error::POLICY_VIOLATION) }
 }
 
@@ -300,7 +301,11 @@ async fn extend(
     caller
         .authorize("topic.alter", &Permission::Topic(Right::Admin, &topic))
         .map_err(reject(INVALID_REQUEST))?;
-    let place = caller.find_topic(&topic, false, until).await.map_err(reject(INVALID_REQUEST))?;
+    let place = caller
+        .metadata()
+        .find_topic(&topic, false, until)
+        .await
+        .map_err(reject(INVALID_REQUEST))?;
     let partitions = check_count(index(requested.partitions))?;
     if partitions <= place.partitions {
         let text = format!("topic {topic} already has {} partitions", place.partitions);
@@ -318,7 +323,7 @@ async fn extend(
     let mode = if is_dry_run { Mode::DryRun } else { Mode::Apply { accepted } };
     let alter =
         ops::TopicAlter { partitions: Some(partitions), ..ops::TopicAlter::new(topic.clone()) };
-    caller.change(alter.into(), mode).await.map_err(|mut fault| {
+    caller.metadata().change(alter.into(), mode).await.map_err(|mut fault| {
         if fault.code == ErrorCode::ConfirmationRequired {
             fault.text = format!(
                 "this would {}; run `logmill topic alter {topic} --partitions N --yes` to confirm",

@@ -25,7 +25,11 @@ pub(super) fn open(
     id: &str,
 ) -> Result<Transaction, i16> {
     let id = id.parse().map_err(|_| INVALID_REQUEST)?;
-    session.caller().transaction(operation, id).map_err(|fault| transaction_code(fault, false))
+    session
+        .caller()
+        .transactions()
+        .open(operation, id)
+        .map_err(|fault| transaction_code(fault, false))
 }
 
 fn identity(id: i64, epoch: i16) -> Option<ProducerIdentity> {

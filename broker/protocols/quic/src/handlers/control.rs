@@ -42,7 +42,7 @@ pub(crate) async fn control(client: &Client, bytes: &[u8], writer: FrameWriter) 
 
 /// Sends a response. Returns false if the client does not get it.
 async fn reply(client: &Client, response: &Response, mut writer: FrameWriter) -> bool {
-    let mut memory = client.caller.peer().responses.permit();
+    let mut memory = client.caller.identity().peer().responses.permit();
     let encoded = response.to_bytes();
     // The reports of an apply have secrets that no second request returns.
     if let (Response::Reports(_), Ok(bytes)) = (response, &encoded)

@@ -82,14 +82,14 @@ async fn open(
     let open = ProduceOpen::from_bytes(bytes)?;
     let topic = client.caller.writer(&open.topic)?;
     let partitions = topic.partitions(open.partition).await?;
-    let shards = client.caller.spread_shards(&open.topic)?;
+    let shards = client.caller.metadata().spread_shards(&open.topic)?;
     Ok((open, topic, ProduceOpened { partitions, shards }))
 }
 
 impl Receiver<'_> {
     /// Reads frames until the client ends the stream. Fails if the stream cannot continue.
     async fn run(self, reader: &mut FrameReader) -> Result<(), StreamError> {
-        let shard = self.client.caller.home();
+        let shard = self.client.caller.identity().home();
         let unacknowledged = Arc::new(Semaphore::new(limits::PRODUCE_FRAMES_MAX));
         while let Some((first, mut memory)) = shard.unless_stopping(self.next(reader)).await?? {
             let mut frames = vec![first];
@@ -110,7 +110,7 @@ impl Receiver<'_> {
         reader: &mut FrameReader,
     ) -> Result<Option<(Append, MemoryPermit)>, StreamError> {
         let Some((frame, mut memory)) =
-            reader.next_within(self.client.caller.requests(), 0).await?
+            reader.next_within(self.client.caller.identity().requests(), 0).await?
         else {
             return Ok(None);
         };
@@ -169,7 +169,8 @@ impl Receiver<'_> {
 
     /// Waits for room for a response. Fails if the shard stops, or the responder task has exited.
     async fn slot(&self) -> Result<mpsc::Permit<'_, PendingResponse>, StreamError> {
-        let slot = self.client.caller.home().unless_stopping(self.responses.reserve()).await?;
+        let slot =
+            self.client.caller.identity().home().unless_stopping(self.responses.reserve()).await?;
         slot.map_err(|_| StreamError::Disconnected)
     }
 
@@ -182,7 +183,7 @@ impl Receiver<'_> {
         durable: impl Future<Output = Result<Vec<logmill_service::Ack>, Fault>> + Send + 'static,
         permits: &Arc<Permits>,
     ) -> PendingResponse {
-        let shard = self.client.caller.home().id();
+        let shard = self.client.caller.identity().home().id();
         let permits = Arc::clone(permits);
         Box::pin(async move {
             let outcome = durable.await;

@@ -32,7 +32,7 @@ pub(crate) async fn subscribe(
     let stopped = writer.stopped();
     let end = tokio::select! {
         biased;
-        () = client.caller.home().stopping() => Err(Fault::shutting_down().into()),
+        () = client.caller.identity().home().stopping() => Err(Fault::shutting_down().into()),
         _ = stopped => Err(StreamError::Disconnected),
         error = receive_credit(&mut reader, returned) => Err(error),
         end = feed(client, subscription, account, &mut writer) => end,
@@ -140,7 +140,11 @@ async fn feed(
             }
             account.credit.spend(bytes);
             if let Frame::Data(data) = &frame {
-                client.caller.record_sent(data.envelope.records as usize, data.batch.len());
+                client
+                    .caller
+                    .identity()
+                    .meter()
+                    .record_sent(data.envelope.records as usize, data.batch.len());
             }
             writer.push(&frame);
         }

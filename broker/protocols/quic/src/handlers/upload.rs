@@ -34,7 +34,7 @@ async fn receive_upload(
     reader: &mut FrameReader,
 ) -> Result<Response, StreamError> {
     let caller = &client.caller;
-    let shard = caller.home();
+    let shard = caller.identity().home();
     let Upload { length, edit, schedule } = Upload::from_bytes(bytes)?;
     match (edit, schedule) {
         (Some(edit), None) => {
@@ -59,7 +59,7 @@ async fn receive_upload(
     }
     caller.authorize(ops::ModuleUpload::NAME, &Permission::AnyTopic(Right::Deploy))?;
     let length = check_length(length, MODULE_BYTES_MAX, "module", ErrorCode::ModuleRejected)?;
-    let module = receive(reader, length, caller.peer().uploads.permit());
+    let module = receive(reader, length, caller.identity().peer().uploads.permit());
     let (module, _memory) = shard.unless_stopping(module).await??;
     let description = caller.call(ops::ModuleUpload { component: module }).await?;
     debug!(digest = %description.digest, "module uploaded");
@@ -72,8 +72,8 @@ async fn receive_value(
     length: u64,
 ) -> Result<(Bytes, MemoryPermit), StreamError> {
     let length = check_length(length, VALUE_BYTES_MAX, "record", ErrorCode::RecordTooLarge)?;
-    let value = receive(reader, length, client.caller.requests().permit());
-    client.caller.home().unless_stopping(value).await?
+    let value = receive(reader, length, client.caller.identity().requests().permit());
+    client.caller.identity().home().unless_stopping(value).await?
 }
 
 /// Rejects an upload that is too large.

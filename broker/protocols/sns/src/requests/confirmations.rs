@@ -52,7 +52,7 @@ async fn send(
         key: None,
         value: Some(Bytes::from(text)),
         headers,
-        create_ts: caller.home().now(),
+        create_ts: caller.identity().home().now(),
     };
 
     let writer = caller.writer(&subscription.destination)?;

@@ -120,7 +120,7 @@ impl Publisher<'_> {
             None => None,
         };
 
-        let now = caller.home().now();
+        let now = caller.identity().home().now();
         let mut records: Vec<Record> = Vec::new();
         for message in messages {
             let id = new_id()?;

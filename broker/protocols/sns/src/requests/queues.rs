@@ -23,7 +23,7 @@ fn queue_settings(
     queue: &DeploymentName,
 ) -> Result<Option<DeploymentSpec>, Error> {
     let caller = &cx.client.caller;
-    Ok(unless_missing(caller.queue_for(queue.clone(), Right::Deploy))?
+    Ok(unless_missing(caller.queues().open_for(queue.clone(), Right::Deploy))?
         .map(|handle| handle.settings))
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn queue_topic(
     let topic =
         queue.as_str().parse::<TopicName>().map_err(|error| Error::parameter("Endpoint", error))?;
     // The topic may be missing, but this fails if the client has no right on its name.
-    unless_missing(caller.topic(&topic))?;
+    unless_missing(caller.metadata().topic(&topic))?;
     Ok(topic)
 }
 

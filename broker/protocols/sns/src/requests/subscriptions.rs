@@ -221,7 +221,7 @@ fn has_url(cx: &Context<'_>, subscription: &Subscription, url: &str) -> bool {
     let Some(sealed) = readable_credentials(cx, subscription) else { return false };
     let Some(value) = authorization(url) else { return false };
     let webhook = subscription.subscriber().webhook();
-    let shard = cx.client.caller.home();
+    let shard = cx.client.caller.identity().home();
     shard.credentials_equal(&webhook, &without_credentials(url), &sealed, &Secret::new(value))
 }
 
@@ -261,7 +261,7 @@ fn seal_password(cx: &Context<'_>, subscription: &mut Subscription) -> Result<()
 
     let Some(value) = authorization(&url) else { return Ok(()) };
     let webhook = subscription.subscriber().webhook();
-    let shard = cx.client.caller.home();
+    let shard = cx.client.caller.identity().home();
     let sealed =
         shard.seal_credentials(&webhook, &without_credentials(&url), &Secret::new(value))?;
     subscription.endpoint.credentials = Some(sealed);
@@ -327,7 +327,7 @@ async fn create(
         dead_letters: None,
         attributes,
         endpoint: SubscriberEndpoint { address: endpoint, ..SubscriberEndpoint::default() },
-        principal: caller.principal().name().to_owned(),
+        principal: caller.identity().principal().name().to_owned(),
     };
     subscription.dead_letters = dead_letter_topic(cx, &subscription).await?;
     if let Some(queue) = &queue {
@@ -341,7 +341,7 @@ async fn create(
         endpoint.secret = random_token()?;
         endpoint.api_url.clone_from(&cx.client.url);
         endpoint.allow_private = allow_private.unwrap_or_else(|| {
-            caller.principal().is_administrator()
+            caller.identity().principal().is_administrator()
                 && is_loopback(&cx.client.url)
                 && is_loopback(&without_credentials(&endpoint.address))
         });
@@ -496,7 +496,7 @@ async fn resolve_redrive_policy(
     let own = subscription.subscriber().webhook().dead_letter_topic();
     let actual = settings.dlq().filter(|dlq| **dlq != own).cloned();
     if actual != subscription.dead_letters {
-        let queues = cx.client.caller.queues().await?;
+        let queues = cx.client.caller.queues().list().await?;
         let reader = actual
             .and_then(|topic| queues.iter().find(|(_, settings)| settings.on.contains(&topic)));
         subscription.set_dead_letter_queue(reader.map(|(name, _)| name));

@@ -183,7 +183,7 @@ pub(crate) async fn start(
 fn authorize_redrive(client: &Client, queue: &Queue, arn: &str) -> Result<(), Error> {
     let topic = queue.topic()?;
     let mut has_source = false;
-    for (source, settings) in &client.caller.local_queues() {
+    for (source, settings) in &client.caller.queues().list_local() {
         if settings.dlq() == Some(topic) {
             client.caller.authorize("dlq.redrive", &Permission::Queue(Right::Produce, source))?;
             has_source = true;
@@ -200,9 +200,9 @@ fn authorize_redrive(client: &Client, queue: &Queue, arn: &str) -> Result<(), Er
 pub(crate) fn list(moves: &Moves, client: &Client, request: Request) -> Result<Tasks, Error> {
     let (handle, _) = source(client, &request.source_arn)?;
     let max = request.max_results.unwrap_or(1).clamp(1, LISTED_MAX);
-    let queues = client.caller.local_queues();
+    let queues = client.caller.queues().list_local();
     let sees = |arn: &str| {
-        client.caller.principal().is_administrator()
+        client.caller.identity().principal().is_administrator()
             || parse_queue_name(arn)
                 .is_ok_and(|name| queues.iter().any(|(queue, _)| *queue == name))
     };

@@ -66,7 +66,8 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
         Err(Error { kind: Kind::NoQueue, .. }) => {}
         // Any right suffices for the lookup, but not to create the queue.
         Err(Error { kind: Kind::Denied, .. }) => {
-            let denial = client.caller.principal().denial(Right::Admin, &format!("queue {name}"));
+            let denial =
+                client.caller.identity().principal().denial(Right::Admin, &format!("queue {name}"));
             return Err(Error::new(Kind::Denied, denial.to_string()));
         }
         Err(error) => return Err(error),
@@ -98,7 +99,7 @@ pub(crate) async fn create(client: Client, request: Named) -> Result<Address, Er
     };
     let mut commands = vec![ops::ModuleDeploy(request.into()).into()];
 
-    if let Some(found) = unless_missing(client.caller.topic(&topic))? {
+    if let Some(found) = unless_missing(client.caller.metadata().topic(&topic))? {
         if policy.dedupe_window_ms.is_some() && !found.policy.dedupes_topic_wide() {
             let text = format!(
                 "topic {topic} exists and does not deduplicate across keys; run `logmill topic alter {topic} --dedupe-window 5m --dedupe-scope topic`"
@@ -133,7 +134,7 @@ fn resolve(
     if is_wanted(RETENTION) {
         let mut shortest = u64::MAX;
         for topic in &queue.settings.on {
-            let kept = client.caller.topic(topic)?.policy.retention_time_ms;
+            let kept = client.caller.metadata().topic(topic)?.policy.retention_time_ms;
             shortest = shortest.min(kept.unwrap_or(u64::MAX));
         }
         // The topic of a FIFO queue may keep messages longer than was set, for its dedupe window.
@@ -324,9 +325,9 @@ pub(crate) async fn delete(client: Client, request: QueueRequest) -> Result<(), 
 /// forgets its deduplication IDs.
 pub(crate) async fn purge(client: &Client, request: QueueRequest) -> Result<(), Error> {
     let (_, queue) = client.queue(&request.queue_url, Right::Admin)?;
-    client.caller.purge_queue(queue.name.clone()).await?;
+    client.caller.queues().purge(queue.name.clone()).await?;
     if queue.is_fifo() {
-        client.caller.forget_deduplication_ids(queue.name).await?;
+        client.caller.queues().forget_deduplication_ids(queue.name).await?;
     }
     Ok(())
 }
@@ -388,7 +389,7 @@ pub(crate) struct Listed {
 /// Handles `ListQueues`.
 pub(crate) async fn list(client: &Client, request: List) -> Result<Listed, Error> {
     let prefix = &request.queue_name_prefix;
-    let queues = client.caller.queues().await?.into_keys();
+    let queues = client.caller.queues().list().await?.into_keys();
     let (queue_urls, next_token) =
         request.page(client, queues.filter(|name| name.as_str().starts_with(prefix.as_str())));
     Ok(Listed { queue_urls, next_token })
@@ -409,7 +410,7 @@ pub(crate) struct Sources {
 pub(crate) fn list_sources(client: &Client, request: List) -> Result<Sources, Error> {
     let (_, target) = client.queue(&request.queue_url, Right::Consume)?;
     let topic = target.topic()?;
-    let queues = client.caller.local_queues().into_iter();
+    let queues = client.caller.queues().list_local().into_iter();
     let sources = queues.filter(|(_, settings)| settings.dlq() == Some(topic));
     let (queue_urls, next_token) = request.page(client, sources.map(|(name, _)| name));
     Ok(Sources { queue_urls, next_token })
